@@ -59,6 +59,11 @@ class RunConfig(Section):
     steps: int = Field(100, ge=1, description="training steps; one step is one batch of fresh rollouts")
     checkpoint_every: int = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
     keep_checkpoints: int = Field(2, ge=1, description="how many of the newest checkpoints to keep")
+    checkpoint_format: Literal["auto", "fully_reshardable", "dp_reshardable"] = Field(
+        "auto",
+        description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "
+        "dp_reshardable: each rank writes its own shard, TP, PP and EP are fixed; auto: the first if it fits in RAM",
+    )
     evaluate_every: int = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
     track_kl: bool = Field(
         False, description="measure the KL to model.reference or, if null, to the policy that the run starts from"
@@ -80,6 +85,9 @@ class RunConfig(Section):
     )
     prometheus_port: int | None = Field(
         None, ge=1, lt=65536, description="port on rank 0's node that serves the last step's metrics to Prometheus"
+    )
+    prometheus_address: str | None = Field(
+        None, description="address that the exporter listens on; null: loopback on one node, all interfaces on several"
     )
     wandb_project: str | None = Field(None, description="also log to this Weights & Biases project")
 
