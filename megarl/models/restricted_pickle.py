@@ -1,0 +1,44 @@
+"""Unpickle files that someone else may have written: only the listed classes and functions can be named in them."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Collection
+from typing import Any
+
+NUMPY_ARRAYS = frozenset(
+    {
+        "numpy.dtype",
+        "numpy.ndarray",
+        *(
+            f"numpy.{core}.{name}"
+            for core in ("core", "_core")  # numpy 1, numpy 2
+            for name in ("multiarray._reconstruct", "multiarray.scalar", "numeric._frombuffer")
+        ),
+    }
+)
+
+
+class RefusedPickle(pickle.UnpicklingError):
+    """A pickle is malformed, or names something that isn't allowed; the message is one line, to follow a file name."""
+
+
+def restricted_loads(content: bytes, allowed: Collection[str] = ()) -> Any:
+    """Return the pickled object. `allowed` has the full names, "module.name", of all that the pickle may import.
+
+    The pickle can call these with any arguments, so list only what holds data. Raises RefusedPickle.
+    """
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            if "." in name or f"{module}.{name}" not in allowed:  # a dotted name would be looked up by attribute
+                raise RefusedPickle(f"names {f'{module}.{name}'!r}, which could run code")
+            return super().find_class(module, name)
+
+    try:
+        return Unpickler(io.BytesIO(content)).load()
+    except RefusedPickle:
+        raise
+    except Exception as error:  # a malformed pickle can raise any type
+        raise RefusedPickle(f"is not a valid pickle ({type(error).__name__})") from None

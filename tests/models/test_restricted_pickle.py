@@ -1,0 +1,40 @@
+"""A pickle from someone else's folder yields data, and never runs code."""
+
+import pickle
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+from megarl.models.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
+
+
+class TouchesFile:
+    def __init__(self, marker):
+        self.marker = marker
+
+    def __reduce__(self):
+        return open, (str(self.marker), "w")
+
+
+@pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
+def test_a_function_that_is_not_listed_is_not_called(tmp_path, protocol):
+    content = pickle.dumps([1, TouchesFile(tmp_path / "marker")], protocol)
+    with pytest.raises(RefusedPickle, match=r"names '_?io.open', which could run code"):
+        restricted_loads(content, NUMPY_ARRAYS)
+    assert not (tmp_path / "marker").exists()
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+def test_listed_classes_and_arrays_are_read(protocol):
+    content = pickle.dumps(
+        {"a": np.arange(6)[::2], "b": np.ones(2, bool), "c": [np.float32(2), Fraction(1, 3)]}, protocol
+    )
+    found = restricted_loads(content, NUMPY_ARRAYS | {"fractions.Fraction"})
+    assert (found["a"].tolist(), found["b"].tolist(), found["c"]) == ([0, 2, 4], [True, True], [2, Fraction(1, 3)])
+
+
+@pytest.mark.parametrize("content", [b"", b"text", pickle.dumps(list(range(100)))[:-20]])
+def test_a_malformed_pickle_is_refused_in_one_line(content):
+    with pytest.raises(RefusedPickle, match=r"^is not a valid pickle \(\w+\)$"):
+        restricted_loads(content)
