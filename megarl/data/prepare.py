@@ -22,7 +22,7 @@ import platform
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -38,6 +38,7 @@ from megarl.data.prompts import encode_prompts, load_problems, stable_hash
 from megarl.data.sources import Rows, files_of, is_file_name
 from megarl.data.tokenizer import load_tokenizer
 from megarl.files import sha256, writing
+from megarl.files.outputs import parents
 from megarl.types import UserError
 from megarl.versions import package_versions
 
@@ -88,7 +89,8 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     checks = _Checks(job)
     counts: Counter[str] = Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0))
     with ExitStack() as stack:
-        stack.enter_context(_folder(job.out.parent))
+        with writing(job.out.parent, ELSEWHERE):
+            stack.enter_context(parents(job.out.parent))
         outputs = {name: stack.enter_context(_Output(path)) for name, path in job.files.items()}
         for where, row in islice(rows, job.limit):
             counts["read"] += 1
@@ -315,21 +317,6 @@ class _Output:
         self._partial.unlink(missing_ok=True)
         if kind and self._committed:
             self.path.unlink(missing_ok=True)
-
-
-@contextmanager
-def _folder(path: Path) -> Iterator[None]:
-    """Create a folder, and remove it again if an exception comes."""
-    made = [folder for folder in (path, *path.parents) if not folder.exists()]
-    with writing(path, ELSEWHERE):
-        path.mkdir(parents=True, exist_ok=True)
-    try:
-        yield
-    except BaseException:
-        with suppress(OSError):  # another process uses the folder
-            for folder in made:
-                folder.rmdir()
-        raise
 
 
 def _sha256(files: list[Path]) -> str:

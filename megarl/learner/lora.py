@@ -19,13 +19,13 @@ import torch.nn.functional as F
 from megatron.core.tensor_parallel import mappings
 from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
 from megatron.core.utils import make_sharded_tensor_for_checkpoint, make_tp_sharded_tensor_for_checkpoint
-from safetensors.torch import save_file
 from torch import Tensor
 
 from megarl.config import LoraConfig
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, is_value_head, name_in_chunk
 from megarl.learner.weights import global_name
+from megarl.models.export import exporting, save_tensors
 from megarl.models.family import Architecture
 from megarl.models.weights import Layout, join, weight_table
 
@@ -157,8 +157,6 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
             targets.add(module.rpartition(".")[2])
             tensors[f"base_model.model.{module}.lora_A.weight"] = whole_a.clone()
             tensors[f"base_model.model.{module}.lora_B.weight"] = part.contiguous().clone()
-    folder.mkdir(parents=True, exist_ok=True)
-    save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
     settings = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -169,4 +167,6 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
         "bias": "none",
         "target_modules": sorted(targets),
     }
-    (folder / "adapter_config.json").write_text(json.dumps(settings, indent=2) + "\n")
+    with exporting(folder, "adapter_model") as new:
+        save_tensors(tensors, new / "adapter_model.safetensors")
+        (new / "adapter_config.json").write_text(json.dumps(settings, indent=2) + "\n")

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from megarl.files import outputs
 from megarl.models.find_checkpoint import find_checkpoint
 from megarl.processes import python_command, python_path
 from megarl.types import UserError
@@ -38,7 +38,7 @@ def find_model(path: str) -> Path:
 
 @contextmanager
 def hf_folder(model: Path, scratch: Path, say: Callable[[str], object], held: Sequence[int] = ()) -> Iterator[Path]:
-    """Provide the model as a Hugging Face folder; a checkpoint is converted into `scratch` for that time.
+    """Provide the model as a Hugging Face folder; a checkpoint is converted into a new folder in `scratch`.
 
     Another process converts it, and keeps the files `held` open.
     """
@@ -46,15 +46,12 @@ def hf_folder(model: Path, scratch: Path, say: Callable[[str], object], held: Se
         yield model
         return
     say(f"converting {model} to the Hugging Face format")
-    converted = scratch / "converted"
-    shutil.rmtree(converted, ignore_errors=True)
-    command = python_command("megarl.learner.convert", str(model), str(converted))
-    try:
+    with outputs.scratch(scratch, "converted") as folder:
+        converted = folder / "converted"
+        command = python_command("megarl.learner.convert", str(model), str(converted))
         environment = os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""}  # the model may be larger than a GPU
         done = subprocess.run(command, env=environment, capture_output=True, text=True, pass_fds=held)
         if done.returncode:
             reason = (done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1]
             raise UserError(f"model.path={model} can't be converted: {reason}")
         yield converted
-    finally:
-        shutil.rmtree(converted, ignore_errors=True)

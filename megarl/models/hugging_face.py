@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
 from torch import Tensor
 
 from megarl.files import read_json, refuse_pointer
 from megarl.models.buckets import bucketfuls
+from megarl.models.export import exporting, remove_weights, save_tensors
 from megarl.models.family import Architecture
 from megarl.models.weights import hf_names, stored_as, stored_shapes
 from megarl.phases import get_on
@@ -166,19 +166,35 @@ def save_hf_model(
 ) -> None:
     """Write a Hugging Face folder with these weights, and everything else as `copy_model_files` does.
 
-    Memory holds the weights of one file at a time.
+    It replaces a model in `target`, as `exporting` describes. Memory holds the weights of one file at a time.
     """
-    copy_model_files(source, target, ends)
+    with exporting(target) as new:
+        copy_model_files(source, new, ends)
+        dtype = _save_weights(new, tensors)
+        config = read_json(new / "config.json")
+        config.pop("torch_dtype", None)
+        config["dtype"] = str(dtype).removeprefix("torch.")
+        (new / "config.json").write_text(json.dumps(config, indent=2) + "\n")
+
+
+def export_model(
+    target: Path, source: str | Path, tensors: Iterable[tuple[str, Tensor]], ends: Iterable[int] = ()
+) -> None:
+    """Write a run's model. Earlier weights are removed first, so that a failed export never leaves an older model."""
+    remove_weights(target)
+    save_hf_model(target, source, tensors, ends)
+
+
+def _save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.dtype | None:
+    """Write the tensors into a new folder, with an index if they take several files; return the first one's dtype."""
     copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
     dtype, shards = None, []
     for number, shard in enumerate(bucketfuls(copies, SHARD_BYTES), start=1):
         dtype = dtype or shard[0][1].dtype
         shards.append({name: tensor.nbytes for name, tensor in shard})
-        save_file(dict(shard), target / f"{number}.partial", metadata={"format": "pt"})
+        save_tensors(dict(shard), folder / f"{number}.safetensors")
         shard.clear()
         get_on()
-    for file in [*target.glob("*.safetensors"), target / INDEX]:
-        file.unlink(missing_ok=True)
     names = [f"model-{i + 1:05d}-of-{len(shards):05d}.safetensors" for i in range(len(shards))]
     if len(shards) == 1:
         names = [SINGLE]
@@ -186,14 +202,10 @@ def save_hf_model(
         places = {name: file for file, shard in zip(names, shards, strict=True) for name in shard}
         size = sum(sum(shard.values()) for shard in shards)
         index = {"metadata": {"total_size": size}, "weight_map": places}
-        (target / INDEX).write_text(json.dumps(index, indent=2) + "\n")
+        (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n")
     for number, name in enumerate(names, start=1):
-        (target / f"{number}.partial").rename(target / name)
-    config_path = target / "config.json"
-    config = json.loads(config_path.read_text())
-    config.pop("torch_dtype", None)
-    config["dtype"] = str(dtype).removeprefix("torch.")
-    config_path.write_text(json.dumps(config, indent=2) + "\n")
+        (folder / f"{number}.safetensors").rename(folder / name)
+    return dtype
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -9,15 +9,18 @@ import json
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from megarl.files.outputs import is_own, scratch
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"
 BLOCK, BLOCKS = 1 << 20, 64  # a larger file's fingerprint reads this many bytes at this many places
+HOLDERS = r"(megarl [a-z-]+|an evaluation|a study)\Z"  # what megarl writes into a lock file
 NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 # Errors by which the system refuses something whatever the program does, and what helps.
 REFUSALS = {
@@ -51,12 +54,12 @@ def path(text: str) -> Path:
 
 def write_whole(path: Path, text: str) -> None:
     """Replace a file atomically: it holds the old or the new text, even if this process or the machine crashes."""
-    partial = path.with_name(path.name + ".partial")
-    with partial.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())  # before the rename: some file systems don't keep the order of the two
-    partial.replace(path)
+    with scratch(path.parent, path.name) as folder:
+        with (folder / path.name).open("w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())  # before the rename: some file systems don't keep the order of the two
+        (folder / path.name).replace(path)
 
 
 def sha256(path: Path) -> str:
@@ -96,7 +99,7 @@ def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
     last holder ends, for whatever reason. Raises UserError if another process holds the folder.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("a+", encoding="utf-8") as lock:
+    with (folder / "lock").open("a+", encoding="utf-8", errors="replace") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -108,7 +111,7 @@ def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
                 raise
             print(f"megarl: {folder} is on a file system without locks: start nothing else there", file=sys.stderr)
         lock.seek(0)
-        if lock.read() != holder:
+        if is_own(folder / "lock", HOLDERS) and lock.read() != holder:  # any other file serves as a lock unchanged
             lock.truncate(0)
             lock.write(holder)
             lock.flush()
@@ -117,7 +120,7 @@ def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
 
 def holder(folder: Path) -> str | None:
     """Return who holds the folder's lock, or None. Raises OSError if the file system has no locks."""
-    with suppress(FileNotFoundError), (folder / "lock").open(encoding="utf-8") as lock:
+    with suppress(FileNotFoundError), (folder / "lock").open(encoding="utf-8", errors="replace") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -205,14 +208,11 @@ def _number(text: str) -> int | None:
 
 
 def _try_to_write(folder: Path) -> str | None:
-    trial = folder / f".megarl-{os.getpid()}"
     try:
-        with trial.open("wb") as file:
+        with tempfile.TemporaryFile(dir=folder) as file:
             file.write(bytes(BLOCK))
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
         return refusal(error, folder)
-    finally:
-        trial.unlink(missing_ok=True)
     return None

@@ -1,0 +1,169 @@
+"""How megarl creates, replaces and removes files: it deletes or overwrites only what it wrote.
+
+Work in progress lives in a `scratch` folder, the only kind that is removed whole. Everywhere else, megarl's files are
+recognised one by one, by name (`remove_own`) or by content (`check_own`). No marker is needed, so this also holds for
+folders that were moved, copied or written by an earlier version.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import secrets
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+from megarl.types import UserError
+
+# A reader takes a folder with one of these for a complete model, so they are moved into place last.
+LAST = ("config.json", "metadata.json", "adapter_config.json")
+HEAD_BYTES = 1 << 16  # how much of a file `is_own` reads
+
+
+@contextmanager
+def scratch(place: Path, purpose: str) -> Iterator[Path]:
+    """Yield a new, empty folder in `place`, and remove it afterwards; after a failure, also the parents made for it.
+
+    Also removes the scratch folders of the same `purpose` that a killed process left in `place`.
+    """
+    _sweep(place, purpose)
+    with parents(place):
+        outer = place / f"{_prefix(purpose)}{secrets.token_hex(8)}"
+        outer.mkdir()  # unlike mkdtemp, follows the umask
+        try:
+            with (outer / "lock").open("ab") as lock:
+                with suppress(OSError):  # a file system without locks: nothing is swept there
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                (outer / "files").mkdir()
+                yield outer / "files"
+        finally:
+            shutil.rmtree(outer, ignore_errors=True)
+
+
+def _prefix(purpose: str) -> str:
+    return f".{purpose[:40]}.megarl-"
+
+
+def _sweep(place: Path, purpose: str) -> None:
+    """Remove the scratch folders whose lock no process holds."""
+    name = re.compile(re.escape(_prefix(purpose)) + "[0-9a-f]{16}")
+    with suppress(OSError):
+        for left in [path for path in place.iterdir() if name.fullmatch(path.name) and not path.is_symlink()]:
+            with suppress(OSError):
+                with (left / "lock").open("ab") as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(left, ignore_errors=True)
+
+
+@contextmanager
+def parents(folder: Path) -> Iterator[None]:
+    """Create a folder with its parents. After an exception, remove those that were created and are still empty."""
+    made = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        yield
+    except BaseException:
+        for path in made:
+            with suppress(OSError):
+                path.rmdir()
+        raise
+
+
+def check_new_folder(out: Path) -> Path:
+    """Return the real path of `out`. Raises UserError unless it is absent or an empty folder, and can be written."""
+    real = Path(os.path.realpath(out))
+    _sweep(real, real.name)
+    if os.path.lexists(real) and (not real.is_dir() or any(real.iterdir())):
+        raise UserError(f"{out} exists and is not an empty folder; name another")
+    nearest = next(path for path in (real, *real.parents) if os.path.lexists(path))
+    if not nearest.is_dir():
+        raise UserError(f"{out} can't be written: {nearest} is a file; name another")
+    if not os.access(nearest, os.W_OK | os.X_OK):
+        raise UserError(f"{out} can't be written: no permission to write in {nearest}; name another")
+    return real
+
+
+@contextmanager
+def new_folder(out: Path) -> Iterator[Path]:
+    """Yield a folder whose contents become those of `out` at the end. A failure leaves nothing behind.
+
+    `out` is absent or empty. It may be a symlink, a mount point or the working directory. Raises UserError.
+    """
+    real = check_new_folder(out)
+    with scratch(real if real.is_dir() else real.parent, real.name) as partial:
+        yield partial
+        move_into(partial, real)
+
+
+def move_into(source: Path, target: Path) -> None:
+    """Move the contents of a scratch folder to `target`, replacing nothing. Atomic if `target` doesn't exist."""
+    if not os.path.lexists(target):
+        source.rename(target)
+        return
+    if not (source.is_dir() and target.is_dir()):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
+    for path in sorted(source.iterdir(), key=lambda path: (path.name in LAST, path.name)):
+        move_into(path, target / path.name)
+
+
+def remove_own(folder: Path, pattern: str) -> None:
+    """Remove the files below `folder` whose relative path matches the regular expression, and the folders that this
+    leaves empty. All else stays, and so does whatever can't be removed. Symlinks below `folder` are not ours."""
+    own, emptied = re.compile(pattern), set()
+    for root, _, names in os.walk(folder, topdown=False):
+        here = Path(root)
+        for file in (here / name for name in names):
+            if own.fullmatch(file.relative_to(folder).as_posix()) and not file.is_symlink():
+                with suppress(OSError):
+                    file.unlink()
+                    emptied.add(here)
+        if here in emptied or here == folder:
+            with suppress(OSError):
+                here.rmdir()
+                emptied.add(here.parent)
+
+
+def is_own(file: Path, signature: str) -> bool:
+    """Return whether megarl may write `file`: it is absent or empty, or the regular expression `signature`, which
+    describes how megarl begins such a file, matches at its start."""
+    if not os.path.lexists(file):
+        return True
+    try:
+        if not file.is_file():
+            return False
+        with file.open("rb") as opened:
+            head = opened.read(HEAD_BYTES)
+    except OSError:
+        return False
+    return not head or bool(re.match(signature.encode(), head, re.DOTALL))
+
+
+def check_own(file: Path, signature: str, fix: str = "move it away") -> None:
+    """Raise UserError unless `is_own`. Call this before the work whose result the file gets."""
+    if not is_own(file, signature):
+        raise UserError(f"{file} was not written by megarl, and would be overwritten; {fix}")
+
+
+def reserve(file: Path, size: int) -> None:
+    """Create a file with its disk space allocated. A full disk is then an OSError here, and not a bus error when the
+    file is written through a memory map."""
+    with file.open("xb") as opened:
+        try:
+            if size:
+                os.posix_fallocate(opened.fileno(), 0, size)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(file)) from None
+
+
+def keep_beside(file: Path) -> Path:
+    """Rename a file that is in the way, and that may be the user's, to FILE.1.bak or the next free number; say so."""
+    kept = next(path for i in count(1) if not os.path.lexists(path := file.with_name(f"{file.name}.{i}.bak")))
+    file.rename(kept)
+    print(f"megarl: {file} is replaced; its former contents are in {kept.name}", file=sys.stderr)
+    return kept

@@ -1,0 +1,61 @@
+"""Put exported models and adapters into folders that may hold an earlier export and the user's own files."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from safetensors.torch import save_file
+from torch import Tensor
+
+from megarl.files.outputs import is_own, keep_beside, move_into, scratch
+
+SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
+LOADED = (".safetensors", ".json", ".jinja", ".model", "merges.txt", "vocab.txt")  # files that define a model
+
+
+def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
+    """Write a new safetensors file with the permissions of any new file; the library ignores the umask."""
+    file.touch(exist_ok=False)
+    mode = file.stat().st_mode
+    save_file(dict(tensors), file, metadata={"format": "pt"})
+    if file.stat().st_mode != mode:
+        file.chmod(mode)
+
+
+def remove_weights(folder: Path, stem: str = "model") -> None:
+    """Remove the weights of an earlier export. Any other file that would be loaded in their place is renamed."""
+    index, named = folder / f"{stem}.safetensors.index.json", set()
+    with suppress(OSError):
+        named = set(re.findall(rf'"({stem}-\d{{5}}-of-\d{{5}}\.safetensors)"', index.read_text(errors="replace")))
+    signatures = {folder / name: SAFETENSORS for name in [f"{stem}.safetensors", *sorted(named)]}
+    for file, signature in (signatures | {index: r'\{\s*"metadata"'}).items():
+        if is_own(file, signature) and not file.is_symlink():
+            file.unlink(missing_ok=True)
+        else:
+            keep_beside(file)
+
+
+@contextmanager
+def exporting(folder: Path, stem: str = "model") -> Iterator[Path]:
+    """Yield an empty folder to write an export into, whose files then replace the export in `folder`.
+
+    The user's files stay, including an edited model card. An edited file that defines the model is kept as a backup.
+    """
+    real = Path(os.path.realpath(folder))
+    with scratch(real if real.is_dir() else real.parent, real.name) as new:
+        yield new
+        remove_weights(real, stem)
+        for file in [path for path in new.rglob("*") if path.is_file()]:
+            old = real / file.relative_to(new)
+            if not os.path.lexists(old):
+                continue
+            if not file.name.endswith(LOADED) or (old.is_file() and filecmp.cmp(file, old, shallow=False)):
+                file.unlink()
+            else:
+                keep_beside(old)
+        move_into(new, real)
