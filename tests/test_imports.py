@@ -31,7 +31,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
         "user_function",
         "versions",
     },
-    {"bars", "environments", "ops", "processes", "watchdog"},
+    {"bars", "environments", "ops", "processes", "rendezvous", "watchdog"},
     {"algorithms", "models"},
     {"config", "rewards"},
     {"data", "gpu_budget", "launcher"},
