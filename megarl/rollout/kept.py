@@ -1,8 +1,8 @@
 """Responses, kept in the run folder as they arrive: a run that is killed while it generates requests only the rest.
 
 rollouts/step_000041 has the responses that the 41st training step learns from. It is deleted after a later checkpoint,
-or many steps later. Each record is the size of its content, the hash of it, and the content. rollouts/whole_000041 says
-that the step's responses are complete.
+or many steps later. Each record is the size of its content, the hash of it, and the content: a line of JSON, then the
+bytes of the arrays that it lists. rollouts/whole_000041 says that the step's responses are complete.
 
 A resumed run has the same weights again only as long as it learns from the same responses: up to the first step that
 is incomplete, or in which the environment failed for most prompts (these are requested again). Responses sampled by
@@ -11,22 +11,28 @@ later weights are deleted.
 
 from __future__ import annotations
 
-import pickle
-import shutil
+import json
+import os
+import re
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+import numpy as np
 import xxhash
 
+from megarl.files.outputs import remove_own
 from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.models.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 from megarl.rollout.messages import FIRST, Request, Response
 
 FOLDER = "rollouts"
 MOST_STEPS = 50
 HEAD = struct.Struct("<QQ")  # size of the content in bytes, its xxh3_64
+NAMES = r"(step|whole)_\d{6,}"  # other files in the folder are the user's
+PICKLED = b"\x80"  # the first byte of the records of earlier versions
 
 
 class KeptResponses:
@@ -56,7 +62,7 @@ class KeptResponses:
     def keep(self, request: Request, response: Response) -> None:
         if (file := self._files.get(request.due)) is None:
             return
-        content = pickle.dumps((request.seed, response), pickle.HIGHEST_PROTOCOL)
+        content = _encode(request.seed, response)
         try:
             file.write(HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content)
         except OSError as error:
@@ -77,7 +83,7 @@ class KeptResponses:
 
     def forget_all(self) -> None:
         """Delete all responses, because they can't be trusted."""
-        shutil.rmtree(self._folder, ignore_errors=True)
+        remove_own(self._folder, NAMES)
 
     def close(self) -> None:
         for step in list(self._files):
@@ -104,16 +110,19 @@ class KeptResponses:
 
     def _forget_beyond(self, version: int) -> None:
         """Delete what later weights have sampled and learned from: this process has other weights."""
-        for file in self._folder.glob("whole_*"):
+        for file in self._own("whole_*"):
             if _step_of(file) >= version:
                 file.unlink()
-        for file in self._folder.glob("step_*"):
+        for file in self._own("step_*"):
             step = _step_of(file)
             if step > version and _newest(file) > version:
                 if step in self._files:  # already requested, and maybe learned from in part
                     self._found[step].clear()
                 else:
                     file.unlink()
+
+    def _own(self, pattern: str) -> list[Path]:
+        return [file for file in self._folder.glob(pattern) if re.fullmatch(NAMES, file.name) and file.is_file()]
 
     def _mark(self, step: int) -> Path:
         return self._folder / f"whole_{step + 1:06d}"
@@ -124,11 +133,12 @@ class KeptResponses:
         for step in [step for step in self._files if step < done]:
             self._files.pop(step).close()
             del self._found[step]
-        files = list(self._folder.glob("*_*"))
+        files = self._own("*")
         for file in (behind := [file for file in files if _step_of(file) < done]):
             file.unlink()
         if files and len(behind) == len(files):
-            self._folder.rmdir()
+            with suppress(OSError):  # it holds other files
+                self._folder.rmdir()
 
 
 def _step_of(file: Path) -> int:
@@ -144,14 +154,43 @@ def _newest(file: Path) -> int:
 def _read(file: IO[bytes]) -> dict[int, Response]:
     """Return the responses that were written completely, and cut off whatever follows them."""
     found: dict[int, Response] = {}
+    length = file.seek(0, os.SEEK_END)
     file.seek(0)
     while True:
         end = file.tell()
         head = file.read(HEAD.size)
         size, digest = HEAD.unpack(head) if len(head) == HEAD.size else (0, 0)
-        content = file.read(size) if size else b""
-        if not size or xxhash.xxh3_64_intdigest(content) != digest:
+        content = file.read(size) if size <= length else b""
+        record = _decode(content) if content and xxhash.xxh3_64_intdigest(content) == digest else None
+        if record is None:
             file.truncate(end)
             return found
-        seed, response = pickle.loads(content)  # safe, because this run has written it
-        found[seed] = response
+        seed, found[seed] = record
+
+
+def _encode(seed: int, response: Response) -> bytes:
+    arrays = {name: value for name, value in vars(response).items() if isinstance(value, np.ndarray)}
+    header = {
+        "seed": seed,
+        "fields": {name: value for name, value in vars(response).items() if name not in arrays},
+        "arrays": {name: [array.dtype.str, array.size] for name, array in arrays.items()},
+    }
+    line = json.dumps(header, default=np.generic.item).encode() + b"\n"
+    return line + b"".join(array.tobytes() for array in arrays.values())
+
+
+def _decode(content: bytes) -> tuple[int, Response] | None:
+    """Return the seed and the response of a record, or None if it is something else. Runs no code of the record's."""
+    try:
+        if content.startswith(PICKLED):
+            seed, response = restricted_loads(content, NUMPY_ARRAYS | {"megarl.rollout.messages.Response"})
+            return (int(seed), response) if isinstance(response, Response) else None
+        line, _, data = content.partition(b"\n")
+        header, offset = json.loads(line), 0
+        fields = header["fields"]
+        for name, (dtype, size) in header["arrays"].items():
+            fields[name] = np.frombuffer(data, dtype, size, offset).copy()
+            offset += fields[name].nbytes
+        return int(header["seed"]), Response(**fields)
+    except (RefusedPickle, ValueError, TypeError, KeyError, AttributeError):
+        return None
