@@ -6,6 +6,7 @@ config = load_config("configs/quickstart.yaml", ["recipe=grpo", "optim.lr=2e-4"]
 from __future__ import annotations
 
 from collections.abc import Collection
+from os.path import expanduser, realpath
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeVar, get_args
@@ -22,6 +23,7 @@ from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config
 from megarl.config.shipped import find_config
+from megarl.files.records import recorded_in
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -31,9 +33,13 @@ ADVICE = {"bool_type": ", true or false", "string_type": "; put it in quotes"}
 def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     """Read a YAML file, apply `section.key=value` overrides, validate the whole.
 
-    Raises UserError with one line per mistake.
+    The config in a run's own folder continues in that folder, wherever it has been moved or copied, unless an override
+    names another. Raises UserError with one line per mistake.
     """
     values = read_yaml(path, "sections such as model, data and recipe")
+    folder, run = recorded_in(Path(path).expanduser()), values.get("run")
+    if folder and isinstance(run, dict) and realpath(expanduser(str(run.get("dir")))) != realpath(folder):
+        run["dir"] = str(folder)
     apply_overrides(values, overrides or [])
     return parse_config(values)
 
