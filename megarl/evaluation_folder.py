@@ -25,8 +25,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from megarl.config import Config, dump_config
 from megarl.files import locked, write_whole, writing
+from megarl.files.records import config_name
 from megarl.inputs import inputs
-from megarl.resume import HELD, check_is_folder, held_by, recorded_config
+from megarl.resume import HELD, check_is_folder, check_unclaimed, held_by, recorded_config
 from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 from megarl.versions import package_versions
 
@@ -100,7 +101,7 @@ class EvaluationFolder:
         kept = len(rows) if len(rows) == len(prompts) else len(rows) // batch * batch
         self.rows, self._end = rows[:kept], sum(len(line) + 1 for line in lines[:kept])
         if kept < len(prompts):
-            self.write("config.yaml", dump_config(self.config))
+            self.write(config_name(self.folder), dump_config(self.config))
             self.write("versions.json", json.dumps(versions, indent=2) + "\n")
             self.write("inputs.json", json.dumps(made_from, indent=2) + "\n")
         self._total = len(prompts) * self.config.eval.samples_per_prompt
@@ -239,6 +240,7 @@ def check_continues(config: Config) -> None:
     rows = folder / "problems.jsonl"
     if held is None and rows.is_file() and rows.stat().st_size:
         raise UserError(f"run.dir={folder} has a problems.jsonl that no evaluation has written; name another folder")
+    check_unclaimed(folder, "eval")
     if not _whole_lines(rows):
         return
     before = recorded_config(folder).model_dump()

@@ -55,8 +55,8 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
 
     `gpus`: the number of GPUs that the config is for; None: this machine's. `subset`: of a hub data set.
     """
-    if out.exists() or not out.parent.is_dir():
-        why = "is here already" if out.exists() else f"can't be written: there is no folder {out.parent}"
+    if out.exists() or out.is_symlink() or not out.parent.is_dir():
+        why = "is here already" if out.parent.is_dir() else f"can't be written: there is no folder {out.parent}"
         raise UserError(f"{out} {why}; name another with --out")
     if gpus is not None and gpus < 0:
         raise UserError(f"--gpus {gpus}: expected 0 or more")

@@ -81,7 +81,7 @@ def check_machine(config: Config, generates: bool = True) -> None:
     if generates and (idle := idle_gpus(config.rollout, gpus, nodes)):
         print(f"megarl: warning: {idle}", file=sys.stderr)
     if generates and config.rollout.placement == "ray" and importlib.util.find_spec("ray") is None:
-        raise UserError("rollout.placement=ray needs ray: pip install 'megarl[cluster]', or set it to colocated")
+        raise UserError("rollout.placement=ray needs ray: pip install ray, or set it to colocated")
     if config.run.wandb_project and importlib.util.find_spec("wandb") is None:
         raise UserError("run.wandb_project is set but wandb is not installed; pip install wandb, or set it to null")
 

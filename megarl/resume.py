@@ -8,6 +8,7 @@ history/001/    what lay beyond the checkpoint that a run was resumed from: metr
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import sys
@@ -19,6 +20,7 @@ from typing import Any
 from megarl.config import Config, load_config
 from megarl.data.prompts import Splits, load_splits
 from megarl.files import locked, write_whole
+from megarl.files.records import CONFIG, check_records, config_file, config_name
 from megarl.inputs import inputs
 from megarl.models.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.types import UserError
@@ -83,11 +85,16 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     check_is_folder(folder)
     held = held_by(folder)
     if held is None:
+        check_unclaimed(folder, command)
+        if config.learner.lora:
+            check_records(folder, ["adapter/adapter_model.safetensors"])
         return
     if not resume or held != command:
         instead = ", or go on with --resume" if held == command in ("train", "sft") else ""
         raise UserError(f"run.dir={folder} already holds {HELD[held]}; name another folder{instead}")
     before = recorded_config(folder)
+    if _record(folder) is None and config_file(folder).name != config_name(folder):  # the user's config and results
+        raise UserError(f"run.dir={folder} has results that megarl has no record of writing; name another folder")
     if changed := differing(config, before, CHANGEABLE):
         key, now, old = changed[0]
         raise UserError(f"{key}={now!r}, but the run to resume has {old!r}; keep it, or start another run")
@@ -100,6 +107,22 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     checkpoint = latest_checkpoint(folder / "checkpoints")
     if checkpoint and config.run.steps < step_of(checkpoint):
         raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is behind that; use at least its step")
+
+
+def check_unclaimed(folder: Path, command: str) -> None:
+    """Raise UserError if `command` would overwrite a user's file by beginning in the folder. "study": in a row's."""
+    names = ["inputs.json", "versions.json"] if held_by(folder) is None else []
+    if command == "eval":
+        names.append("eval.json")
+    elif not (folder / "versions.json").exists():  # no run has begun here
+        names += ["checkpoints/LATEST", *(f"profile/{file.name}" for file in _traces(folder))]
+    if command == "study":
+        names += ["row.json", CONFIG if (folder / CONFIG).exists() else "train.log"]
+    check_records(folder, names, "study.dir" if command == "study" else "run.dir")
+
+
+def _traces(folder: Path) -> list[Path]:
+    return [*folder.glob("profile/rank_*.json.gz"), *folder.glob("profile/memory_*.pickle")]
 
 
 def check_inputs(
@@ -161,7 +184,7 @@ def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None
     history = folder / "history"
     aside = history / f"{max([0, *(int(path.name) for path in history.glob('*') if path.name.isdecimal())]) + 1:03d}"
     aside.mkdir(parents=True)
-    for name in ("metrics.jsonl", "config.yaml", "versions.json"):
+    for name in ("metrics.jsonl", config_file(folder).name, "versions.json"):
         if (folder / name).is_file():
             shutil.copyfile(folder / name, aside / name)
     for path in beyond:
@@ -189,7 +212,7 @@ def held_by(folder: Path) -> str | None:
         if (folder / "results.json").exists() or any(folder.glob("*/seed_*/config.yaml")):
             return "study"
     results = [folder / "hf", *step_folders(folder / "checkpoints"), *(folder / "samples").glob("*.jsonl")]
-    results += (folder / "rollouts").glob("step_*")
+    results += (folder / "rollouts").glob("step_[0-9]*")
     if _is_filled(folder / "metrics.jsonl") or any(path.exists() for path in results):
         return recorded or "train"
     return None
@@ -197,17 +220,18 @@ def held_by(folder: Path) -> str | None:
 
 def check_is_folder(folder: Path) -> None:
     for path in (folder, *folder.parents):
-        if path.exists() and not path.is_dir():
-            raise UserError(f"run.dir={folder}: {path} is a file; name a folder")
+        if os.path.lexists(path) and not path.is_dir():
+            what = "a file" if path.exists() else "a broken link"
+            raise UserError(f"run.dir={folder}: {path} is {what}; name a folder")
 
 
 def recorded_config(folder: Path) -> Config:
     """Return the config that the folder's results were made with."""
     try:
-        return load_config(folder / "config.yaml")
+        return load_config(config_file(folder))
     except (OSError, UserError) as error:
         reason = str(error).splitlines()[0]
-        raise UserError(f"run.dir={folder}: {folder / 'config.yaml'} can't be read ({reason}); name another") from None
+        raise UserError(f"run.dir={folder}: {config_file(folder)} can't be read ({reason}); name another") from None
 
 
 def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[str, Any, Any]]:

@@ -33,7 +33,7 @@ def copy_config(name: str) -> Path:
     if name not in CONFIGS:
         raise UserError(f"{name} is not one of megarl's configs: {', '.join(CONFIGS)}")
     copy = Path(CONFIGS[name].name)
-    if copy.exists():
+    if copy.exists() or copy.is_symlink():
         raise UserError(f"{copy} is here already; move it away, or edit and use it")
     shutil.copyfile(CONFIGS[name], copy)
     return copy

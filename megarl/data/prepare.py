@@ -81,7 +81,7 @@ class Preparation:
 def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     """Write the files; return the manifest. If that can't be done, raises UserError and leaves nothing behind."""
     for path in job.files.values():
-        if path.exists():
+        if os.path.lexists(path):
             raise UserError(f"{path} exists; name another --out")
     rows = Rows("SOURCE", job.source, job.problem_set.subset, job.problem_set.split, streaming=True)
     files = files_of("SOURCE", job.source) if is_file_name(job.source) else []
@@ -300,7 +300,7 @@ class _Output:
         return self._hash.hexdigest()
 
     def commit(self) -> None:
-        if self.path.exists():
+        if os.path.lexists(self.path):
             raise UserError(f"{self.path} exists; name another --out")
         with writing(self.path, ELSEWHERE):
             self._partial.replace(self.path)

@@ -11,6 +11,7 @@ from typing import Any
 
 from megarl.config.load import read_yaml
 from megarl.files import read_json
+from megarl.files.records import config_file
 from megarl.resume import HELD, held_by
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
@@ -88,7 +89,7 @@ def _settings(folder: Path, remarks: list[str]) -> dict[str, Any]:
     """Return the settings as written: another version's config need not be valid in this version."""
     settings: dict[str, Any] = {}
     try:
-        settings |= flatten(read_yaml(folder / "config.yaml", "sections of keys"))
+        settings |= flatten(read_yaml(config_file(folder), "sections of keys"))
         settings |= flatten(read_json(folder / "versions.json"), "versions.")
     except UserError as error:
         remarks.append(f"{error}: the {'versions' if settings else 'settings'} of {folder} are left out")

@@ -10,11 +10,13 @@ from typing import Any
 import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
+from megarl.files import write_whole
+from megarl.files.records import check_records
 from megarl.gpu_budget import parameters
 from megarl.models.family import architecture, read_hf_config
 from megarl.study.claims import A_THIRD, CLAIMS, TIE_MARGIN, Claim, Judgement, judge
 from megarl.study.config import OF_THE_ROW, Settings, flatten
-from megarl.study.plots import write_plots
+from megarl.study.plots import PLOTS, write_plots
 from megarl.study.results import QUANTITIES, Results
 from megarl.study.statistics import Interval, difference, interval
 from megarl.types import UserError
@@ -24,17 +26,23 @@ from megarl.versions import package_versions
 RELATIONS = {"greater": ">", "less": "<", "tie": "=", "no_gain": "≤"}
 
 
+def check_report(folder: Path) -> None:
+    """Raise UserError if the report would overwrite a user's file."""
+    plots = [] if (folder / "results.json").exists() else [f"plots/{plot.file}.png" for plot in PLOTS]
+    check_records(folder, ["results.json", "report.md", *plots], "study.dir")
+
+
 def write_report(results: Results) -> Path:
     """Write the report into the study folder; return its file."""
     folder = results.study.folder
     first = next(iter(results.runs))
     found = {recipe: _intervals(results, recipe, first) for recipe in results.runs}
     judgements = [judge(claim, results) for claim in CLAIMS]
-    (folder / "results.json").write_text(json.dumps(_numbers(results, found, judgements), indent=1) + "\n")
+    write_whole(folder / "results.json", json.dumps(_numbers(results, found, judgements), indent=1) + "\n")
     plots = write_plots(results, folder / "plots")
     parts = [_head(results), _table(results, found), _claims(judgements), _pictures(plots, folder), _method(results)]
     report = folder / "report.md"
-    report.write_text("\n\n".join(parts) + "\n", encoding="utf-8")
+    write_whole(report, "\n\n".join(parts) + "\n")
     return report
 
 

@@ -47,7 +47,7 @@ def main(arguments: list[str], program: str) -> None:
     options = parser.parse_intermixed_args(arguments)
     if options.steps < 2:
         raise UserError("--steps must be 2 or more: a run is killed in its second step behind a checkpoint")
-    if options.out.exists():
+    if options.out.exists() or options.out.is_symlink():
         raise UserError(f"{options.out} exists; name another folder with --out")
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
     config = load_config(options.config, settings)
