@@ -33,7 +33,7 @@ def main(arguments: list[str], program: str) -> None:
     if options.out and options.out.is_file() and options.out.suffix.lower() not in (".html", ".htm"):
         raise UserError(f"--out {options.out} would replace a file that is no page; name one that ends in .html")
     if importlib.util.find_spec("plotly") is None:
-        raise UserError("the charts of a report need plotly; pip install 'megarl[report]'")
+        raise UserError("the charts of a report need plotly; pip install plotly")
     from megarl.report.page import page
 
     runs = _read(list(dict.fromkeys(options.runs)))

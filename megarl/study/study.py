@@ -17,7 +17,7 @@ class RowsFailed(RuntimeError):
 def study(path: str, scale: str | None, overrides: list[str], report_only: bool) -> None:
     """Run a study, then report. Raises UserError before anything runs, RowsFailed after the report if rows failed."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise UserError("the plots of a study need matplotlib; pip install 'megarl[study]'")
+        raise UserError("the plots of a study need matplotlib; pip install matplotlib")
     chosen = load_study(path, scale, overrides)
     failures = [] if report_only else run_study(chosen)
     if report_only or len(failures) < len(chosen.rows):

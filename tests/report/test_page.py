@@ -195,7 +195,7 @@ def test_a_report_replaces_nothing_but_a_page(run):
 
 def test_without_plotly_one_line_says_what_to_install(run, monkeypatch):
     monkeypatch.setitem(sys.modules, "plotly", None)
-    with pytest.raises(UserError, match=r"need plotly; pip install 'megarl\[report\]'"):
+    with pytest.raises(UserError, match="need plotly; pip install plotly"):
         command.main([str(run)], "megarl report")
 
 

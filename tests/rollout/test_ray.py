@@ -13,7 +13,7 @@ from small_runs import metrics_of, rows_of, write_config
 from megarl.config import parse_config
 from megarl.types import UserError
 
-pytest.importorskip("ray", reason="ray is not installed: pip install 'megarl[cluster]'")
+pytest.importorskip("ray", reason="ray is not installed: pip install ray")
 
 STEPS = 2
 TRAIN = [sys.executable, "-m", "megarl.cli", "train"]
