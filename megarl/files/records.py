@@ -42,9 +42,9 @@ def config_name(folder: Path) -> str:
 
 
 def recorded_in(file: Path) -> Path | None:
-    """Return the folder of the run or evaluation that this config file belongs to, if it lies in one."""
+    """Return the folder of the run or evaluation that has recorded its config in this file, if any."""
     folder = file.parent if file.parent.name else file.absolute().parent
-    if file.name not in (CONFIG, CONFIG_BESIDE) or not (folder / "versions.json").is_file():
+    if file.name != config_file(folder).name or not (folder / "versions.json").is_file():
         return None
     if folder.name.isdecimal() and folder.absolute().parent.name == "history":
         return folder.absolute().parents[1]

@@ -1,11 +1,13 @@
 """What was generated before a run was killed isn't generated again, and nothing that was damaged is learned from."""
 
+import pickle
 from dataclasses import replace
 
 import numpy as np
 import pytest
+import xxhash
 
-from megarl.rollout.kept import KeptResponses
+from megarl.rollout.kept import HEAD, KeptResponses
 from megarl.rollout.messages import FIRST, Request, Response
 
 GROUP = 2
@@ -143,3 +145,38 @@ def test_an_evaluation_keeps_nothing(tmp_path):
     assert kept.of([request], 1) == {}
     kept.keep(request, response(1))
     assert not (tmp_path / "rollouts").exists()
+
+
+def test_every_field_of_a_response_is_kept_with_its_type(tmp_path):
+    episode = replace(response(2), sampled=np.array([True, False, True]), score=np.float32(0.1), failure="é\n")
+    kept = KeptResponses(tmp_path, print)
+    kept.of(REQUESTS, 1)
+    for request, sent in zip(REQUESTS, (episode, response(1), response(-1)), strict=False):
+        kept.keep(request, sent)
+    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    assert repr(found[0]) == repr(replace(episode, score=float(episode.score))) and len(found[2].token_ids) == 0
+    assert b"megarl.rollout" not in (tmp_path / "rollouts/step_000005").read_bytes()
+
+
+def test_records_of_earlier_versions_are_read_but_code_in_them_is_not_run(tmp_path):
+    class Code:
+        def __reduce__(self):
+            return open, (str(tmp_path / "ran"), "w")
+
+    contents = [pickle.dumps((100 + i, sent), 5) for i, sent in enumerate([response(0), response(1), Code()])]
+    (tmp_path / "rollouts").mkdir()
+    records = (HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content for content in contents)
+    (tmp_path / "rollouts/step_000005").write_bytes(b"".join(records))
+    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    assert sorted(found) == [0, 1] and same(found[1], response(1)) and not (tmp_path / "ran").exists()
+
+
+def test_a_users_files_among_them_stay(killed):
+    planted = [killed / "rollouts" / name for name in ("notes_1", "step_best", "whole_9", "step_000001.bak", "a_b")]
+    for file in planted:
+        file.write_text("mine")
+    kept = KeptResponses(killed, print)
+    kept.of([Request([1], seed=1, due=99)], 1)
+    kept.close()
+    kept.forget_all()
+    assert {file: file.read_text() for file in (killed / "rollouts").iterdir()} == dict.fromkeys(planted, "mine")
