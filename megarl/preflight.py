@@ -16,7 +16,7 @@ from megarl.data.problems import Problem
 from megarl.data.prompts import Splits, load_splits
 from megarl.launcher import rank_count
 from megarl.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
-from megarl.models.family import architecture, read_hf_config
+from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.resume import check_inputs, check_run_folder
 from megarl.rewards.pool import RewardPool
 from megarl.types import Prompt, UserError
@@ -132,6 +132,12 @@ def check_model(config: Config, command: str) -> None:
     hf_config = read_hf_config(path)
     arch, files = architecture(hf_config), HuggingFaceFiles(path)
     files.check_names(arch, path)
+    if "tie_word_embeddings" in config_corrections(path):
+        print(
+            f"megarl: model.path={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
+            "values; like transformers, megarl does not tie them",
+            file=sys.stderr,
+        )
     if files.unread:
         print(f"megarl: model.path={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
     for file in model_files(path):

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
 from megarl.data.columns import Turn
-from megarl.files import read_json
+from megarl.models.generation import generation_settings, stop_tokens
 from megarl.types import UserError
 
 CLOCK = datetime(2024, 7, 26)  # the date that chat templates write: Llama 3's own default without a clock
@@ -111,12 +111,8 @@ def closing_tokens(data: DataConfig, tokenizer: Any) -> set[int]:
 
 
 def ends_of_turn(data: DataConfig, model: str | Path, tokenizer: Any) -> set[int]:
-    """Return the tokens that end the policy's turns: those of the model's files, and the chat template's."""
-    ends = {tokenizer.eos_token_id, *closing_tokens(data, tokenizer)}
-    for file in (Path(model) / "config.json", Path(model) / "generation_config.json"):
-        if file.is_file():
-            found = read_json(file).get("eos_token_id")
-            ends |= set(found) if isinstance(found, list) else {found}
+    """Return the tokens that end the policy's turns: where transformers stops, the tokenizer's and the template's."""
+    ends = {tokenizer.eos_token_id, *closing_tokens(data, tokenizer), *stop_tokens(generation_settings(model))}
     return ends - {None}
 
 

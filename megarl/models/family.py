@@ -12,6 +12,7 @@ from torch import Tensor
 from megarl.files import read_json, refuse_broken_links
 from megarl.models import gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
 from megarl.models.keys import Experts, check_keys, check_rope, check_sizes, check_values
+from megarl.models.weight_files import has_own_head
 from megarl.types import UserError
 
 MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3)
@@ -123,8 +124,13 @@ def read_hf_config(path: str | Path) -> Any:
     try:
         keys = read_json(folder / "config.json")
         if keys.get("auto_map"):
-            raise UserError("auto_map asks for code of the model's own, which is never run")
-        hf_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+            raise UserError(
+                "auto_map asks for code of the model's own, which is never run; remove it where transformers' own "
+                "class fits"
+            )
+        corrections = config_corrections(folder)
+        keys |= corrections
+        hf_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False, **corrections)
     except Exception as error:  # transformers raises a different type for each kind of bad value
         raise UserError(f"model.path={path}: config.json is not usable ({' '.join(str(error).split())})") from None
     if family := FAMILIES.get(hf_config.model_type):
@@ -133,6 +139,25 @@ def read_hf_config(path: str | Path) -> Any:
         except UserError as error:
             raise UserError(f"model.path={path}: {error}") from None
     return hf_config
+
+
+def config_corrections(path: str | Path) -> dict[str, Any]:
+    """Return the values that transformers loads a folder with, where they are not those of its config.json.
+
+    It loads a bare decoder, or a model of no named class, as a causal LM; and it unties an output layer that is stored
+    with other values than the embedding.
+    """
+    from transformers import CONFIG_MAPPING
+
+    keys, corrections = read_json(Path(path) / "config.json"), dict[str, Any]()
+    if (family := FAMILIES.get(str(keys.get("model_type")))) is None:
+        return corrections
+    defaults = CONFIG_MAPPING[family.model_type]
+    if keys.get("architectures") in (None, [], [defaults.__name__.removesuffix("Config") + "Model"]):
+        corrections["architectures"] = [family.architecture]
+    if keys.get("tie_word_embeddings", defaults().tie_word_embeddings) and has_own_head(Path(path)):
+        corrections["tie_word_embeddings"] = False
+    return corrections
 
 
 def architecture(hf_config: Any) -> Architecture:

@@ -31,6 +31,7 @@ READ = {
     "rope_scaling",
     "rope_theta",
     "tie_word_embeddings",
+    "transformers_weights",
     "vocab_size",
 }
 SIZES = (
@@ -132,8 +133,6 @@ class Family:
 def check_keys(config: Mapping[str, Any], family: Family) -> None:
     """Raises UserError for a key of a config.json that isn't understood, or has a value that isn't."""
     check_values(config, family)
-    if not config.get("architectures"):
-        raise UserError(f'config.json: architectures is missing; add "architectures": ["{family.architecture}"]')
     known = READ | _silent() | _fixed().keys() | family.fixed.keys() | {*family.read, *family.silent}
     for key, value in config.items():
         if key not in known and not key.startswith("_"):

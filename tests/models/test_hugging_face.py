@@ -163,15 +163,10 @@ def without(name):
 NORM = "model.norm.weight"
 # name -> (family, what is done to the folder, words of the refusal)
 REFUSED = {
-    "a head that contradicts its tie": (
-        "llama",
-        lambda f: change_tensors(f, lambda t: t | {HEAD: t[EMBEDDING] + 1e-6}),
-        "lm_head.weight differs from model.embed_tokens.weight, but config.json ties them",
-    ),
     "a tied head of another shape": (
         "llama",
         lambda f: change_tensors(f, lambda t: t | {HEAD: t[EMBEDDING][:50].clone()}),
-        "lm_head.weight differs",
+        "lm_head.weight has shape [50, 128], config.json implies [51, 128]",
     ),
     "no head": ("qwen2", without(HEAD), "lacks: lm_head.weight"),
     "no embedding": ("llama", without(EMBEDDING), "lacks: model.embed_tokens.weight"),
@@ -228,11 +223,12 @@ REFUSED = {
         "model-00001-of-00003.safetensors is a git-lfs pointer",
     ),
     "a pointer of the index": ("qwen2", lambda f: (shard(f), point(f / INDEX)), f"{INDEX} is a git-lfs pointer"),
-    "a model without its prefix": (
+    "a named file elsewhere": (
         "qwen2",
-        lambda f: change_tensors(f, lambda t: {name.removeprefix("model."): v for name, v in t.items()}),
-        "lacks: model.embed_tokens.weight",
+        lambda f: change_config(f, transformers_weights="../model.safetensors"),
+        "names ../model.safetensors, which is outside",
     ),
+    "a named pickle": ("qwen2", lambda f: change_config(f, transformers_weights="x.bin"), "neither a safetensors"),
     "a wrapper's prefix": (
         "qwen2",
         lambda f: change_tensors(f, lambda t: {f"module.{name}": v for name, v in t.items()}),
