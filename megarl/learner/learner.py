@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -42,7 +41,7 @@ from megarl.learner.routing import Routes, watch_routers
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.hugging_face import save_hf_model
+from megarl.models.hugging_face import export_model
 from megarl.models.weights import to_store
 from megarl.ops.linear import linear_logprob
 from megarl.types import Metrics
@@ -349,11 +348,7 @@ class Learner:
             save_adapters(folder.with_name("adapter"), self.policy.module, self.arch, lora, self.mesh, base)
         tensors = self.hf_weights()
         if self.mesh.rank == 0:
-            partial = folder.with_name(folder.name + ".partial")
-            for old in (partial, folder):  # so that a model found here is always this one
-                shutil.rmtree(old, ignore_errors=True)
-            save_hf_model(partial, self.config.model.path, to_store(tensors, self.arch), ends)
-            partial.rename(folder)
+            export_model(folder, self.config.model.path, to_store(tensors, self.arch), ends)
         else:
             list(tensors)
 
