@@ -15,7 +15,7 @@ from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 
 from megarl.config import LearnerConfig
 from megarl.learner import cpu
-from megarl.rank import START_SECONDS, has_torchrun, torchrun_store
+from megarl.rendezvous import init_process_group
 from megarl.types import UserError
 
 T = TypeVar("T")
@@ -61,13 +61,7 @@ class Mesh:
             torch.cuda.set_device(device_index(int(os.environ.get("LOCAL_RANK", 0)), torch.cuda.device_count()))
         self.device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
         if not dist.is_initialized():
-            backend = "nccl" if on_gpu else "gloo"
-            if "RANK" in os.environ:
-                if has_torchrun() and not torchrun_store(START_SECONDS):
-                    raise UserError(f"torchrun has ended on {os.environ['MASTER_ADDR']}; its output says why")
-                dist.init_process_group(backend, timeout=TIMEOUT)
-            else:  # a single process needs no rendezvous
-                dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1, timeout=TIMEOUT)
+            init_process_group("nccl" if on_gpu else "gloo", TIMEOUT)
         # Decisions and metrics are host data: they travel over gloo whatever the tensors use.
         self.control = dist.new_group(backend="gloo", timeout=TIMEOUT)
         if on_gpu:
