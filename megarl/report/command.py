@@ -7,7 +7,9 @@ import importlib.util
 import sys
 from pathlib import Path
 
-from megarl.files import path, writing
+from megarl.files import path, write_whole, writing
+from megarl.files.outputs import check_own
+from megarl.files.records import SIGNATURES
 from megarl.help import HelpFormatter
 from megarl.report.runs import Run, read_run
 from megarl.types import UserError
@@ -38,9 +40,10 @@ def main(arguments: list[str], program: str) -> None:
 
     runs = _read(list(dict.fromkeys(options.runs)))
     file = options.out or runs[0].folder / "report.html"
+    check_own(file, SIGNATURES["report.html"], "move it away, or name another with --out")
     text = page(runs)
     with writing(file, "or name another with --out"):
-        file.write_text(text, encoding="utf-8")
+        write_whole(file.resolve(), text)
     for run in runs:
         for remark in run.remarks:
             print(f"megarl: {remark}", file=sys.stderr)

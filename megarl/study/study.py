@@ -18,11 +18,12 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool)
     """Run a study, then report. Raises UserError before anything runs, RowsFailed after the report if rows failed."""
     if importlib.util.find_spec("matplotlib") is None:
         raise UserError("the plots of a study need matplotlib; pip install matplotlib")
+    from megarl.study.report import check_report, write_report
+
     chosen = load_study(path, scale, overrides)
+    check_report(chosen.folder)
     failures = [] if report_only else run_study(chosen)
     if report_only or len(failures) < len(chosen.rows):
-        from megarl.study.report import write_report
-
         print(f"report: {write_report(read_results(chosen))}")
     if failures:
         again = "run the same command again to retry: finished rows are skipped"
