@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from vllm.distributed import get_tensor_model_parallel_rank, get_tensor_model_parallel_world_size
+from vllm.distributed import get_tensor_model_parallel_rank
 from vllm.distributed.weight_transfer.base import (
     WeightTransferEngine,
     WeightTransferInitInfo,
@@ -18,8 +17,6 @@ from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 
 from megarl.rollout.transfer import WeightTransferError, checksum, map_file
 from megarl.rollout.witness import Witness
-
-FUSED_EXPERT = re.compile(r"(.*\.mlp\.experts)\.(\d+)\.(gate_up|down)_proj(_bias)?")  # the names in gpt-oss
 
 
 @dataclass
@@ -62,7 +59,6 @@ class SharedMemoryTransfer(WeightTransferEngine[Announced, BucketInfo]):
 
     def init_transfer_engine(self, init_info: Announced) -> None:
         self.shapes, self.tied = init_info.shapes, init_info.tied
-        self._take_experts_one_by_one()
         dtype: Any = self.model_config.dtype
         self.witness = Witness(self.model, dtype)
 
@@ -107,12 +103,7 @@ class SharedMemoryTransfer(WeightTransferEngine[Announced, BucketInfo]):
         tensors = {entry["name"]: self._tensor(memory, entry) for entry in update_info.entries}
         self.witness.arrived(tensors)
         model: Any = self.model
-        of_experts = {name: found for name in tensors if (found := FUSED_EXPERT.fullmatch(name))}
-        for name in model.load_weights((name, tensor) for name, tensor in tensors.items() if name not in of_experts):
-            # Up to vLLM 0.26, a part is missing in the names of experts.
-            self.loaded.add(name if name in self.parameters else name.replace(".experts.", ".experts.routed_experts."))
-        for name, found in of_experts.items():
-            self._load_expert(tensors[name], *found.groups())
+        self.loaded.update(model.load_weights(iter(tensors.items())))
         for name, source in self.tied.items():
             if source in tensors and name in self.parameters:
                 self._load(name, tensors[source])
@@ -127,11 +118,6 @@ class SharedMemoryTransfer(WeightTransferEngine[Announced, BucketInfo]):
 
     def shutdown(self) -> None:
         pass
-
-    @staticmethod
-    def trainer_send_weights(iterator: Any, trainer_args: Any) -> None:
-        """Abstract in the base class up to vLLM 0.26; here `Bucket` does the sending."""
-        raise NotImplementedError
 
     def _check_announced(self, name: str, shape: list[int]) -> None:
         if name not in self.shapes:
@@ -156,29 +142,6 @@ class SharedMemoryTransfer(WeightTransferEngine[Announced, BucketInfo]):
                 f"{len(untouched)} parameters were not written {untouched[:3]}"
             )
 
-    def _take_experts_one_by_one(self) -> None:
-        """Have the experts of gpt-oss loaded one by one: up to vLLM 0.26 its own loader takes all of a layer together,
-        and writes them into a place that reloading throws away."""
-        if any(map(FUSED_EXPERT.fullmatch, self.shapes)):
-            for layer in self.model.modules():
-                parameters, _ = get_layerwise_info(layer).restore_metadata
-                for name in parameters.keys() & {"w13_weight", "w13_bias", "w2_weight", "w2_bias"}:
-                    parameters[name].weight_loader = _put_expert  # type: ignore[attr-defined]
-
-    def _load_expert(self, tensor: torch.Tensor, experts: str, expert: str, part: str, bias: str | None) -> None:
-        """Load this rank's share of an expert's matrix [in, out], or of its bias."""
-        rank, ranks = get_tensor_model_parallel_rank(), get_tensor_model_parallel_world_size()
-        if part == "gate_up":
-            tensor = tensor.t().chunk(ranks)[rank]
-        elif not bias:
-            tensor = tensor.t().chunk(ranks, dim=1)[rank]
-        elif rank:  # the bias is added once, by rank 0
-            tensor = torch.zeros_like(tensor)
-        name = f"{experts}.routed_experts.{'w13' if part == 'gate_up' else 'w2'}_{'bias' if bias else 'weight'}"
-        parameter: Any = self.parameters[name]
-        parameter.weight_loader(parameter, tensor, int(expert))
-        self.loaded.add(name)
-
     def _load(self, name: str, tensor: torch.Tensor) -> None:
         """Load a parameter that vLLM's loader of a model skips, or writes into a place that reloading throws away: a
         tied layer, which gets a weight of its own in reloading (prepacked, on a CPU), or the sinks of gpt-oss."""
@@ -192,8 +155,3 @@ class SharedMemoryTransfer(WeightTransferEngine[Announced, BucketInfo]):
         dtype, shape = getattr(torch, entry["dtype"]), torch.Size(entry["shape"])
         data = memory[entry["offset"] : entry["offset"] + shape.numel() * dtype.itemsize]
         return data.to(self.device, copy=True).view(dtype).view(shape)
-
-
-def _put_expert(param: torch.Tensor, loaded_weight: torch.Tensor, expert: int) -> None:
-    """Copy an expert's weights into the parameter. vLLM counts what is loaded by the names of these arguments."""
-    param.data[expert].copy_(loaded_weight)
