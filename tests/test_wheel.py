@@ -1,13 +1,16 @@
 """What `pip install .` brings elsewhere: the wheel runs the quick start's checks without the checkout."""
 
+import ast
 import os
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[1]
 PROGRAM = """\
@@ -49,3 +52,19 @@ def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_a
     assert done.stdout.splitlines()[0] == str(installed / "megarl/__init__.py"), done.stderr
     assert (elsewhere / "quickstart.yaml").is_file() and done.returncode == 2
     assert "config file nowhere does not exist; megarl brings" in done.stderr and done.stderr.count("\n") == 1
+
+
+def test_every_package_that_megarl_imports_is_declared():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    asked = project["dependencies"] + [one for extra in project["optional-dependencies"].values() for one in extra]
+    declared = {Requirement(one).name.replace("-", "_") for one in asked}
+    imported = set()
+    for file in ROOT.glob("megarl/**/*.py"):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Import):
+                imported |= {alias.name.partition(".")[0] for alias in node.names}
+            elif isinstance(node, ast.ImportFrom) and not node.level:
+                imported.add(node.module.partition(".")[0])
+    packages = {"megatron": "megatron_core", "yaml": "pyyaml"}
+    needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
+    assert "torch" in needed and needed - declared == set()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
@@ -53,9 +54,15 @@ def locked(name):
     return [Requirement(line) for line in (ROOT / f"requirements-{name}.lock").read_text().splitlines()]
 
 
-def test_gpus_run_the_megatron_that_is_tested_here():
-    tested, used = ({str(one) for one in locked(name) if one.name == "megatron-core"} for name in ("cpu", "gpu"))
-    assert tested == used == {f"megatron-core=={version('megatron-core')}"}
+def test_gpus_run_the_versions_that_are_tested_here():
+    tested, used = (
+        {canonicalize_name(one.name).removesuffix("-cpu"): str(one.specifier).removesuffix("+cpu") for one in lock}
+        for lock in map(locked, ("cpu", "gpu"))
+    )
+    both = tested.keys() & used.keys()
+    assert {"torch", "vllm", "megatron-core", "transformers", "triton"} <= both
+    assert {name for name in both if tested[name] != used[name]} <= {"apache-tvm-ffi"}  # vLLM's GPU build pins it
+    assert used["megatron-core"] == f"=={version('megatron-core')}"
 
 
 def test_the_lock_pins_every_package_once_for_each_python():
