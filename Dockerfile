@@ -1,22 +1,35 @@
-# megarl on NVIDIA GPUs:  docker build -t megarl .  Then, with two or more GPUs, in the folder of your models and data:
-#   docker run --gpus all --shm-size=8g -v $PWD:/data -w /data megarl megarl train quickstart
+# megarl on NVIDIA GPUs; docs/install.md says how to run the image.
+#   docker build -t megarl .
+#   docker build -t megarl --build-arg APEX=COMMIT .     also compiles Apex at this commit or tag of NVIDIA/apex
 #
-# No image has been built from this file yet. pip has resolved requirements-gpu.lock for Python 3.12 on x86-64, and its
-# torch, vLLM, Transformer Engine and megatron-core have worked together on an H100 (docs/results/gpu).
-FROM nvidia/cuda:13.0.2-cudnn-devel-ubuntu24.04
+# The base has no cuDNN: torch brings its own, and Transformer Engine would mix the libraries of the two.
+FROM nvidia/cuda:13.0.2-devel-ubuntu24.04
 
+# Without libibverbs and its providers, NCCL falls back from InfiniBand or RoCE to TCP and prints no warning.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends g++ python3.12-dev python3.12-venv \
+        libibverbs1 ibverbs-providers ibverbs-utils librdmacm1t64 \
     && rm -rf /var/lib/apt/lists/* \
     && python3.12 -m venv /opt/venv
 ENV PATH=/opt/venv/bin:$PATH
 WORKDIR /megarl
 
-# Transformer Engine's extension comes last, because it is built against the installed torch.
+# Compiler processes of the two builds below.
+ARG MAX_JOBS=4
+
+# Transformer Engine's extension comes last: it is compiled against the installed torch, cuDNN and NCCL.
 COPY requirements-gpu.lock .
 RUN grep -v '^transformer-engine-torch==' requirements-gpu.lock > wheels.txt \
     && pip install --no-cache-dir --no-deps -r wheels.txt \
-    && pip install --no-cache-dir --no-deps --no-build-isolation -r requirements-gpu.lock
+    && NVTE_PYTORCH_FORCE_BUILD=TRUE NVTE_BUILD_USE_NVIDIA_WHEELS=1 \
+        pip install --no-cache-dir --no-deps --no-build-isolation -r requirements-gpu.lock
+
+ARG APEX=""
+ARG TORCH_CUDA_ARCH_LIST="8.0;9.0;10.0"
+RUN if [ -n "$APEX" ]; then \
+        APEX_CPP_EXT=1 APEX_CUDA_EXT=1 pip install --no-cache-dir --no-deps --no-build-isolation \
+            "https://github.com/NVIDIA/apex/archive/$APEX.tar.gz"; \
+    fi
 
 COPY pyproject.toml README.md LICENSE ./
 COPY megarl megarl

@@ -35,6 +35,10 @@ spec:
                   resources:
                     limits:
                       nvidia.com/gpu: 8
+                      rdma/rdma_shared_device_a: 1 # your cluster's name for its RDMA adapters; without them NCCL uses TCP
+                  securityContext:
+                    capabilities:
+                      add: [IPC_LOCK] # RDMA pins memory
                   volumeMounts:
                     - name: runs
                       mountPath: /runs

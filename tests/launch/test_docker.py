@@ -27,3 +27,10 @@ def test_the_gpu_lock_pins_once_what_megarl_asks_for_and_within_its_ranges():
 def test_all_that_the_image_copies_is_here():
     copied = re.findall(r"^COPY (.+) \S+$", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
     assert copied and all((ROOT / path).exists() for paths in copied for path in paths.split())
+
+
+def test_the_image_installs_by_the_commands_of_the_manual():
+    image = " ".join((ROOT / "Dockerfile").read_text().replace("\\\n", " ").replace("--no-cache-dir", "").split())
+    manual = (ROOT / "docs/install.md").read_text().partition("## GPUs")[2].split("```")[1].replace("\\\n", " ")
+    commands = [" ".join(line.split()) for line in manual.splitlines() if re.search("pip install|grep", line)]
+    assert len(commands) == 4 and [command for command in commands if command not in image] == []

@@ -25,3 +25,10 @@ def test_the_pods_run_torchrun_sh_with_variables_that_it_reads_and_that_fit_each
     assert variables["NNODES"] == str(nodes["completions"]) == str(nodes["parallelism"])
     name, network = jobset["metadata"]["name"], jobset["spec"]["network"]
     assert variables["MASTER_ADDR"] == f"{name}-{job['name']}-0-0.{network['subdomain']}"
+
+
+def test_the_pods_get_rdma_adapters_and_may_pin_memory_for_them():
+    (job,) = yaml.safe_load((LAUNCH / "kubernetes.yaml").read_text())["spec"]["replicatedJobs"]
+    (container,) = job["template"]["spec"]["template"]["spec"]["containers"]
+    assert any(name.startswith("rdma/") for name in container["resources"]["limits"])
+    assert "IPC_LOCK" in container["securityContext"]["capabilities"]["add"]
