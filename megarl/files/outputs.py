@@ -15,7 +15,7 @@ import secrets
 import shutil
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -96,9 +96,15 @@ def new_folder(out: Path) -> Iterator[Path]:
     `out` is absent or empty. It may be a symlink, a mount point or the working directory. Raises UserError.
     """
     real = check_new_folder(out)
-    with scratch(real if real.is_dir() else real.parent, real.name) as partial:
+    with scratch_for(real) as partial:
         yield partial
         move_into(partial, real)
+
+
+def scratch_for(folder: Path) -> AbstractContextManager[Path]:
+    """Return a scratch folder from which files can be renamed into `folder`, a real path that need not exist."""
+    _sweep(folder.parent, folder.name)
+    return scratch(folder if folder.is_dir() else folder.parent, folder.name)
 
 
 def move_into(source: Path, target: Path) -> None:

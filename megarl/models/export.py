@@ -12,7 +12,7 @@ from pathlib import Path
 from safetensors.torch import save_file
 from torch import Tensor
 
-from megarl.files.outputs import is_own, keep_beside, move_into, scratch
+from megarl.files.outputs import is_own, keep_beside, move_into, scratch_for
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
 LOADED = (".safetensors", ".json", ".jinja", ".model", "merges.txt", "vocab.txt")  # files that define a model
@@ -47,7 +47,7 @@ def exporting(folder: Path, stem: str = "model") -> Iterator[Path]:
     The user's files stay, including an edited model card. An edited file that defines the model is kept as a backup.
     """
     real = Path(os.path.realpath(folder))
-    with scratch(real if real.is_dir() else real.parent, real.name) as new:
+    with scratch_for(real) as new:
         yield new
         remove_weights(real, stem)
         for file in [path for path in new.rglob("*") if path.is_file()]:
