@@ -11,6 +11,7 @@ logs/            of the engines
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import time
@@ -24,7 +25,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from megarl.config import Config, dump_config
-from megarl.files import locked, write_whole, writing
+from megarl.files import locked, read_json, write_whole, writing
 from megarl.files.records import config_name
 from megarl.inputs import inputs
 from megarl.resume import HELD, check_is_folder, check_unclaimed, held_by, recorded_config
@@ -95,7 +96,7 @@ class EvaluationFolder:
         made_from, versions = inputs(self.config, model, {"data.eval": prompts}), package_versions()
         if rows:
             self._check_rows(rows, prompts)
-            self._check_record("inputs.json", made_from)
+            self._check_record("inputs.json", made_from, {"model.path/config.json": _as_formerly_converted(model)})
             if len(rows) < len(prompts):
                 self._check_record("versions.json", versions)
         kept = len(rows) if len(rows) == len(prompts) else len(rows) // batch * batch
@@ -217,7 +218,8 @@ class EvaluationFolder:
                     "text or answer; restore the data, or name another run.dir"
                 )
 
-    def _check_record(self, name: str, now: dict[str, str]) -> None:
+    def _check_record(self, name: str, now: dict[str, str], also: dict[str, str] | None = None) -> None:
+        """Raise UserError unless the record has the values `now`, or for a key of `also`, that value."""
         try:
             before = json.loads((self.folder / name).read_text(encoding="utf-8"))
             keys = [*now, *before.keys() - now.keys()]
@@ -227,7 +229,19 @@ class EvaluationFolder:
                 "checked; restore it, or name another run.dir"
             ) from None
         for key in keys:
-            _check_same(self.folder, key, now.get(key), before.get(key))
+            if not also or key not in also or before.get(key) != also[key]:
+                _check_same(self.folder, key, now.get(key), before.get(key))
+
+
+def _as_formerly_converted(model: Path) -> str:
+    """Return the fingerprint of config.json as earlier versions wrote it when they converted a checkpoint."""
+    try:
+        config = read_json(model / "config.json")
+    except UserError:  # it differs from any record
+        return ""
+    config["dtype"] = config.pop("torch_dtype", config.get("dtype"))
+    text = json.dumps(config, indent=2) + "\n"
+    return f"sha256 {hashlib.sha256(text.encode()).hexdigest()}"
 
 
 def check_continues(config: Config) -> None:

@@ -18,6 +18,7 @@ from megarl.data import arithmetic
 from megarl.data.prompts import load_prompts
 from megarl.evaluate import _with_room, results
 from megarl.evaluation_folder import EvaluationFolder, check_continues
+from megarl.files import fingerprint
 from megarl.models.find_model import find_model
 from megarl.preflight import check_run_folder
 from megarl.types import RewardStatus, Sample, SampleGroup, UserError
@@ -334,6 +335,20 @@ def test_the_lock_goes_with_its_holder_and_stays_with_a_child_that_inherits_it(e
     child.kill()
     child.wait()
     assert opened(config) == 14
+
+
+def test_a_checkpoints_evaluation_continues_from_when_conversion_renamed_torch_dtype(evaluation, copied, tmp_path):
+    model = shutil.copytree(MODEL, tmp_path / "model")
+    keys = json.loads((model / "config.json").read_text())
+    dtype = keys.pop("dtype")
+    (model / "config.json").write_text(json.dumps(keys | {"dtype": dtype}, indent=2) + "\n")
+    record = json.loads((copied / "inputs.json").read_text())
+    record["model.path/config.json"] = fingerprint(model / "config.json")
+    (copied / "inputs.json").write_text(json.dumps(record))
+    (model / "config.json").write_text(json.dumps({"torch_dtype": dtype} | keys))
+    assert opened(config_of(evaluation, copied), model=model) == 14
+    (model / "config.json").write_text(json.dumps({"torch_dtype": dtype} | keys | {"rms_norm_eps": 0.1}))
+    assert "model.path/config.json" in refusal(config_of(evaluation, copied), model=model)
 
 
 def test_a_model_may_lie_elsewhere_but_not_have_other_weights_or_another_tokenizer(evaluation, copied, tmp_path):
