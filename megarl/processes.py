@@ -7,7 +7,10 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -15,6 +18,8 @@ import psutil
 from megarl.rank import LAUNCHER_VARIABLES
 
 ROOT = Path(__file__).parents[1]  # the checkout, or the folder that megarl is installed in
+GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+SOCKET_FOLDER_BYTES = 64  # leaves room for a UUID
 
 
 def python_command(module: str, *arguments: str) -> list[str]:
@@ -55,6 +60,40 @@ def start_child(
             stderr=printed,
             start_new_session=start_new_session,
         )
+
+
+def without_proxy(host: str) -> dict[str, str]:
+    """Return the user's no_proxy and NO_PROXY with `host` added. Libraries read only one of the two, so one that is
+    unset gets the other's hosts."""
+    variables = {}
+    for name, other in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
+        hosts = os.environ.get(name) or os.environ.get(other, "")
+        variables[name] = "*" if hosts.strip() == "*" else ",".join(filter(None, [hosts, host]))  # * counts only alone
+    return variables
+
+
+def socket_folder() -> str:
+    """Return a folder for Unix sockets, whose paths have at most 107 bytes: TMPDIR, unless it is too long."""
+    folders = (tempfile.gettempdir(), "/tmp", "/dev/shm")
+    usable = (one for one in folders if len(os.fsencode(one)) <= SOCKET_FOLDER_BYTES and os.access(one, os.W_OK))
+    return next(usable, folders[0])
+
+
+def kill_tree(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Kill a child and its descendants, and wait up to `seconds` until they have freed their memory."""
+    deadline, family = time.monotonic() + seconds, []
+    if process.poll() is None:
+        with suppress(psutil.Error):
+            family = [child := psutil.Process(process.pid), *child.children(recursive=True)]
+    for member in family:
+        with suppress(psutil.Error):
+            member.kill()
+    for member in family:
+        with suppress(psutil.Error):
+            while member.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
+                time.sleep(0.01)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(max(deadline - time.monotonic(), 0))
 
 
 def describe_exit(code: int) -> str:
@@ -106,19 +145,23 @@ def memory_left() -> int:
 def cores() -> int:
     """Count the cores that this process and its children may use, at most the share of its control group."""
     counts = [len(os.sched_getaffinity(0))]
-    for file in _group_files("cpu.max", "cpu.max"):  # control groups of version 1 have no such file
-        time, _, period = _read(file).strip().partition(" ")
-        counts += [int(time) // int(period)] if time.isdigit() else []  # or "max"
+    for file in _group_files("cpu.max", "cpu.cfs_quota_us"):
+        quota, _, period = _read(file).strip().partition(" ")
+        period = period or _read(file.with_name("cpu.cfs_period_us")).strip()
+        counts += [int(quota) // int(period)] if quota.isdigit() and period.isdigit() else []  # or "max", or -1
     return max(min(counts), 1)
 
 
 def _group_files(version2: str, version1: str) -> Iterator[Path]:
     """Yield a file of this process's control group and of the groups around it, innermost first."""
-    for line in _read(Path("/proc/self/cgroup")).splitlines():
+    for line in _read(OWN_GROUPS).splitlines():
         _, controllers, name = line.split(":", 2)
-        if controllers not in ("", "memory"):
+        controller = version1.partition(".")[0]
+        if controllers and controller not in controllers.split(","):
             continue
-        root = Path("/sys/fs/cgroup", controllers)
+        root = GROUPS / controllers
+        if not root.is_dir():  # cpu,cpuacct may be mounted as cpu, or in another order with a link
+            root = GROUPS / controller
         for folder in (group := root / name.lstrip("/"), *group.parents):
             if folder.is_relative_to(root) and (file := folder / (version1 if controllers else version2)).exists():
                 yield file

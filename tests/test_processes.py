@@ -2,8 +2,11 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
+import tempfile
+import uuid
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,8 @@ from megarl.processes import (
     memory_limit,
     python_command,
     python_path,
+    socket_folder,
+    without_proxy,
 )
 
 SHADOWS = ("queue", "random", "types", "json", "select")
@@ -112,3 +117,54 @@ def test_cores_are_those_that_the_process_may_run_on():
         assert cores() == 1
     finally:
         os.sched_setaffinity(0, allowed)
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "expected"),
+    [
+        ("0::/job", {"job/cpu.max": "300000 100000"}, 3),
+        ("0::/job", {"job/cpu.max": "max 100000"}, 64),
+        (
+            "3:cpu,cpuacct:/a/b",
+            {"cpu,cpuacct/a/cpu.cfs_quota_us": "250000", "cpu,cpuacct/a/b/cpu.cfs_quota_us": "-1"},
+            2,
+        ),
+        ("3:cpuacct,cpu:/docker/1f\n0::/", {"cpu/cpu.cfs_quota_us": "400000"}, 4),  # a container sees its group as root
+        ("3:cpu:/\n2:cpuset:/", {"cpu/cpu.cfs_quota_us": "50000"}, 1),
+    ],
+)
+def test_cores_are_at_most_the_quota_of_a_cgroup_of_either_version(monkeypatch, tmp_path, groups, files, expected):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+        (tmp_path / name).with_name("cpu.cfs_period_us").write_text("100000\n")
+    (tmp_path / "own").write_text(groups)
+    monkeypatch.setattr("megarl.processes.GROUPS", tmp_path)
+    monkeypatch.setattr("megarl.processes.OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
+    assert cores() == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "lower", "upper"),
+    [
+        ({}, "here", "here"),
+        ({"NO_PROXY": "a,.b"}, "a,.b,here", "a,.b,here"),
+        ({"no_proxy": "a"}, "a,here", "a,here"),
+        ({"no_proxy": "a", "NO_PROXY": "b"}, "a,here", "b,here"),
+        ({"NO_PROXY": "*"}, "*", "*"),
+    ],
+)
+def test_the_users_hosts_stay_exempt_from_the_proxy(monkeypatch, given, lower, upper):
+    monkeypatch.setattr(os, "environ", given)
+    assert without_proxy("here") == {"no_proxy": lower, "NO_PROXY": upper}
+
+
+def test_a_socket_can_be_made_however_long_tmpdir_is(monkeypatch, tmp_path):
+    (long := tmp_path / ("x" * 100)).mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(long))
+    path = Path(socket_folder(), str(uuid.uuid4()))
+    with socket.socket(socket.AF_UNIX) as bound:
+        bound.bind(str(path))
+    assert path.is_socket()
+    path.unlink()

@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 from abc import ABC, abstractmethod
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,9 +16,11 @@ import torch
 from megarl.config import Config
 from megarl.machine import has_bf16_products
 from megarl.memory import LARGE_PAGES
+from megarl.models.family import config_corrections
 from megarl.phases import PROCESS
-from megarl.processes import describe_exit, start_child
+from megarl.processes import describe_exit, kill_tree, socket_folder, start_child
 from megarl.profiling import FOLDER
+from megarl.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.rollout.messages import Broken
 from megarl.rollout.transfer import BACKEND, WORKER_EXTENSION
 from megarl.stream import Stream
@@ -88,9 +89,7 @@ class LocalEngine(StreamEngine):
 
     def kill(self) -> None:
         self._stream.close()
-        self.process.kill()
-        with suppress(subprocess.TimeoutExpired):  # a GPU's driver may hold the process: the other engines go on
-            self.process.wait(KILL_SECONDS)
+        kill_tree(self.process, KILL_SECONDS)  # a GPU's driver may hold the process: the other engines go on
 
     async def _how_it_ended(self) -> str:
         try:
@@ -126,7 +125,9 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_LOGGING_COLOR": "0",
-        "VLLM_HOST_IP": "127.0.0.1",  # an engine stays on this machine, whose name may not resolve there
+        "VLLM_HOST_IP": LOOPBACK,  # an engine stays on one node, however many the run has
+        **loopback_interfaces(),
+        "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     }
     if torch.cuda.is_available():
@@ -215,6 +216,7 @@ def engine_options(config: Config) -> dict[str, Any]:
         "worker_extension_cls": WORKER_EXTENSION,
         "enforce_eager": config.rollout.enforce_eager or not on_gpu,
         "disable_log_stats": True,
+        "hf_overrides": config_corrections(config.model.path),
     }
     if config.run.profile_steps:
         folder = (Path(config.run.dir) / FOLDER).resolve()
@@ -227,7 +229,7 @@ def engine_options(config: Config) -> dict[str, Any]:
         options["gpu_memory_utilization"] = config.engine_share
         options["enable_sleep_mode"] = config.engines_sleep
         if config.learner.fp32_logits:  # else both sides' log-probs would differ by the rounding of bf16 logits
-            options["hf_overrides"] = {"head_dtype": "float32"}
+            options["hf_overrides"] |= {"head_dtype": "float32"}
     else:
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False

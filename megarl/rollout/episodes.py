@@ -26,7 +26,7 @@ from megarl.config import ENVIRONMENTS, Config
 from megarl.data.prompts import stable_hash
 from megarl.data.templates import Unwritable, chat_of, messages_behind
 from megarl.environments.messages import Begin, Begun, End, Failed, Generate, Over, Ping, Pong, Refused, Said, Say, Turn
-from megarl.processes import describe_exit, start_child
+from megarl.processes import describe_exit, start_child, without_proxy
 from megarl.rollout.messages import Request, Response, Sampling
 from megarl.rollout.pool import RolloutPool
 from megarl.rollout.reading import Reader
@@ -357,17 +357,13 @@ def start_process(
     """
     name = config.environment.name
     assert name
-    direct = {  # no proxy for an agent's endpoint, which is on this machine
-        variable: ",".join(filter(None, [os.environ.get(variable), "127.0.0.1"]))
-        for variable in ("no_proxy", "NO_PROXY")
-    }
     return start_child(
         "megarl.environments.worker",
         ENVIRONMENTS.get(name, name),
         files,
         connected=connected,
         log=log_path,
-        variables=direct,
+        variables=without_proxy("127.0.0.1"),  # an agent's endpoint is there
         start_new_session=True,
     )
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.processes import describe_exit
+from megarl.processes import describe_exit, kill_tree
 from megarl.rollout.background import Background
 from megarl.rollout.connection import Door, Invitation
-from megarl.rollout.engine import EngineDied, Here, Place, StreamEngine, start_worker
+from megarl.rollout.engine import KILL_SECONDS, EngineDied, Here, Place, StreamEngine, start_worker
 from megarl.rollout.messages import Ended, Kill, Launch, LoadBucket
 from megarl.rollout.transfer import content
 from megarl.stream import Stream
@@ -77,7 +77,7 @@ class Host:
             while process.poll() is None:
                 await asyncio.sleep(POLL_SECONDS)
         finally:
-            process.kill()
+            kill_tree(process, KILL_SECONDS)
             self._stream.send(Ended(number, f"its process {describe_exit(process.wait())}"))
 
 
