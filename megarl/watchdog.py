@@ -1,7 +1,7 @@
 """Ends a run that makes no more progress, and records where every rank stood.
 
 Rank 0 notices every stall, because it waits for whatever engine, worker or other rank is stuck. After too long without
-progress it creates RUN/logs/stalled, which makes each rank write its stacks there, and ends the run. A rank without
+progress it writes its stacks to RUN/logs/stalled, which makes each rank do so, and ends the run. A rank without
 stacks was unable to write them, for example because its process was stopped. Rank 0 itself is watched by the last rank,
 which is on another node if there are several, by a file that rank 0 touches.
 """
@@ -15,11 +15,13 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from megarl.files.outputs import remove_own
 from megarl.phases import LOOK_SECONDS, get_on, silence
 from megarl.rank import say_last_words
 
 ANSWER_SECONDS = 75.0  # for the other ranks' stacks: a network file system shows a new folder up to a minute later
 PAUSE_SECONDS = 10.0  # after a longer time between two looks, this process itself was stopped
+STACKS = r"rank_\d+\.(txt|partial)"
 STALLED = 3  # exit status
 
 
@@ -34,17 +36,14 @@ class Watchdog:
         if self._rank == 0:
             with suppress(OSError):
                 logs.mkdir(parents=True, exist_ok=True)
-        if self._rank == 0 and self._folder.is_dir():  # left by an earlier run
-            for file in self._folder.iterdir():
-                file.unlink()
-            self._folder.rmdir()
+            remove_own(self._folder, STACKS)  # of an earlier run
         threading.Thread(target=self._look, name="watchdog", daemon=True).start()
 
     def close(self) -> None:
         self._closed.set()
 
     def _look(self) -> None:
-        old = self._folder.is_dir()  # left by an earlier run, as another node may still see it
+        old = self._is_asked()  # left by an earlier run, as another node may still see it
         looked = time.monotonic()
         while not self._closed.wait(LOOK_SECONDS):
             paused, looked = time.monotonic() - looked > PAUSE_SECONDS, time.monotonic()
@@ -58,13 +57,17 @@ class Watchdog:
                 if silent > self._seconds:
                     self._end(f"{phase} has not got on for {silent:.0f} s")
                 continue
-            asked = self._folder.is_dir()
+            asked = self._is_asked()
             if asked and not old:
                 self._leave_stacks("at the same time:")
                 return
             old = asked
             if self._rank == self._ranks - 1 and (silent := self._silence_of_rank_0()) > self._seconds + ANSWER_SECONDS:
                 self._end(f"rank 0 has given no sign of life for {silent:.0f} s")
+
+    def _is_asked(self) -> bool:
+        """Return whether one of the two ranks that watch has found a stall."""
+        return any((self._folder / f"rank_{rank}.txt").exists() for rank in (0, self._ranks - 1))
 
     def _silence_of_rank_0(self) -> float:
         with suppress(OSError):

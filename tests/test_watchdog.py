@@ -9,7 +9,7 @@ import pytest
 from small_runs import write_config
 
 from megarl.processes import python_path
-from megarl.watchdog import STALLED
+from megarl.watchdog import STALLED, Watchdog
 
 pytestmark = pytest.mark.processes
 RANK = """
@@ -61,3 +61,12 @@ def test_a_run_ends_so_too(qwen2, tmp_path):
     assert done.returncode == 1
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("megarl: error:")]
     assert re.search(r"rank 0 [a-z ]+ has not got on for 5[45] s; no answer from rank 1; where every rank stood", line)
+
+
+def test_an_earlier_runs_stacks_are_removed_and_a_users_files_beside_them_stay(tmp_path):
+    (tmp_path / "stalled/notes").mkdir(parents=True)
+    for name in ("rank_0.txt", "mine.txt", "notes/rank_0.txt"):
+        (tmp_path / "stalled" / name).write_text("text")
+    Watchdog(tmp_path, seconds=600).close()
+    left = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*.txt")}
+    assert left == {"stalled/mine.txt", "stalled/notes/rank_0.txt"}

@@ -12,6 +12,7 @@ from statistics import mean
 
 from megarl.bars import RECENT, span
 from megarl.files import holder
+from megarl.files.records import config_file
 from megarl.models.find_checkpoint import complete_checkpoints, step_of
 from megarl.report.alarms import alarms
 from megarl.report.held_out import add_intervals
@@ -73,13 +74,14 @@ def read_status(folder: Path) -> Status:
 def _of_run(folder: Path, command: str, state: str) -> Status:
     run = read_so_far(folder)
     if not isinstance(planned := run.settings.get("run.steps"), int):
-        raise UserError(f"{folder / 'config.yaml'} is damaged, or not a run's: run.steps can't be read from it")
+        raise UserError(f"{config_file(folder)} is damaged, or not a run's: run.steps can't be read from it")
     steps = [row for row in run.rows if row["step"] > 0]
     step = int(steps[-1]["step"]) if steps else 0
     checkpoint = next(reversed(complete_checkpoints(folder / "checkpoints")), None)
     saved = step_of(checkpoint) if checkpoint else 0
     if state != "running":
-        exported = (folder / "hf").is_dir() or not run.settings.get("run.export")
+        cut_short = (folder / "hf/config.json").exists() and not any(folder.glob("hf/model*.safetensors"))
+        exported = ((folder / "hf").is_dir() and not cut_short) or not run.settings.get("run.export")
         if exported and planned == saved:
             state = "finished"
         elif (folder / "STOP").exists() and saved == step:
@@ -111,7 +113,8 @@ def _alarms(run: Run) -> list[str]:
     if any(alarm["metric"].startswith("eval/") for alarm in alarms(run)):
         add_intervals(run)  # which tell whether it is chance; only then, since they take reading the samples
     found = [f"{alarm['says']}. {alarm['try']}" for alarm in alarms(run)]
-    if (stalled := run.folder / "logs/stalled").is_dir():
+    stalled = run.folder / "logs/stalled"
+    if any(stalled.glob("rank_*.txt")) or (stalled.is_dir() and not any(stalled.iterdir())):  # empty on a full disk
         found.append(f"The run stalled. {stalled} says where every rank stood.")
     return found
 
@@ -124,7 +127,7 @@ def _evaluation(row: Metrics) -> Metrics:
 def _go_on(command: str, run: Run) -> str:
     folder, run_dir = run.folder, Path(str(run.settings.get("run.dir")))
     moved = [] if run_dir.resolve() == folder.resolve() else [f"run.dir={folder}"]
-    again = shlex.join(["megarl", command, str(folder / "config.yaml"), *moved, "--resume"])
+    again = shlex.join(["megarl", command, str(config_file(folder)), *moved, "--resume"])
     stop = folder / "STOP"
     return f"{shlex.join(['rm', str(stop)])} && {again}" if stop.exists() else again
 
