@@ -6,18 +6,23 @@ import re
 
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
+from megarl.rendezvous import LOOPBACK, on_one_node
 from megarl.types import Metrics, UserError
 
 
 class Exporter:
     """Exports reward/pass_rate as megarl_reward_pass_rate, and so on; megarl_step is the step of these metrics."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, address: str | None = None) -> None:
+        """Without an `address`, listen on loopback if the run has one node, else on all interfaces."""
         self._registry, self._gauges = CollectorRegistry(), dict[str, Gauge]()
         try:
-            self._server, _ = start_http_server(port, registry=self._registry)
-        except OSError as error:
-            raise UserError(f"run.prometheus_port={port} can't be opened: {error.strerror}; set another") from None
+            host = address or (LOOPBACK if on_one_node() else "0.0.0.0")
+            self._server, _ = start_http_server(port, host, self._registry)
+        except (OSError, UnicodeError) as error:
+            where = f" on run.prometheus_address={address}" if address else ""
+            why = getattr(error, "strerror", None) or "not an address"
+            raise UserError(f"run.prometheus_port={port} can't be opened{where}: {why}; set another") from None
 
     def update(self, step: int, metrics: Metrics) -> None:
         """Export the metrics of a step; those of an evaluation stay until the next evaluation."""

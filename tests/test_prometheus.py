@@ -3,6 +3,7 @@
 import socket
 import urllib.request
 
+import psutil
 import pytest
 
 from megarl.prometheus import Exporter
@@ -23,3 +24,14 @@ def test_the_last_steps_metrics_are_served():
     for line in ("megarl_step 2.0", "megarl_reward_pass_rate 0.5", "megarl_eval_avg_8 0.125"):
         assert f"\n{line}\n" in text
     assert "refused" not in text
+
+
+@pytest.mark.parametrize(("address", "expected"), [(None, "127.0.0.1"), ("127.0.0.2", "127.0.0.2")])
+def test_on_one_node_it_listens_on_loopback_or_where_it_is_told(address, expected):
+    def listening():
+        return {one.laddr for one in psutil.Process().net_connections("tcp") if one.status == "LISTEN"}
+
+    before, exporter = listening(), Exporter(0, address)
+    opened = listening() - before
+    exporter.close()
+    assert [one.ip for one in opened] == [expected]
