@@ -49,7 +49,6 @@ check_number NNODES 1 100000
 
 if ((NNODES == 1)); then
     rendezvous=(--standalone --local-addr=127.0.0.1)
-    [[ ! -e /sys/class/net/lo ]] || export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-lo} # the host's name may be unknown
 else
     NODE_RANK=${NODE_RANK:-${SLURM_NODEID:-}}
     MASTER_PORT=${MASTER_PORT:-29500}
@@ -79,6 +78,5 @@ check_number NPROC_PER_NODE 1 1000
 
 threads=$((cores / NPROC_PER_NODE)) # without GPUs, more than one thread per rank would compete for cores
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((gpus > 0 && threads > 1 ? threads : 1))}
-[[ -z $(trap -p HUP) ]] || rendezvous+=(--signals-to-handle=SIGTERM,SIGINT,SIGQUIT) # torchrun would undo nohup
-exec "$python" -m torch.distributed.run --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --max-restarts=0 \
+exec "$python" -m megarl.torchrun --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --max-restarts=0 \
     "${rendezvous[@]}" -m megarl.cli "$@"

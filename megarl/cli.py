@@ -19,11 +19,12 @@ from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
 from megarl.files import path, refusal
 from megarl.help import HelpFormatter
-from megarl.launcher import USER_ERROR, found_by_launch, launch
+from megarl.launcher import found_by_launch, launch
 from megarl.machine import raise_file_limit
 from megarl.preflight import check_run
 from megarl.rank import (
     LOST_A_RANK,
+    USER_ERROR,
     is_loss_of_a_rank,
     join_launcher,
     launched_by_megarl,
@@ -31,6 +32,7 @@ from megarl.rank import (
     say_last_words,
 )
 from megarl.resume import run_folder
+from megarl.stopping import Stopped, got_sigterm
 from megarl.types import UserError
 
 
@@ -62,6 +64,8 @@ def main(arguments: list[str] | None = None) -> None:
             COMMANDS[options.command](options)
     except UserError as error:
         _fail(str(error), USER_ERROR)
+    except Stopped as stopped:
+        sys.exit(stopped.status)
     except KeyboardInterrupt:
         _fail("interrupted", 130)
     except Exception as error:
@@ -71,7 +75,7 @@ def main(arguments: list[str] | None = None) -> None:
         if not expected and (why := refusal(error, getattr(options, "folder", None))):
             _fail(why, 1)
         status = LOST_A_RANK if is_loss_of_a_rank(error) else 1
-        if expected:
+        if expected or (status == LOST_A_RANK and got_sigterm()):
             _fail(str(error), status)
         _fail(f"{type(error).__name__}: {error}", status, traceback.format_exc())
 

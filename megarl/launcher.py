@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import signal
-import socket
 import sys
 import tempfile
 import uuid
@@ -16,13 +14,12 @@ from megarl.config import Config, LearnerConfig
 from megarl.machine import usable_gpus
 from megarl.memory import LARGE_PAGES
 from megarl.processes import cores, describe_exit, python_command, python_path
-from megarl.rank import LAST_WORDS, LOST_A_RANK
+from megarl.rank import LAST_WORDS, USER_ERROR
+from megarl.rendezvous import LOOPBACK, loopback_interfaces
+from megarl.stopping import TERMINATED, TIME_IS_UP, Stopped
 from megarl.types import UserError
-from megarl.watchdog import STALLED
 
-USER_ERROR = 2  # exit status of a rank that refused the user's input
 FOUND = "found"  # file beside the ranks' last words
-LOOPBACK = "127.0.0.1"  # this machine may be unable to resolve its own name
 
 
 class RunFailed(RuntimeError):
@@ -30,18 +27,16 @@ class RunFailed(RuntimeError):
 
 
 def launch(config: Config, arguments: list[str], found: Any) -> None:
-    """Run `megarl ARGUMENTS` on the config's number of ranks and wait for them. Raises UserError or RunFailed.
+    """Run `megarl ARGUMENTS` on the config's number of ranks and wait for them. Raises UserError or RunFailed,
+    and Stopped if they have saved because of SIGTERM or a time limit.
 
     Rank 0 gets `found`, which the caller has already read for it.
     """
-    import logging
+    from torch.distributed.elastic.multiprocessing import Std
+    from torch.distributed.launcher.api import LaunchConfig
 
-    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, Std
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+    from megarl.torchrun import RankLogs, run_ranks
 
-    for name in ("torch.distributed", "torch.distributed.elastic"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)
     gpus = usable_gpus()
     ranks = rank_count(config.learner, gpus)
     if gpus > ranks and config.learner.world_size is None:
@@ -56,36 +51,32 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
         max_nodes=1,
         nproc_per_node=ranks,
         run_id=uuid.uuid4().hex,
-        rdzv_backend="c10d",
-        rdzv_endpoint=f"{LOOPBACK}:0",
         local_addr=LOOPBACK,
         max_restarts=0,
         monitor_interval=0.5,
-        signals_to_handle="SIGTERM,SIGINT,SIGQUIT" + ",SIGHUP" * (signal.getsignal(signal.SIGHUP) != signal.SIG_IGN),
         # Rank 0 prints to the terminal, the others to files.
-        logs_specs=DefaultLogsSpecs(log_dir=str(logs), redirects={rank: Std.ALL for rank in range(1, ranks)}),
+        logs_specs=RankLogs(log_dir=str(logs), redirects={rank: Std.ALL for rank in range(1, ranks)}),
     )
     with tempfile.TemporaryDirectory() as last_words:
         os.environ |= python_path() | {LAST_WORDS: last_words}
         (Path(last_words) / FOUND).write_bytes(pickle.dumps(found))
         for name, value in rank_environment(ranks, gpus, cores()).items():
             os.environ.setdefault(name, value)
-        try:
-            elastic_launch(launch_config, sys.executable)(*python_command("megarl.cli", *arguments)[1:])
-        except ChildFailedError as error:
-            # A killed rank takes the others down within the same poll: blame the killed one.
-            rank, failure = min(error.failures.items(), key=lambda item: (_blame(item[1].exitcode), item[1].timestamp))
-            words = Path(last_words) / str(rank)
-            said = words.read_text() if words.exists() else None
-            if said:
-                sys.stderr.write(words.with_suffix(".details").read_text())
-            if failure.exitcode == USER_ERROR and said:
-                raise UserError(said) from None
-            resume = ", go on with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
-            why = f": {said}" if said else f" {describe_exit(failure.exitcode)}"
-            raise RunFailed(f"rank {rank}{why}; logs are in {logs}{resume}") from None
-        except SignalException as signalled:
-            raise KeyboardInterrupt(signalled.sigval.name) from None
+        failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])
+        if not failed:
+            return
+        rank, code = failed
+        words = Path(last_words) / str(rank)
+        said = words.read_text() if words.exists() else None
+        if code in (TERMINATED, TIME_IS_UP):
+            raise KeyboardInterrupt if said else Stopped(code)
+        if said:
+            sys.stderr.write(words.with_suffix(".details").read_text())
+        if code == USER_ERROR and said:
+            raise UserError(said)
+        resume = ", go on with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
+        why = f": {said}" if said else f" {describe_exit(code)}"
+        raise RunFailed(f"rank {rank}{why}; logs are in {logs}{resume}")
 
 
 def found_by_launch() -> Any:
@@ -110,19 +101,4 @@ def rank_environment(ranks: int, gpus: int, cores: int) -> dict[str, str]:
         environment = {"OMP_NUM_THREADS": str(max(cores // ranks, 1))}
     else:  # more threads than cores would compete
         environment = {"OMP_NUM_THREADS": "1", "GLIBC_TUNABLES": LARGE_PAGES}
-    if "lo" in (name for _, name in socket.if_nameindex()):
-        environment["GLOO_SOCKET_IFNAME"] = "lo"
-    return environment
-
-
-def _blame(exitcode: int) -> int:
-    """Return an exit code's place in the order of likely causes of a failure, 0 first.
-
-    0: refused input, or a stall, after which the ranks that stood still are killed; 1: a signal, except SIGTERM, which
-    the launcher itself sends; 2: an error; 3: the loss of another rank.
-    """
-    if exitcode in (USER_ERROR, STALLED):
-        return 0
-    if exitcode < 0 and exitcode != -signal.SIGTERM:
-        return 1
-    return 3 if exitcode in (LOST_A_RANK, -signal.SIGTERM) else 2
+    return environment | loopback_interfaces()

@@ -3,7 +3,7 @@
 MEGARL_FAILPOINT="rank 1 update 4" kills rank 1 when it begins the phase update for the fourth time.
 "engine 0.1 generation 9" kills rollout engine 0, in the first of its processes, before its ninth step of generation.
 "rank 1 update 4 stop" stops the process instead, as SIGSTOP does, and "rank 1 update 4 raise" raises an error in it.
-Several are separated by commas.
+"rank 1 update 4 term" sends it SIGTERM. Several are separated by commas.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def phase(name: str, total: int | None = None) -> Iterator[Phase]:
     _reached[name] += 1
     process = os.environ.get(PROCESS) or f"rank {os.environ.get('RANK', 0)}"
     reached, asked = f"{process} {name} {_reached[name]}", os.environ.get(VARIABLE, "").split(",")
-    for end, sent in (("", signal.SIGKILL), (" stop", signal.SIGSTOP)):
+    for end, sent in (("", signal.SIGKILL), (" stop", signal.SIGSTOP), (" term", signal.SIGTERM)):
         if reached + end in asked:
             os.kill(os.getpid(), sent)
     if f"{reached} raise" in asked:

@@ -36,7 +36,12 @@ RENDEZVOUS = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 FIRST_RESERVED_STEP = 0xFFFFFFF0  # from here on, Slurm's step numbers aren't srun's: salloc's shell, the batch script
 STORE_SECONDS = 2  # timeout for torchrun's store when this rank ends
 START_SECONDS = 60  # and when it starts
-LOST_A_RANK = 4  # exit status
+USER_ERROR, LOST_A_RANK = 2, 4  # exit statuses
+# What gloo, NCCL and the store say when a peer is gone. NCCL's other errors, such as its OOM, are this rank's own.
+_PEER_IS_GONE = re.compile(
+    r"gloo/transport|by peer|Broken pipe|Connection was likely closed|ncclRemoteError|remote process exited"
+    r"|closed by remote peer|NCCL communicator was aborted|collective operation timeout"
+)
 RANK_0_SECONDS = 5
 
 
@@ -58,6 +63,8 @@ def join_launcher() -> bool:
         leave_launcher()  # so that this process reports the error: there are no other ranks
         raise
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # Megatron's overlap needs one queue
+    if "PYTORCH_ALLOC_CONF" not in os.environ:  # micro-batches of varying size would fragment GPU memory
+        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
     if "TORCHELASTIC_RUN_ID" in os.environ:  # also set by `launch`, which uses torchrun
         end_with_parent()
     return True
@@ -152,7 +159,7 @@ def first_host(nodes: str) -> str:
 def is_loss_of_a_rank(error: BaseException) -> bool:
     """Return whether this error is what a rank gets when another rank has ended."""
     alone = int(os.environ.get("WORLD_SIZE") or 1) == 1
-    return not alone and bool(re.search(r"gloo/transport|NCCL|by peer|Broken pipe", str(error)))
+    return not alone and bool(_PEER_IS_GONE.search(str(error)))
 
 
 def has_torchrun() -> bool:
@@ -192,7 +199,8 @@ def _speaks_first() -> bool:
         return True
     if has_torchrun():
         store = torchrun_store(STORE_SECONDS)
-        return store is None or store.add("megarl/last_words", 1) == 1
+        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+        return store is None or store.add(f"megarl/last_words/{attempt}", 1) == 1
     if os.environ["RANK"] != "0":
         time.sleep(RANK_0_SECONDS)
     return True

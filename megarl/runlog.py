@@ -20,6 +20,7 @@ from megarl.bars import Bars
 from megarl.config import Config, dump_config
 from megarl.data.prompts import stable_hash
 from megarl.files import write_whole
+from megarl.files.records import config_name
 from megarl.memory import give_back, gpu_used
 from megarl.phases import Watch, phase
 from megarl.resume import set_aside
@@ -58,7 +59,7 @@ class RunLog:
             return
         self._watch = Watch(self.say)
         versions = json.dumps(package_versions(), indent=2) + "\n"
-        records = {"config.yaml": dump_config(config), "versions.json": versions}
+        records = {config_name(self.folder): dump_config(config), "versions.json": versions}
         if aside := set_aside(self.folder, start, records):
             self.say(f"how this run came to step {start}, and what lay beyond it, is in {aside}")
             if (aside / "versions.json").is_file() and (aside / "versions.json").read_text() != versions:
@@ -92,13 +93,13 @@ class RunLog:
         if config.run.prometheus_port:
             from megarl.prometheus import Exporter
 
-            self._exporter = Exporter(config.run.prometheus_port)
+            self._exporter = Exporter(config.run.prometheus_port, config.run.prometheus_address)
         if self.console.is_interactive:
             self._live.start()
 
     @property
     def stop_requested(self) -> bool:
-        """Whether a person, or a batch script near its time limit, has put a file STOP into the run folder."""
+        """Whether there is a file STOP in the run folder."""
         return self.stop_file.exists()
 
     @contextmanager
@@ -137,18 +138,31 @@ class RunLog:
         self._metrics.write(json.dumps({"step": step, **metrics}) + "\n")
         self._metrics.flush()
         os.fsync(self._metrics.fileno())  # before the checkpoint that relies on it
-        for name, value in metrics.items():
-            self._board.add_scalar(name, value, step)
-        if self._wandb:
-            self._wandb.log({"step": step, **metrics})
-        if self._exporter:
-            self._exporter.update(step, metrics)
+        self._publish(step, metrics)
         if rollout:
             self.samples(f"step_{step:06d}", [*rollout.groups, *rollout.replaced])
         if step and self._live.is_started:
             self._bars.end_step(step, metrics["time/step"], in_short(metrics))
         elif step:
             self.console.print(f"step {step}/{self._steps}  {in_short(metrics)}")
+
+    def amend(self, step: int, metrics: Metrics) -> None:
+        """Add metrics to the record of a step that an earlier process has run."""
+        if not self._leads:
+            return
+        rows = [row | metrics if row["step"] == step else row for row in self.recorded()]
+        self._metrics.close()
+        write_whole(self.folder / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in rows))
+        self._metrics = (self.folder / "metrics.jsonl").open("a")
+        self._publish(step, metrics)
+
+    def _publish(self, step: int, metrics: Metrics) -> None:
+        for name, value in metrics.items():
+            self._board.add_scalar(name, value, step)
+        if self._wandb:
+            self._wandb.log({"step": step, **metrics})
+        if self._exporter:
+            self._exporter.update(step, metrics)
 
     def recorded(self) -> list[Metrics]:
         """Return the metrics of all recorded steps, including those before a resume; empty on ranks other than 0."""

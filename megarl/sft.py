@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ from megarl.models.find_checkpoint import step_of
 from megarl.profiling import Profiler
 from megarl.runlog import RunLog
 from megarl.speed import speed_metrics
+from megarl.stopping import Stop
 
 
 def _without_reference(config: Config) -> Config:
@@ -35,12 +37,16 @@ def _without_reference(config: Config) -> Config:
 def sft(config: Config, problems: Splits, resume: bool = False) -> None:
     """Maximise the log-likelihood of data.train's responses; prompts_per_step demonstrations a step. Collective.
 
-    `problems` are used on rank 0, which sends each rank its demonstrations of a step.
+    `problems` are used on rank 0, which sends each rank its demonstrations of a step. Raises Stopped after a save
+    because of SIGTERM or a time limit.
     """
     hf_config = read_hf_config(config.model.path)
     mesh, store, checkpoint = join_run(config, resume)
     done = step_of(checkpoint) if checkpoint else 0
-    with RunLog(config, leads=mesh.rank == 0, start=done) as log:
+    with (
+        Stop(Path(config.run.dir), Path(config.model.path), mesh) as stop,
+        RunLog(config, leads=mesh.rank == 0, start=done) as log,
+    ):
         chosen: Demonstrations | None = None
         if mesh.rank == 0:
             chosen = Demonstrations(config, load_tokenizer(config.model.path), problems["train"])
@@ -49,10 +55,16 @@ def sft(config: Config, problems: Splits, resume: bool = False) -> None:
         if checkpoint:
             log.say(f"resuming from {checkpoint}")
             store.load(checkpoint, learner.stored)
+
+        def save(done: int) -> None:
+            with log.phase("checkpoint"):
+                store.write(done, learner.stored, config.model.path, {})
+
         log.take_times()
-        stop, alarms = False, Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
+        saved, alarms = done, Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
         profiler = Profiler(config, mesh.rank, lambda on: None)  # there are no engines
-        while done < config.run.steps and not stop:
+        stop.catch_sigterm()
+        while done < config.run.steps:
             profiler.begin(done + 1)
             batch = build_demonstration_batch(chosen.at_step(done)) if chosen else None
             with log.phase("update"):
@@ -61,21 +73,26 @@ def sft(config: Config, problems: Splits, resume: bool = False) -> None:
             metrics = update_metrics(SFT, updates, mesh, alarms.max_norm)
             metrics |= alarms.look(metrics, updates) | memory_of_ranks(mesh)
             done += 1
-            stop = mesh.broadcast(log.stop_requested)
-            last = stop or done == config.run.steps
-            if save := last or config.run.is_due(done, config.run.checkpoint_every):
-                with log.phase("checkpoint"):
-                    store.write(done, learner.stored, config.model.path, {})
+            last = done == config.run.steps
+            if last or config.run.is_due(done, config.run.checkpoint_every):
+                save(saved := done)
             metrics |= log.take_times()
             log.step(done, metrics | speed_metrics(learner, updates, metrics["time/update"]))
-            store.commit(wait=last or not save)
+            store.commit(wait=saved < done)
+            if stop.after_step(metrics, last):
+                break
+        if saved < done:
+            save(done)
+        store.commit(wait=True)
         profiler.end()
-        if done < config.run.steps:
-            log.say(f"stopped by {log.stop_file} after step {done}; remove it and go on with --resume")
+        if stop.reason:
+            log.say(stop.message(done))
         elif config.run.export:
             learner.export(log.folder / "hf")
             log.say(f"trained model: {log.folder}/hf")
+    mesh.barrier()  # a rank that exits with a status ends the others
     mesh.close()
+    stop.exit()
 
 
 class Demonstrations:

@@ -15,6 +15,7 @@ from megarl.config import Config
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
+from megarl.files import read_json
 from megarl.learner.agreement import probe_agreement, probe_policy, step_agreement
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
@@ -29,22 +30,29 @@ from megarl.profiling import Profiler
 from megarl.rollout.source import RolloutSource
 from megarl.runlog import RunLog, summary
 from megarl.speed import speed_metrics
+from megarl.stopping import Stop
 from megarl.types import Metrics
 
 
 def train(config: Config, problems: Splits, resume: bool = False) -> None:
-    """Run `config` to its last step on rank 0's problems. Collective. Raises UserError before anything is generated."""
+    """Run `config` to its last step on rank 0's problems. Collective.
+
+    Raises UserError before anything is generated, and Stopped after a save because of SIGTERM or a time limit.
+    """
     started = time.time()
     hf_config = read_hf_config(config.model.path)
     mesh, store, checkpoint = join_run(config, resume)
     start = step_of(checkpoint) if checkpoint else 0
     recipe, tokenizer = config.recipe, load_tokenizer(config.model.path)
     ends = ends_of_turn(config.data, config.model.path, tokenizer)  # for the trained model's files
-    if checkpoint and start == config.run.steps:
+    # The metrics of a step that was saved without waiting for its evaluation.
+    unevaluated: Metrics | None = read_json(checkpoint / "state.json").get("unevaluated") if checkpoint else None
+    if checkpoint and start == config.run.steps and unevaluated is None:
         _export_again(config, hf_config, mesh, store, checkpoint)
         return
 
     with (
+        Stop(Path(config.run.dir), Path(config.model.path), mesh) as stop,
         RunLog(config, leads=mesh.rank == 0, start=start) as log,
         RolloutSource(config, mesh, problems, tokenizer, manifest(architecture(hf_config)), log) as source,
     ):
@@ -52,6 +60,7 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
         mesh.wait_for_rank_0()
         source.claim_memory()
         learner = Learner(config, recipe, hf_config, mesh, temperature=config.rollout.temperature)
+        source.give_up = stop.now
 
         def sync_weights(version: int) -> None:
             with log.phase("weight_sync"), learner.at_rest():
@@ -60,8 +69,15 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
         def evaluate(done: int) -> Metrics:
             with learner.at_rest():
                 groups = source.evaluate(learner.weight_rounds)
+            if stop.reason:
+                return {}
             log.samples(f"eval_{done:06d}", groups or [])
             return (evaluation_metrics(groups) if groups else {}) | probe_policy(config, learner, groups)
+
+        def save(done: int) -> None:
+            state = {"evaluations": evaluations, "kl_coef": learner.kl_coef, "retired": source.retired}
+            with log.phase("checkpoint"):
+                store.write(done, learner.stored, config.model.path, state | {"unevaluated": unevaluated}, ends)
 
         evaluations: dict[str, Metrics] = {"before": {}, "after": {}}
         if resume and not checkpoint:
@@ -75,14 +91,23 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
         if not checkpoint and config.data.eval:
             evaluations["before"] = evaluate(0)
             log.step(0, evaluations["before"])
+        if unevaluated is not None:
+            evaluations["after"] = evaluate(start)
+            log.amend(start, evaluations["after"])
+            learner.end_step(start, unevaluated)
+            unevaluated = None
         log.take_times()
-        done, alarms = start, Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
+        done = saved = start
+        alarms = Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
         profiler = Profiler(config, mesh.rank, source.profile)
 
+        stop.catch_sigterm()  # from here on there may be something to save
         for step in range(start, config.run.steps):
             profiler.begin(step + 1)
             with learner.at_rest():
                 rollout = source.next_rollout(step, learner.weight_rounds)
+            if stop.reason:
+                break
             kept = None
             if rollout:
                 credit = credit_groups(recipe, rollout.groups, config.rollout.max_response_tokens)
@@ -103,28 +128,32 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
             if rollout:
                 metrics |= sample_metrics(rollout, learned.plan, step)
             done = step + 1
-            sync_weights(done)
+            if not stop.now():
+                sync_weights(done)
 
-            last, stop = done == config.run.steps, mesh.broadcast(log.stop_requested)
+            last = done == config.run.steps
             if config.data.eval and (last or config.run.is_due(done, config.run.evaluate_every)):
-                evaluations["after"] = evaluate(done)
-                metrics |= evaluations["after"]
-            learner.end_step(done, metrics)
-            save = last or stop or config.run.is_due(done, config.run.checkpoint_every)
-            if save:
-                with log.phase("checkpoint"):
-                    state = {"evaluations": evaluations, "kl_coef": learner.kl_coef, "retired": source.retired}
-                    store.write(done, learner.stored, config.model.path, state, ends)
+                if not stop.reason:
+                    evaluations["after"] = evaluate(done)
+                    metrics |= evaluations["after"]
+                unevaluated = dict(metrics) if stop.reason else None
+            if unevaluated is None:
+                learner.end_step(done, metrics)
+            if last or config.run.is_due(done, config.run.checkpoint_every):
+                save(saved := done)
             metrics |= memory_of_ranks(mesh, learner.lent_bytes) | log.take_times()
             log.step(done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
             # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
-            store.commit(wait=last or stop or not save)
-            if stop:
+            store.commit(wait=saved < done)
+            if stop.after_step(metrics, last):
                 break
+        if saved < done:
+            save(done)
+        store.commit(wait=True)
         profiler.end()
 
-        if done < config.run.steps:
-            log.say(f"stopped by {log.stop_file} after step {done}; remove it and go on with --resume")
+        if stop.reason:
+            log.say(stop.message(done))
         else:
             if config.run.export:
                 with log.phase("export"):
@@ -132,7 +161,9 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
             if mesh.rank == 0:
                 samples, seconds = log.total("samples/generated"), time.time() - started
                 log.show(summary(config, evaluations["before"], evaluations["after"], samples, seconds, start))
+    mesh.barrier()  # a rank that exits with a status ends the others
     mesh.close()
+    stop.exit()
 
 
 def _export_again(config: Config, hf_config: Any, mesh: Mesh, store: CheckpointStore, checkpoint: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from megarl.processes import python_command, python_path
-from megarl.rank import check_rendezvous, first_host, join_launcher, srun_variables
+from megarl.rank import check_rendezvous, first_host, is_loss_of_a_rank, join_launcher, srun_variables
 from megarl.types import UserError
 
 TASK = {
@@ -169,3 +169,28 @@ def test_torchruns_ranks_say_once_what_every_one_of_them_refuses(tmp_path):
     said = [line for line in done.stderr.splitlines() if line.startswith("megarl: error: ")]
     assert done.returncode and len(said) == 1, done.stderr
     assert "learner.world_size=3 is not a multiple of tensor_model_parallel_size" in said[0]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [({}, "expandable_segments:True"), ({"PYTORCH_ALLOC_CONF": "a"}, None), ({"PYTORCH_CUDA_ALLOC_CONF": "b"}, "b")],
+)
+def test_a_rank_has_expandable_segments_unless_the_user_sets_up_the_allocator(monkeypatch, given, expected):
+    monkeypatch.setattr(os, "environ", {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "a", "MASTER_PORT": "1"} | given)
+    assert join_launcher() and os.environ.get("PYTORCH_CUDA_ALLOC_CONF") == expected
+
+
+@pytest.mark.parametrize(
+    ("message", "lost"),
+    [
+        ("NCCL error in: NCCLUtils.cpp:94, unhandled cuda error\nLast error:\nCuda failure 2 'out of memory'", False),
+        ("NCCL error in: NCCLUtils.cpp:94, invalid usage\nDuplicate GPU detected", False),
+        ("NCCL error: unhandled system error\nError while creating shared memory segment /dev/shm/nccl-x", False),
+        ("NCCL error: remote process exited or there was a network error\nncclRemoteError", True),
+        ("NCCL communicator was aborted on rank 1", True),
+        ("[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:4242", True),
+    ],
+)
+def test_nccls_own_errors_are_not_the_loss_of_another_rank(monkeypatch, message, lost):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    assert is_loss_of_a_rank(RuntimeError(message)) is lost

@@ -127,6 +127,23 @@ def test_a_killed_run_resumes_to_the_uninterrupted_one(uninterrupted, tmp_path):
     assert all(torch.equal(resumed[name], expected[name]) for name in expected)
 
 
+@pytest.mark.full
+def test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_one(uninterrupted, tmp_path):
+    """In a rollout, on one rank alone; in an update; in the last evaluation, after which the reference would move."""
+    for failpoint, step in (("rank 1 rollout 2 term", 1), ("rank 0 update 2 term", 3), ("rank 0 evaluate 1 term", 4)):
+        variables = os.environ | {"MEGARL_FAILPOINT": failpoint}
+        again = command(tmp_path, *RESUMED, "--resume")
+        done = subprocess.run(again, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=900)
+        assert done.returncode == 130 and "Traceback" not in done.stderr, done.stdout + done.stderr
+        assert f"stopped by SIGTERM after step {step}, which is saved" in done.stdout
+        assert (tmp_path / "checkpoints/LATEST").read_text().strip() == f"step_{step:06d}"
+    assert "eval/prompts" not in metrics(tmp_path)[4] and not (tmp_path / "hf").exists()
+    run(tmp_path, *RESUMED, "--resume")
+    assert metrics(tmp_path) == metrics(uninterrupted)
+    found, expected = (load_file(folder / "hf/model.safetensors") for folder in (tmp_path, uninterrupted))
+    assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
+
+
 def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends(tmp_path):
     tmp_path.mkdir(exist_ok=True)
     (tmp_path / "STOP").touch()

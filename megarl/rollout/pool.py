@@ -114,9 +114,13 @@ class RolloutPool(Fleet):
             raise RolloutError("no complete weights: the engines serve nothing before a weight update succeeds")
         return self.background.start(coroutine)
 
+    def has_news(self, future: Future[Any], seconds: float | None = None) -> bool:
+        """Wait up to `seconds`; return whether the future is done or a restarted engine needs weights."""
+        return bool(wait([future, self._stale_again], seconds, "FIRST_COMPLETED").done)
+
     def is_done(self, future: Future[Any]) -> bool:
         """Wait for the future; return False if a restarted engine needs weights before it is done."""
-        wait([future, self._stale_again], return_when="FIRST_COMPLETED")
+        self.has_news(future)
         return future.done()
 
     def run(self, coroutine: Any, weights: Callable[[], Tensors] | None = None) -> Any:

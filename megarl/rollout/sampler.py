@@ -23,6 +23,7 @@ from megarl.rollout.kept import KeptResponses
 from megarl.rollout.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.pool import RolloutPool
 from megarl.rollout.reading import Reader
+from megarl.stopping import got_sigterm
 from megarl.types import Prompt, Sample, SampleGroup
 
 
@@ -88,7 +89,8 @@ class Sampler:
 
         def finish(i: int, response: Response) -> None:
             arrive(places[i], response)
-            self.kept.keep(asked[i], response)
+            if not (self.episodes and got_sigterm()):  # which may have killed the episode's tools
+                self.kept.keep(asked[i], response)
 
         if self.episodes:
             answers = await self.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)

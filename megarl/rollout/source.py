@@ -32,6 +32,7 @@ from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 # (size, packers) -> the learner's weights, in rounds of about `size` bytes for each rank that packs; collective.
 Weights = Callable[[int, set[int]], Iterable[Tensors]]
 RESENT = 1  # how often refused weights are sent again
+POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
 
 
 class Ranks(copies.Ranks, Protocol):
@@ -62,6 +63,9 @@ class RolloutSource:
         self.config, self.ranks, self.log = config, ranks, log
         self.sampler: Sampler | None = None
         self.retired: dict[str, int] = {}  # id of a prompt that recipe.retire_at has retired -> at which step
+        # Collective; if it returns True, a wait for samples ends with None, and nothing more can be sampled.
+        self.give_up: Callable[[], bool] = lambda: False
+        self._given_up = self._closed = False
         self._version: int | None = None  # of the weights served
         self._steps: dict[int, _Asked] = {}  # requested and not learned from yet
         self._probe: _Asked | None = None
@@ -161,6 +165,8 @@ class RolloutSource:
             rollout: Rollout | None = self._result(self._steps.pop(step, None), weights, advance)
             probe: list[SampleGroup] | None = self._result(self._probe, weights) if schedule.max_staleness else None
         self._sleep()
+        if self._given_up:
+            return None
         if self.sampler and rollout:
             rollout.probe = probe or []
             check_staleness(rollout, step, schedule.max_staleness)
@@ -201,7 +207,9 @@ class RolloutSource:
     def _sleep(self) -> None:
         """Put the engines to sleep after they have generated, before a rank takes its GPU again."""
         if self.config.engines_sleep:
-            if self.sampler:
+            if self._given_up:  # engines can't sleep in the middle of a response
+                self._close(wait=True)
+            elif self.sampler:
                 self.sampler.pool.sleep()
             self.ranks.barrier()
 
@@ -222,25 +230,37 @@ class RolloutSource:
                 self._steps[step] = _Asked(sampler, partial(sample, step))
 
     def _result(self, asked: _Asked | None, weights: Weights, advance: Callable[[int], object] | None = None) -> Any:
-        """Return the result of what rank 0 has requested; None on other ranks."""
-        while not self.ranks.broadcast(asked and asked.is_done(advance)):
-            assert self._version is not None
-            self._update_weights(weights, self._version)
-        return asked and asked.future.result()
+        """Return the result of what rank 0 has requested; None on other ranks, and if the wait is given up."""
+        while not self._given_up:
+            news, done = self.ranks.broadcast(asked and asked.poll(advance))
+            if self.give_up():
+                self._given_up = True
+            elif done:
+                return asked and asked.future.result()
+            elif news:
+                assert self._version is not None
+                self._update_weights(weights, self._version)
+        return None
+
+    def _close(self, wait: bool) -> None:
+        """End this rank's engines; with `wait`, a host does so only when rank 0 no longer needs them."""
+        if not self._closed:
+            self._closed = True
+            if self.sampler:
+                self.sampler.close()
+            if self._host:
+                self._host.close(wait)
 
     def __enter__(self) -> RolloutSource:
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
-        if self.sampler:
-            untrustworthy = isinstance(error, type) and issubclass(error, Untrustworthy)
-            if untrustworthy:  # before closing: the launcher ends this process soon after another rank has ended
-                self.sampler.kept.forget_all()
-            self.sampler.close()
-            if untrustworthy:  # also what has arrived meanwhile
-                self.sampler.kept.forget_all()
-        if self._host:
-            self._host.close(wait=error is None)
+        untrustworthy = isinstance(error, type) and issubclass(error, Untrustworthy)
+        if self.sampler and untrustworthy:  # first: the launcher ends this process soon after another rank has ended
+            self.sampler.kept.forget_all()
+        self._close(wait=error is None)
+        if self.sampler and untrustworthy:  # also what has arrived meanwhile
+            self.sampler.kept.forget_all()
         for bucket in self._buckets:
             bucket.close()
         if self._copies:
@@ -255,12 +275,13 @@ class _Asked:
         self._advance: Callable[[int], object] | None = None
         self.future = sampler.pool.start(sample(self._arrive))
 
-    def is_done(self, advance: Callable[[int], object] | None) -> bool:
-        """Wait for the result; return False if an engine needs weights before it is there."""
+    def poll(self, advance: Callable[[int], object] | None) -> tuple[bool, bool]:
+        """Wait briefly; return whether there is news (the result, or an engine that needs weights), and whether the
+        result is there."""
         self._advance = advance
         if advance:
             advance(self._arrived)
-        return self._pool.is_done(self.future)
+        return self._pool.has_news(self.future, POLL_SECONDS), self.future.done()
 
     def _arrive(self) -> None:
         self._arrived += 1

@@ -310,7 +310,8 @@ def told(error: Exception) -> str:
 
 def main() -> None:
     end_with_parent()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides when to stop
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the parent decides when to stop
+        signal.signal(number, signal.SIG_IGN)
     connection = Connection(int(sys.argv[1]))
     status = 0  # os._exit skips vLLM's own teardown, which can hang when the parent is gone
     try:

@@ -12,6 +12,7 @@ import subprocess
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import NoReturn
 
 from rich.console import Console
 from rich.live import Live
@@ -22,12 +23,22 @@ from megarl.config import dump_config
 from megarl.files import locked, write_whole
 from megarl.preflight import check_run
 from megarl.processes import python_command, python_path
-from megarl.resume import check_inputs
+from megarl.resume import check_inputs, check_unclaimed
+from megarl.stopping import (
+    EXIT_SECONDS,
+    STOP_FILES,
+    TERMINATED,
+    TIME_IS_UP,
+    Stopped,
+    job_end,
+    stop_files,
+)
 from megarl.study.config import Row, Study
 from megarl.types import UserError
 
 POLL_SECONDS = 0.5
-STOP_SECONDS = 60  # time that an interrupted row gets to end by itself
+STOP_SECONDS = 1800  # for an interrupted row to save; Ctrl-C again kills it
+FIRST_STEP_SECONDS = 1800  # at most, for a row to start and finish a step
 
 
 @dataclass(frozen=True)
@@ -40,7 +51,10 @@ class Outcome:
 
 
 def run_study(study: Study) -> list[str]:
-    """Run every row that has not finished; return one line for each that failed."""
+    """Run every row that has not finished; return one line for each that failed.
+
+    Raises Stopped if a STOP file, SIGTERM or the job's time limit ends the study first.
+    """
     console = Console(highlight=False, soft_wrap=True)
     pending = [row for row in study.rows if not is_finished(row)]
     skipped = len(study.rows) - len(pending)
@@ -50,8 +64,16 @@ def run_study(study: Study) -> list[str]:
     _check(study, pending)
     failures = []
     with locked(study.folder, "study.dir", "a study") as lock:
+        usual = 0.0
         for position, row in enumerate(pending):
-            outcome = _run(row, lock, Progress(study, pending[position:], console))
+            if usual and time.time() + min(usual, FIRST_STEP_SECONDS) + EXIT_SECONDS > job_end():
+                _stop(study, TIME_IS_UP, console)
+            if position and _stop_file(study):
+                _stop(study, 0, console)
+            outcome, status = _run(row, lock, Progress(study, pending[position:], console))
+            if status in (TIME_IS_UP, TERMINATED) or (status == 0 and not outcome.finished and _stop_file(study)):
+                _stop(study, status, console)
+            usual = outcome.seconds
             if outcome.finished:
                 end = "finished" + _result(row)
             else:
@@ -60,6 +82,17 @@ def run_study(study: Study) -> list[str]:
             progress = Progress(study, pending[position + 1 :], console)
             console.print(f"{progress.count(row)}  {row.name}  {end}  {span(outcome.seconds)}; {progress.times()}")
     return failures
+
+
+def _stop_file(study: Study) -> Path | None:
+    return next((file for file in stop_files(study.folder) if file.exists()), None)
+
+
+def _stop(study: Study, status: int, console: Console) -> NoReturn:
+    causes = {TIME_IS_UP: "before the job's time limit", TERMINATED: "by SIGTERM"}
+    cause = causes.get(status) or f"by {_stop_file(study)}, which must be removed"
+    console.print(f"the study is stopped {cause}; the same command continues it", markup=False)
+    raise Stopped(status)
 
 
 def is_finished(row: Row) -> bool:
@@ -122,6 +155,8 @@ def _check(study: Study, pending: list[Row]) -> None:
         functions = config.reward.name, config.recipe.advantage, config.recipe.token_objective
         read = str((config.model, config.data, functions))
         try:
+            if row in pending:
+                check_unclaimed(row.folder, "study")
             if firsts.get(row.recipe) is row:
                 check_run(config, "train", resume=True)
             if (row.folder / "inputs.json").is_file():
@@ -130,8 +165,9 @@ def _check(study: Study, pending: list[Row]) -> None:
             raise UserError(f"{row.name}: {error}") from None
 
 
-def _run(row: Row, lock: int, progress: Progress) -> Outcome:
-    """Make one attempt at a row. On an interrupt, end the row's process and raise KeyboardInterrupt."""
+def _run(row: Row, lock: int, progress: Progress) -> tuple[Outcome, int]:
+    """Make one attempt at a row; also return its exit status. On an interrupt, end the row's process and raise
+    KeyboardInterrupt."""
     before = read_outcome(row)
     earlier = before.seconds if before else 0.0
     row.folder.mkdir(parents=True, exist_ok=True)
@@ -145,7 +181,7 @@ def _run(row: Row, lock: int, progress: Progress) -> Outcome:
         # the study's lock, so that no second study starts beside a row that outlives a killed study.
         process = subprocess.Popen(
             command,
-            env=os.environ | python_path(),
+            env=os.environ | python_path() | {STOP_FILES: "\n".join(map(str, stop_files(progress.study.folder)))},
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
@@ -154,14 +190,16 @@ def _run(row: Row, lock: int, progress: Progress) -> Outcome:
         error: str | None = "interrupted"
         try:
             _wait(process, row, progress, begun_at, started)
-            error = None if process.returncode == 0 else _last_error(log, process.returncode)
-            if error is None and last_step(row) < row.config.run.steps:
-                error = f"stopped after step {last_step(row)} of {row.config.run.steps}"
+            status, steps = process.returncode, row.config.run.steps
+            if status in (TIME_IS_UP, TERMINATED) or (status == 0 and last_step(row) < steps):
+                error = f"stopped after step {last_step(row)} of {steps}"
+            else:
+                error = _last_error(log, status) if status else None
         finally:
             _end(process)
             outcome = Outcome(error is None, earlier + time.monotonic() - started, error)
             write_whole(row.folder / "row.json", json.dumps(asdict(outcome)) + "\n")
-    return outcome
+    return outcome, process.returncode
 
 
 def _wait(process: subprocess.Popen[bytes], row: Row, progress: Progress, begun_at: int, started: float) -> None:
@@ -184,7 +222,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.terminate()  # not an interrupt, which background jobs of scripts ignore
         try:
             process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
+        except (subprocess.TimeoutExpired, KeyboardInterrupt):
             process.kill()  # its ranks die with it
             process.wait()
 

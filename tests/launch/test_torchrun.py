@@ -1,4 +1,5 @@
 import contextlib
+import ipaddress
 import json
 import os
 import random
@@ -121,6 +122,60 @@ def test_two_nodes_train_as_one_does(config, qwen2, port, tmp_path):
     for name in before:
         assert actual[name].equal(expected[name]), name
         assert not actual[name].equal(before[name]), f"{name} was not trained"
+
+
+def open_beyond_loopback(process: subprocess.Popen[bytes]) -> list[str]:
+    family = [top := psutil.Process(process.pid), *top.children(recursive=True)]
+    listening = [one.laddr.ip for member in family for one in member.net_connections("tcp") if one.status == "LISTEN"]
+    assert listening
+    return [ip for ip in listening if not ipaddress.ip_address(ip.removeprefix("::ffff:")).is_loopback]
+
+
+def wait_for_a_step(process: subprocess.Popen[bytes], log: Path) -> None:
+    wait_until(lambda: "step 1/" in log.read_text() or process.poll() is not None, seconds=ENGINES_TIMEOUT_S)
+    assert process.poll() is None, log.read_text()[-4000:]
+
+
+def test_one_node_listens_on_loopback_only_and_saves_on_sigterm(config, tmp_path):
+    run, log = tmp_path / "run", tmp_path / "log"
+    settings = ["run.steps=1000000", "run.checkpoint_every=1000000"]
+    torchrun = start("sft", str(config), f"run.dir={run}", *settings, log=log, NPROC_PER_NODE=2)
+    try:
+        wait_for_a_step(torchrun, log)
+        assert open_beyond_loopback(torchrun) == []
+    finally:
+        torchrun.terminate()
+        assert finish(torchrun) == [130], log.read_text()[-4000:]
+    assert (run / "checkpoints/LATEST").read_text() == f"step_{len(metrics_of(run)):06d}\n"
+    assert "stopped by SIGTERM" in log.read_text() and "Traceback" not in log.read_text()
+
+
+@pytest.mark.full
+def test_an_engine_of_two_processes_listens_on_loopback_only_and_bears_a_long_tmpdir(qwen2, port, tmp_path):
+    rollout = {"max_response_tokens": 24, "tensor_parallel_size": 2}
+    config, log = write_config(tmp_path, qwen2, 10_000, rollout=rollout), tmp_path / "log"
+    (long := tmp_path / ("x" * 150)).mkdir()
+    arguments = ["train", str(config), f"run.dir={tmp_path}/run", f"run.prometheus_port={port}"]
+    torchrun = start(*arguments, log=log, TMPDIR=long)
+    try:
+        wait_for_a_step(torchrun, log)
+        assert open_beyond_loopback(torchrun) == []
+    finally:
+        for process in psutil.Process(torchrun.pid).children(recursive=True):  # as Slurm does
+            process.terminate()
+        assert finish(torchrun) == [130], log.read_text()[-4000:]
+    assert "which is saved" in log.read_text() and "Traceback" not in log.read_text()
+
+
+@pytest.mark.full
+def test_torchruns_restart_after_a_killed_rank_finishes_the_run(config, tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    settings = [f"run.dir={tmp_path}", "run.steps=5", "run.checkpoint_every=1", "--resume"]
+    command = [*torchrun, "--nproc-per-node=2", "--max-restarts=3", "-m", "megarl.cli", "sft", config, *settings]
+    variables = os.environ | {"MEGARL_FAILPOINT": "rank 1 update 5"}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=ENGINES_TIMEOUT_S)
+    assert done.returncode == 0 and done.stdout.count("resuming from") == 1, done.stdout + done.stderr
+    assert len(metrics_of(tmp_path)) == 5
 
 
 def test_ranks_end_with_the_torchrun_that_started_them(config, tmp_path):

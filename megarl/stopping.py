@@ -1,0 +1,191 @@
+"""Stopping a run before its last step, with a checkpoint: on a STOP file, on SIGTERM, or before Slurm's time limit."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+
+from megarl.models.find_checkpoint import step_folders
+from megarl.types import Metrics
+
+STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line
+END_TIME = "SLURM_JOB_END_TIME"
+TIME_IS_UP, TERMINATED = 75, 130  # exit statuses; 75 is EX_TEMPFAIL
+RECENT_STEPS = 10  # the slowest of them predicts the next
+STEP_FACTOR, SAVE_FACTOR = 1.25, 2.0  # safety factors on measured times; a save is also hashed and flushed
+EXIT_SECONDS = 30.0  # for all processes to end and the job to be requeued
+# Until a save has been measured: weights and Adam moments are 7 times a bf16 model, written at 500 MB/s.
+SECONDS_PER_MODEL_BYTE, LONGEST_GUESS = 7 / 500e6, 900.0
+_sigterms: list[int] = []  # not an Event, whose lock a second signal could deadlock on
+
+
+class Reason(IntEnum):
+    """Why a run stops. The highest reason of any rank counts."""
+
+    NONE = 0
+    FILE = 1
+    TIME_LIMIT = 2
+    SIGTERM = 3
+
+
+class Stopped(Exception):  # noqa: N818
+    """The run has saved and is to be resumed. It has said so; the command exits with `status`."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"stopped with status {status}")
+        self.status = status
+
+
+class Ranks(Protocol):
+    """The part of the learner's mesh that is needed here."""
+
+    rank: int
+
+    def max(self, values: torch.Tensor) -> torch.Tensor: ...
+
+
+class Stop:
+    """Decides, alike on all ranks, when the loop stops. Use as a context manager."""
+
+    def __init__(self, run: Path, model: Path, ranks: Ranks) -> None:
+        self.reason = Reason.NONE
+        self._files, self._ranks = stop_files(run), ranks
+        self._budget = TimeBudget(run / "checkpoints", model) if ranks.rank == 0 else None
+        self._handler: Any = None
+
+    def catch_sigterm(self) -> None:
+        """Take SIGTERM as a request to save. Until this call, it ends the process at once."""
+        if threading.current_thread() is threading.main_thread():
+            self._handler = signal.signal(signal.SIGTERM, lambda number, _: _sigterms.append(number))
+
+    def now(self) -> bool:
+        """Return whether to save without waiting for the engines. Collective."""
+        late = self._budget is not None and not self._budget.fits_update()
+        return self._agree(Reason.TIME_LIMIT if late else Reason.NONE)
+
+    def after_step(self, metrics: Metrics, last: bool) -> bool:
+        """Return whether to stop instead of going on to the next step, or after the `last` to the export. `metrics` has
+        this step's times. Collective."""
+        reason = Reason.NONE
+        if self._budget:
+            self._budget.record(metrics)
+            if not last and any(file.exists() for file in self._files):
+                reason = Reason.FILE
+            elif not (self._budget.fits_update() if last else self._budget.fits_step()):
+                reason = Reason.TIME_LIMIT
+        return self._agree(reason)
+
+    def message(self, done: int) -> str:
+        """Return why the run has stopped after step `done`."""
+        if self.reason is Reason.FILE:
+            file = next((file for file in self._files if file.exists()), self._files[0])
+            return f"stopped by {file} after step {done}; remove it and go on with --resume"
+        cause = "by SIGTERM" if self.reason is Reason.SIGTERM else "before the job's time limit"
+        return f"stopped {cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
+
+    def exit(self) -> None:
+        """Raise Stopped, unless a STOP file is the reason: no scheduler should restart such a run."""
+        if self.reason > Reason.FILE:
+            raise Stopped(TERMINATED if self.reason is Reason.SIGTERM else TIME_IS_UP)
+
+    def _agree(self, reason: Reason) -> bool:
+        own = max(self.reason, Reason.SIGTERM if got_sigterm() else reason)
+        self.reason = Reason(int(self._ranks.max(torch.tensor([int(own)]))))
+        return self.reason is not Reason.NONE
+
+    def __enter__(self) -> Stop:
+        _sigterms.clear()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._handler is not None:
+            signal.signal(signal.SIGTERM, self._handler)
+
+
+class TimeBudget:
+    """What still fits into a Slurm job, by the measured times of steps and saves.
+
+    Everything fits until a step is done: a job that stopped earlier would be requeued forever without progress.
+    """
+
+    def __init__(self, checkpoints: Path, model: Path) -> None:
+        self._checkpoints, self._end = checkpoints, job_end()
+        self._steps: deque[Metrics] = deque(maxlen=RECENT_STEPS)
+        size = sum(file.stat().st_size for file in model.glob("*.safetensors"))
+        self._guess = min(size * SECONDS_PER_MODEL_BYTE, LONGEST_GUESS)
+        self._blocked = self._save = 0.0  # seconds that a save has blocked the loop, and that all of it takes
+
+    def record(self, metrics: Metrics) -> None:
+        self._steps.append(metrics)
+        self._blocked = max(self._blocked, metrics.get("time/checkpoint", 0.0))
+        if self._end < math.inf:
+            self._save = max(self._blocked, write_seconds(self._checkpoints) or self._guess)
+
+    def fits_step(self) -> bool:
+        """Return whether another step and a save fit."""
+        return self._fits("time/evaluate", "time/checkpoint")
+
+    def fits_update(self) -> bool:
+        """Return whether the learner's part of a step and a save fit."""
+        return self._fits("time/evaluate", "time/checkpoint", "time/rollout")
+
+    def _fits(self, *without: str) -> bool:
+        if not self._steps:
+            return True
+        work = max(step["time/step"] - sum(step.get(name, 0.0) for name in without) for step in self._steps)
+        needed = STEP_FACTOR * work + SAVE_FACTOR * self._save + EXIT_SECONDS
+        if time.time() + needed > self._end:  # the limit may have been extended
+            self._end = _ask_slurm() or self._end
+        return time.time() + needed <= self._end
+
+
+def write_seconds(checkpoints: Path) -> float | None:
+    """Return how long the newest checkpoint took to write, also in an earlier job; None if there is none.
+
+    Saves run in the background, so this is the time from the checkpoint's first file to its last shard.
+    """
+    with suppress(OSError, IndexError, ValueError):
+        newest = step_folders(checkpoints)[-1]
+        last = max(shard.stat().st_mtime for shard in newest.rglob("*.distcp"))
+        return max(last - (newest / "state.json").stat().st_mtime, 0.0)
+    return None
+
+
+def job_end() -> float:
+    """Return the Unix time at which Slurm ends this job; infinity without Slurm or without a limit."""
+    given = os.environ.get(END_TIME, "")  # since Slurm 23.02; a container may have this, but no squeue
+    return float(given) if given.isdecimal() and int(given) else _ask_slurm() or math.inf
+
+
+def _ask_slurm() -> float | None:
+    job = os.environ.get("SLURM_JOB_ID", "")
+    if task := os.environ.get("SLURM_ARRAY_TASK_ID"):  # one task's job id is also that of the whole array
+        job = f"{os.environ.get('SLURM_ARRAY_JOB_ID', job)}_{task}"
+    if not job:
+        return None
+    command, variables = ["squeue", "--noheader", f"--jobs={job}", "--format=%e"], {"SLURM_TIME_FORMAT": "%s"}
+    with suppress(OSError, ValueError, subprocess.TimeoutExpired):  # no squeue, or no limit
+        return float(int(subprocess.run(command, env=os.environ | variables, capture_output=True, timeout=10).stdout))
+    return None
+
+
+def stop_files(folder: Path) -> list[Path]:
+    """Return the files that ask the run or study in `folder` to stop."""
+    return [folder / "STOP", *map(Path, os.environ.get(STOP_FILES, "").splitlines())]
+
+
+def got_sigterm() -> bool:
+    """Return whether this rank has been sent SIGTERM. Slurm sends it to graders and environments too, so results that
+    arrive afterwards can't be trusted."""
+    return bool(_sigterms)
