@@ -3,20 +3,22 @@
 #
 #   sbatch --nodes=2 --gpus-per-node=8 --time=24:00:00 launch/slurm.sbatch train configs/x.yaml key=value ...
 #
-# Submit from the checkout, on a file system that every node sees. Arguments are megarl's own; train and sft also get
-# --resume, so they continue from the run's latest checkpoint if there is one. The run folder is run.dir from the
-# arguments (not from the config), else runs/<job name>-<job id>; set run.dir to continue the run in a later job.
-# Environment variables, all optional, with their defaults in brackets:
+# The checkout and the working directory (sbatch --chdir) must be on a file system that every node sees. Arguments are
+# megarl's own; train and sft also get --resume, so they continue from the run's latest checkpoint if there is one. The
+# run folder is run.dir from the arguments (not from the config), else runs/<job name>-<job id>; set run.dir to continue
+# the run in a later job. Environment variables, all optional, with their defaults in brackets:
 #   NPROC_PER_NODE  ranks per node (its allocated GPUs, or all that it has; 1 without GPUs)
 #   MASTER_ADDR     where rank 0 listens (the allocation's first node)
 #   MASTER_PORT     its port (15000-29999, from the job id)
 #   SRUN_OPTIONS    more options for srun, for example for a container
 #
-# Slurm sends USR1 300 s before the time limit, to this script only: torchrun would die of it and leave its ranks
-# behind. The script creates the file STOP in the run folder; megarl finishes its step, saves and exits with 0; the job
-# is requeued and continues from that checkpoint. If a step and a save take longer, send the signal earlier
-# (sbatch --signal=B:USR1@900). To stop a run for good, create STOP yourself: the run saves and isn't requeued. An
-# evaluation is requeued at once, and continues after the results that it has saved.
+# The job takes whole nodes with all their memory (--exclusive --mem=0). For part of a node, submit with
+#   sbatch --oversubscribe --gpus-per-node=2 --cpus-per-task=24 --mem=200G ...
+#
+# megarl saves and exits when its next step would not fit before the time limit, and on SIGTERM; this script then
+# requeues the job. As a fallback, Slurm sends it USR1 300 s before the limit, which makes it create the file STOP in
+# the run folder. To stop a run for good, create STOP yourself: the run saves and isn't requeued. An evaluation is
+# requeued at USR1, and continues after the results that it has saved.
 #SBATCH --job-name=megarl
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
@@ -31,25 +33,85 @@ fail() {
     echo "slurm.sbatch: $*" >&2
     exit 2
 }
+log() { echo "$(date -Is) $*"; }
 [[ -n ${SLURM_JOB_ID:-} ]] || fail "submit it with sbatch"
 (($# > 0)) || fail "no command; try: sbatch launch/slurm.sbatch train configs/x.yaml"
-cd "$SLURM_SUBMIT_DIR"
-[[ -x launch/torchrun.sh ]] || fail "no launch/torchrun.sh in $PWD; submit from the checkout"
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=..., srun would not pass on what is exported below
 
+job=$SLURM_JOB_ID # in an array, one task's id is also that of the whole array
+[[ -z ${SLURM_ARRAY_TASK_ID:-} ]] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+job_field() { SLURM_TIME_FORMAT=%s scontrol show job "$job" 2>/dev/null | sed -n "s/^\(.* \)\?$1=//p" || true; }
+job_word() { job_field "$1" | awk 'NR == 1 { print $1 }'; }
+
+# Slurm runs a copy of this file.
+for root in "${root:-}" "$(dirname "${BASH_SOURCE[0]}")/.." "$(job_field Command | sed 's,/launch/slurm.*,,')" \
+    "$PWD" "${SLURM_SUBMIT_DIR:-}" ""; do
+    [[ -z $root || ! -x $root/launch/torchrun.sh ]] || break
+done
+[[ -n $root ]] || fail "no launch/torchrun.sh beside this script or in $PWD; submit it from the checkout"
+root=$(cd "$root" && pwd)
+
+command=$1 arguments=("$@")
+[[ $command == study ]] && key=study.dir || key=run.dir
 run_dir=runs/$SLURM_JOB_NAME-$SLURM_JOB_ID
 for argument in "$@"; do
-    [[ $argument == run.dir=* ]] && run_dir=${argument#run.dir=}
+    [[ $argument == "$key"=* ]] && run_dir=${argument#"$key"=}
 done
-run_dir=${run_dir/#\~\//$HOME/}                 # no shell expands ~ there, but megarl does
-[[ $run_dir == /* ]] || run_dir=$PWD/$run_dir # also valid in a container
-arguments=("$@")
-[[ $1 == train || $1 == sft || $1 == eval ]] && arguments+=("run.dir=$run_dir")
-[[ $1 == train || $1 == sft ]] && arguments+=(--resume)
+[[ $run_dir != \~/* ]] || run_dir=~/${run_dir#\~/} # no shell expands ~ there, but megarl does
+[[ $run_dir == /* ]] || run_dir=$PWD/$run_dir      # also valid in a container
+[[ $command == train || $command == sft || $command == eval ]] && arguments+=("run.dir=$run_dir")
+[[ $command == train || $command == sft ]] && arguments+=(--resume)
 mkdir -p "$run_dir"
-rm -f "$run_dir/STOP" # an earlier request to stop is done; this start must go on
+
+# This script's own STOP is empty and dated 1970. A user's touch makes it the user's.
+stop_file=$run_dir/STOP
+[[ $command != study ]] || export MEGARL_STOP_FILES=$stop_file # the study's folder may be its config's
+remove_own_stop() { [[ $(stat -c %Y:%s "$stop_file" 2>/dev/null) != 1:0 ]] || rm -f "$stop_file"; }
+remove_own_stop
+if [[ -e $stop_file ]]; then
+    submitted=$(job_word SubmitTime)
+    [[ $submitted =~ ^[0-9]+$ ]] || submitted=$(date +%s)
+    if ((${SLURM_RESTART_COUNT:-0} > 0 || $(stat -c %Y "$stop_file") > submitted)); then
+        log "stopped by $stop_file; submit the job again to continue"
+        exit 0
+    fi
+    mv --backup=numbered "$stop_file" "$stop_file.old"
+    log "$stop_file is older than this job: renamed to STOP.old"
+fi
+
+requeued=false
+requeue() {
+    local state
+    state=$(job_word JobState)
+    if ! $requeued && [[ ${state:-RUNNING} == RUNNING ]]; then # else Slurm has cancelled, preempted or requeued it
+        requeued=true
+        log "$1"
+        scontrol requeue "$job"
+    fi
+}
+saved() { stat -c %s "$run_dir/problems.jsonl" 2>/dev/null || echo 0; } # size of what an evaluation has saved
+saved_before=$(saved)
+again=$run_dir/.requeue-$SLURM_JOB_ID-$$ # exists if the command is to be continued
+time_is_up=false
+# shellcheck disable=SC2317  # called by the trap
+near_time_limit() {
+    if [[ $command == eval ]] && (($(saved) == saved_before)); then
+        log "time limit is near, and no problem was finished: give it more time, or a lower eval.problems_per_batch"
+    elif [[ $command == eval ]]; then # an evaluation saves its results as it goes
+        requeue "time limit is near: requeueing"
+    elif [[ ! -e $stop_file ]]; then
+        time_is_up=true
+        log "time limit is near: asking megarl to save and stop"
+        touch -d @1 "$stop_file"
+    fi
+}
+trap near_time_limit USR1
+terminated=false
+trap 'terminated=true' TERM # if this script ended, Slurm would kill the tasks while they save
+trap 'rm -f "$again"; remove_own_stop' EXIT
 
 export NNODES=${LEARNER_NODES:-$SLURM_JOB_NUM_NODES} # launch/slurm_ray.sbatch keeps the other nodes for engines
-ranks=${NPROC_PER_NODE:-${SLURM_GPUS_ON_NODE:-}} # if Slurm doesn't know of GPUs, torchrun.sh counts them
+ranks=${NPROC_PER_NODE:-${SLURM_GPUS_ON_NODE:-}}     # if Slurm doesn't know of GPUs, torchrun.sh counts them
 [[ -z $ranks ]] || export NPROC_PER_NODE=$ranks
 if [[ -z ${MASTER_ADDR:-} ]]; then
     hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
@@ -57,45 +119,34 @@ if [[ -z ${MASTER_ADDR:-} ]]; then
 fi
 export MASTER_ADDR MASTER_PORT=${MASTER_PORT:-$((15000 + SLURM_JOB_ID % 15000))}
 unset NODE_RANK # each task takes its own from SLURM_NODEID
-log() { echo "$(date -Is) $*"; }
-log "job $SLURM_JOB_ID, start $((${SLURM_RESTART_COUNT:-0} + 1)), $NNODES nodes x ${ranks:-all GPUs as} ranks in $run_dir"
-
-saved() { stat -c %s "$run_dir/problems.jsonl" 2>/dev/null || echo 0; } # size of what an evaluation has saved
-saved_before=$(saved)
-time_is_up=false
-# shellcheck disable=SC2317  # called by the trap
-stop() {
-    if [[ ${arguments[0]} == eval ]]; then # an evaluation saves its results as it goes
-        if (($(saved) == saved_before)); then
-            log "time limit is near, and no problem was finished: give it more time, or a lower eval.problems_per_batch"
-        else
-            log "time limit is near: requeueing"
-            scontrol requeue "$SLURM_JOB_ID"
-        fi
-        return 0
-    fi
-    [[ ! -e $run_dir/STOP ]] || return 0 # somebody has stopped it for good
-    time_is_up=true
-    log "time limit is near: asking megarl to save and stop"
-    touch "$run_dir/STOP"
-}
-trap stop USR1
-
-# Without --cpus-per-task, a task gets one core of its node. Nodes may have different numbers of cores, such as
-# 128(x2),96. A container may start in another folder, so each task changes to this one.
+end=$(job_word EndTime)
+[[ ! $end =~ ^[0-9]+$ ]] || export SLURM_JOB_END_TIME=$end # Slurm sets it only since 23.02
+# Without --cpus-per-task, a task gets one core of its node. Nodes may have different numbers, such as 128(x2),96.
 cpus=$(sed 's/([^)]*)//g; y/,/\n/' <<<"$SLURM_JOB_CPUS_PER_NODE" | sort -n | head -n 1)
+log "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)), $NNODES nodes x ${ranks:-all GPUs as} ranks in $run_dir"
+! declare -F before_start >/dev/null || before_start # of a script that sources this one
+
+# A container may start in another folder, so each task changes to this one. A task that stops for the time limit (75)
+# or SIGTERM (130, 143) succeeds, or srun would kill the others.
+# shellcheck disable=SC2016  # expanded by the task
+task='cd "$1" || exit; trap : TERM; "${@:3}"; status=$?
+case $status in 75 | 130 | 143) touch "$2" ;; *) exit $status ;; esac'
 # shellcheck disable=SC2086  # SRUN_OPTIONS is a list of words
-srun --relative=0 --nodes="$NNODES" --ntasks="$NNODES" --cpus-per-task="$cpus" --cpu-bind=none \
-    --kill-on-bad-exit=1 ${SRUN_OPTIONS:-} bash -c 'cd "$0" && exec launch/torchrun.sh "$@"' "$PWD" "${arguments[@]}" &
+srun --relative=0 --nodes="$NNODES" --ntasks="$NNODES" --cpus-per-task="$cpus" --cpu-bind=none --kill-on-bad-exit=1 \
+    ${SRUN_OPTIONS:-} bash -c "$task" megarl "$PWD" "$again" "$root/launch/torchrun.sh" "${arguments[@]}" &
 srun=$!
 while kill -0 "$srun" 2>/dev/null; do # a trapped signal ends wait early
     wait "$srun" || true
+    if $terminated; then # perhaps sent to this script alone
+        terminated=false
+        scancel --signal=TERM "$job" 2>/dev/null || true
+    fi
 done
 wait "$srun" && status=0 || status=$?
 
-if $time_is_up && ((status == 0)); then
-    rm -f "$run_dir/STOP"
-    log "saved; requeueing"
-    scontrol requeue "$SLURM_JOB_ID"
+remove_own_stop
+ls "$run_dir" >/dev/null # makes NFS show another node's new file
+if ((status == 0)) && [[ ! -e $stop_file ]] && { $time_is_up || [[ -e $again ]]; }; then
+    requeue "saved; requeueing"
 fi
 exit "$status"

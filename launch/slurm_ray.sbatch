@@ -7,6 +7,7 @@
 #   LEARNER_NODES   number of nodes that train (1)
 #   RAY_PORT        the cluster's port on the first node (30000-32699, from the job id)
 # Ray runs outside any container that SRUN_OPTIONS names, so use the same environment without a container.
+# Like launch/slurm.sbatch, this takes whole nodes with all their memory.
 #SBATCH --job-name=megarl
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
@@ -15,46 +16,53 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.out
+# shellcheck disable=SC2154,SC2317  # launch/slurm.sbatch calls before_start, and sets the variables that it reads
 set -euo pipefail
 
-fail() {
+refuse() {
     echo "slurm_ray.sbatch: $*" >&2
     exit 2
 }
-[[ -n ${SLURM_JOB_ID:-} ]] || fail "submit it with sbatch"
+[[ -n ${SLURM_JOB_ID:-} ]] || refuse "submit it with sbatch"
 export LEARNER_NODES=${LEARNER_NODES:-1}
 engine_nodes=$((SLURM_JOB_NUM_NODES - LEARNER_NODES))
-((engine_nodes > 0)) || fail "$SLURM_JOB_NUM_NODES nodes, of which $LEARNER_NODES train, leave none to the engines"
-cd "$SLURM_SUBMIT_DIR"
-[[ ! -x ${CONDA_PREFIX:-}/bin/ray ]] || environment=$CONDA_PREFIX
-PATH=${VIRTUAL_ENV:-${environment:-$PWD/.venv}}/bin:$PATH
-command -v ray >/dev/null || fail "needs ray: pip install 'megarl[cluster]'"
+((engine_nodes > 0)) || refuse "$SLURM_JOB_NUM_NODES nodes, of which $LEARNER_NODES train, leave none to the engines"
 
-hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
-export MASTER_ADDR=${MASTER_ADDR:-${hosts%%$'\n'*}}
-port=${RAY_PORT:-$((30000 + SLURM_JOB_ID % 2700))}
-export RAY_ADDRESS=$MASTER_ADDR:$port RAY_AUTH_MODE=token # else anyone who reaches the port could run anything
-RAY_AUTH_TOKEN=$(python -c 'import secrets; print(secrets.token_hex(32))')
-export RAY_AUTH_TOKEN
-export RAY_TMPDIR=${RAY_TMPDIR:-/tmp/ray-$(id -un)} # short; /tmp/ray may hold another user's files
-cpus=$(sed 's/([^)]*)//g; y/,/\n/' <<<"$SLURM_JOB_CPUS_PER_NODE" | sort -n | head -n 1) # of the smallest node
+# Slurm runs a copy of this file.
+submitted=$(scontrol show job "$SLURM_JOB_ID" | sed -n 's,^ *Command=\(.*\)/launch/slurm.*,\1,p' | tail -n 1) || true
+for root in "$(dirname "${BASH_SOURCE[0]}")/.." "$submitted" "$PWD" "${SLURM_SUBMIT_DIR:-}" ""; do
+    [[ -z $root || ! -f $root/launch/slurm.sbatch ]] || break
+done
+[[ -n $root ]] || refuse "no launch/slurm.sbatch beside this script or in $PWD; submit it from the checkout"
+
 start_ray() { # arguments: first node, number of nodes, options. The object store stays empty
     srun --overlap --relative="$1" --nodes="$2" --ntasks="$2" --cpus-per-task="$cpus" --cpu-bind=none \
         ray start --block --object-store-memory=100000000 --disable-usage-stats "${@:3}" >/dev/null &
 }
 wait_for() {
     until "$@" 2>/dev/null; do
-        ((SECONDS < 600)) || fail "there is no Ray cluster with $engine_nodes nodes for engines after 10 minutes"
-        sleep 1
+        ! $terminated || exit 143
+        ((SECONDS < 600)) || refuse "there is no Ray cluster with $engine_nodes nodes for engines after 10 minutes"
+        sleep 1 || true
     done
 }
-start_ray 0 1 --head --port="$port" --num-cpus=0 --num-gpus=0 --include-dashboard=false
-wait_for bash -c ": >/dev/tcp/$MASTER_ADDR/$port"
-start_ray "$LEARNER_NODES" "$engine_nodes" --address="$RAY_ADDRESS"
-wait_for python -c '
+before_start() {
+    [[ ! -x ${CONDA_PREFIX:-}/bin/ray ]] || environment=$CONDA_PREFIX
+    PATH=${VIRTUAL_ENV:-${environment:-$root/.venv}}/bin:$PATH
+    command -v ray >/dev/null || refuse "needs ray: pip install ray"
+    local port=${RAY_PORT:-$((30000 + SLURM_JOB_ID % 2700))}
+    export RAY_ADDRESS=$MASTER_ADDR:$port RAY_AUTH_MODE=token # else anyone who reaches the port could run anything
+    RAY_AUTH_TOKEN=$(python -c 'import secrets; print(secrets.token_hex(32))')
+    export RAY_AUTH_TOKEN
+    export RAY_TMPDIR=${RAY_TMPDIR:-/tmp/ray-$(id -un)} # short; /tmp/ray may hold another user's files
+    start_ray 0 1 --head --port="$port" --num-cpus=0 --num-gpus=0 --include-dashboard=false
+    wait_for bash -c ": >/dev/tcp/$MASTER_ADDR/$port"
+    start_ray "$LEARNER_NODES" "$engine_nodes" --address="$RAY_ADDRESS"
+    wait_for python -c '
 import ray, sys
 ray.init("auto", log_to_driver=False)
 sys.exit(sum(node["Alive"] for node in ray.nodes()) <= int(sys.argv[1]))' "$engine_nodes"
+}
 
 # shellcheck disable=SC1091  # checked separately
-source launch/slurm.sbatch "$@" rollout.placement=ray
+source "$root/launch/slurm.sbatch" "$@" rollout.placement=ray

@@ -4,7 +4,9 @@ Real Slurm runs it in test_slurm.py.
 """
 
 import os
+import shutil
 import signal
+import socket
 import subprocess
 import time
 from pathlib import Path
@@ -15,12 +17,23 @@ from waiting import wait_until
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.processes
 SRUN = """#!/usr/bin/env bash
-printf '%s\\n' "$@" >"$CALLS/srun.partial"
-mv "$CALLS/srun.partial" "$CALLS/srun"
+printf '%s\\n' "$@" >"$CALLS/srun.$$"
+env | grep -E '^(SLURM_|NNODES|MASTER_)' >"$CALLS/environment"
+mv "$CALLS/srun.$$" "$CALLS/srun"
+[[ $* != *"ray start"* ]] || exit 0
+if [[ -n ${STATUS:-} ]]; then # run the task, with a command that exits with this status
+    while [[ $1 != bash ]]; do shift; done
+    exec "${@:1:6}" bash -c "exit $STATUS"
+fi
 until [[ -e $RUN/STOP || -e $CALLS/end ]]; do sleep 0.05; done
+[[ -z ${TOUCH:-} ]] || touch "$RUN/STOP"
 """
 SCONTROL = """#!/usr/bin/env bash
-if [[ $1 == show ]]; then echo n1; else echo "$@" >>"$CALLS/scontrol"; fi
+case "$1 $2" in
+    "show hostnames") echo n1 ;;
+    "show job") echo "   JobState=${STATE:-RUNNING} Reason=None"; echo "   SubmitTime=5000 EndTime=9000" ;;
+    *) echo "$@" >>"$CALLS/scontrol" ;;
+esac
 """
 
 
@@ -36,10 +49,12 @@ def job(tmp_path):
     variables = {f"SLURM_{name}": str(value) for name, value in slurm.items()}
     variables |= {"CALLS": str(tmp_path), "RUN": str(tmp_path / "run"), "PATH": f"{stubs}:{os.environ['PATH']}"}
 
-    def start(*arguments):
-        command = ["bash", ROOT / "launch/slurm.sbatch", *arguments, f"run.dir={tmp_path}/run"]
-        process = subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
-        wait_until((tmp_path / "srun").exists, seconds=60)
+    def start(*arguments, runs=True, script=ROOT / "launch/slurm.sbatch", key="run.dir", **more):
+        command = ["bash", script, *arguments, f"{key}={tmp_path}/run"]
+        environment = os.environ | variables | more
+        process = subprocess.Popen(command, env=environment, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+        if runs:
+            wait_until((tmp_path / "srun").exists, seconds=60)
         return process
 
     return start
@@ -74,3 +89,72 @@ def test_an_evaluation_is_requeued_as_it_is(job, tmp_path):
     (tmp_path / "end").touch()
     process.communicate(timeout=60)
     assert (tmp_path / "scontrol").read_text() == "requeue 7\n" and not (tmp_path / "run/STOP").exists()
+
+
+def requeued(process, tmp_path):
+    process.communicate(timeout=60)
+    return (tmp_path / "scontrol").read_text() if (tmp_path / "scontrol").exists() else None
+
+
+@pytest.mark.parametrize(
+    ("given", "status", "expected"),
+    [
+        ({"STATUS": "75"}, 0, "requeue 7\n"),
+        ({"STATUS": "130"}, 0, "requeue 7\n"),
+        ({"STATUS": "75", "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2"}, 0, "requeue 7_2\n"),
+        ({"STATUS": "130", "STATE": "COMPLETING"}, 0, None),  # scancel
+        ({"STATUS": "0"}, 0, None),
+        ({"STATUS": "1"}, 1, None),
+    ],
+)
+def test_only_a_job_that_has_stopped_to_go_on_is_requeued(job, tmp_path, given, status, expected):
+    process = job("train", "quickstart", **given)
+    assert requeued(process, tmp_path) == expected and process.returncode == status
+    assert not any((tmp_path / "run").iterdir())
+
+
+def test_tasks_get_the_scripts_variables_and_working_directory(job, tmp_path):
+    copy = shutil.copy(ROOT / "launch/slurm.sbatch", tmp_path / "bin/slurm_script")  # as Slurm does
+    job("train", "quickstart", script=copy, STATUS="0", SLURM_EXPORT_ENV="NONE").communicate(timeout=60)
+    assert {str(tmp_path), f"{ROOT}/launch/torchrun.sh"} <= set((tmp_path / "srun").read_text().splitlines())
+    expected = {"SLURM_EXPORT_ENV=ALL", "NNODES=2", "MASTER_ADDR=n1", "SLURM_JOB_END_TIME=9000"}
+    assert expected <= set((tmp_path / "environment").read_text().splitlines())
+
+
+@pytest.mark.parametrize(
+    ("touched", "restarts", "stays"),
+    [(6000, 1, True), (4000, 1, True), (6000, 0, True), (4000, 0, False), (1, 1, False)],
+)
+def test_a_stop_counts_if_the_user_has_made_it_since_the_job_was_submitted(job, tmp_path, touched, restarts, stays):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run/STOP").touch()
+    os.utime(tmp_path / "run/STOP", (touched, touched))
+    process = job("train", "quickstart", runs=False, STATUS="0", SLURM_RESTART_COUNT=str(restarts))
+    assert requeued(process, tmp_path) is None and process.returncode == 0
+    assert (tmp_path / "run/STOP").exists() is stays and (tmp_path / "srun").exists() is not stays
+
+
+def test_a_stop_made_while_the_run_saves_for_its_time_limit_is_kept(job, tmp_path):
+    process = job("train", "quickstart", TOUCH="1")
+    process.send_signal(signal.SIGUSR1)
+    assert requeued(process, tmp_path) is None and (tmp_path / "run/STOP").exists()
+
+
+def test_a_study_is_asked_to_stop_and_requeued(job, tmp_path):
+    process = job("study", "study_minimal", key="study.dir")
+    assert (tmp_path / "srun").read_text().endswith(f"study\nstudy_minimal\nstudy.dir={tmp_path}/run\n")
+    process.send_signal(signal.SIGUSR1)
+    assert requeued(process, tmp_path) == "requeue 7\n" and not (tmp_path / "run/STOP").exists()
+
+
+def test_the_time_limits_signal_may_come_while_ray_starts(job, tmp_path):
+    for name, script in (("ray", "true"), ("python", "[[ $2 == *secrets* || -e $CALLS/up ]]")):
+        (tmp_path / "bin" / name).write_text(f"#!/usr/bin/env bash\n{script}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        ray = {"MASTER_ADDR": "127.0.0.1", "RAY_PORT": str(head.getsockname()[1]), "VIRTUAL_ENV": str(tmp_path)}
+        process = job("train", "quickstart", script=ROOT / "launch/slurm_ray.sbatch", **ray)
+        process.send_signal(signal.SIGUSR1)
+        wait_until((tmp_path / "run/STOP").exists, seconds=60)
+        (tmp_path / "up").touch()
+        assert requeued(process, tmp_path) == "requeue 7\n" and process.returncode == 0

@@ -49,9 +49,10 @@ SchedulerParameters=batch_sched_delay=0
 SlurmdParameters=config_overrides
 SlurmdTimeout=20
 ReturnToService=2
-KillWait=5
+KillWait=120
+CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
 MailProg=/bin/true
-NodeName=n1 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=2 RealMemory=2000
+NodeName=localhost NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=2 RealMemory=2000
 NodeName=n2 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[2]} CPUs=2 RealMemory=2000
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
@@ -74,7 +75,7 @@ class Cluster:
         options = [f"--{name}={folder / file}" for name, file in files.items()]
         self.start("munged", "--foreground", "--force", f"--pid-file={folder / 'munged.pid'}", *options)
         self.start("slurmctld", "-D")
-        for node in ("n1", "n2"):
+        for node in ("localhost", "n2"):
             self.start("slurmd", "-D", "-N", node, name=node)
         self.wait_for(lambda: self.ask("sinfo", "-h", "-o", "%T %D") == "idle 2", 60)
 
@@ -87,14 +88,14 @@ class Cluster:
     def ask(self, *command: str) -> str:
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, cwd=ROOT).stdout.strip()
 
-    def submit(self, *arguments: str, ranks: int = 1) -> str:
-        """Of two nodes with so many ranks each; the number of the job."""
+    def submit(self, *arguments: str, ranks: int = 1, nodes: int = 2) -> str:
+        """The number of the job. Its `ranks` are those of each node."""
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables = {"MASTER_ADDR": "127.0.0.1", "NPROC_PER_NODE": str(ranks), "PATH": path}
         ours = re.compile("RANK|WORLD_SIZE|MASTER_PORT|NNODES")
         inherited = {name: value for name, value in self.environment.items() if not ours.fullmatch(name)}
-        output = self.folder / "%j.log"
-        command = ["sbatch", "--parsable", "--nodes=2", f"--output={output}", *arguments]
+        output = self.folder / ("%A_%a.log" if any(word.startswith("--array") for word in arguments) else "%j.log")
+        command = ["sbatch", "--parsable", f"--nodes={nodes}", f"--output={output}", *arguments]
         done = subprocess.run(command, env=inherited | variables, capture_output=True, text=True, cwd=ROOT)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
@@ -112,6 +113,10 @@ class Cluster:
         self.ask("scontrol", "update", f"JobId={job}", "TimeLimit=50")
         self.wait_for(lambda: "requeueing" in self.log(job), 600)
         self.ask("scontrol", "update", f"JobId={job}", "TimeLimit=600")
+
+    def reach_step(self, job: str, start: int = 1) -> None:
+        """Wait until the job's `start`th start has finished a step."""
+        self.wait_for(lambda: re.search(rf"start {start},.*\nstep \d+/", self.log(job), re.DOTALL), 900)
 
     def finish(self, job: str) -> None:
         ends = ("COMPLETED", "FAILED", "TIMEOUT", "CANCELLED", "NODE_FAIL")
@@ -140,7 +145,9 @@ class Cluster:
             time.sleep(0.5)
 
     def close(self) -> None:
-        self.ask("scancel", "--state=RUNNING")
+        self.ask("scancel", "--partition=all")
+        with suppress(AssertionError):
+            self.wait_for(lambda: not self.ask("squeue", "-h"), 150)
         for daemon in reversed(self.daemons.values()):
             daemon.kill()
             daemon.wait()
@@ -184,6 +191,59 @@ def test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_wi
     cluster.finish(job)
     assert "start 2, 2 nodes x 1 ranks" in cluster.log(job)
     same(run, undisturbed)
+
+
+def test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling(cluster, undisturbed, tmp_path):
+    options = [*LIMITS, "--array=1-2", f"--chdir={tmp_path}"]
+    array = cluster.submit(*options, "launch/slurm.sbatch", "train", "quickstart", *QUICKSTART[1:], ranks=2, nodes=1)
+    sibling, last = f"{array}_1", f"{array}_2"  # the last has the array's own job id
+    cluster.reach_limit(last)
+    for task in (sibling, last):
+        cluster.finish(task)
+    assert "start 2," in cluster.log(last) and "start 2," not in cluster.log(sibling)
+    first, second = (tmp_path / "runs").iterdir()
+    same(first, undisturbed)
+    same(second, undisturbed)
+
+
+def test_two_nodes_without_the_submitters_environment_save_on_sigterm_and_go_on(cluster, undisturbed, tmp_path):
+    """First a preemption's grace time, which signals the tasks alone; then its requeue, which signals everything."""
+    run = tmp_path / "run"
+    settings = [*QUICKSTART[:2], "run.checkpoint_every=1000", f"run.dir={run}"]
+    job = cluster.submit("--export=NONE", "launch/slurm.sbatch", "train", *settings)
+    for start, command in enumerate((["scancel", "--signal=TERM"], ["scontrol", "requeue"]), 1):
+        cluster.reach_step(job, start)
+        cluster.ask(*command, job)
+    cluster.finish(job)
+    log = cluster.log(job)
+    saved = [int(step) for step in re.findall(r"stopped by SIGTERM after step (\d+), which is saved", log)]
+    assert len(saved) == 2 and saved == [int(step) for step in re.findall(r"resuming from .*step_(\d+)", log)], log
+    assert "start 3, 2 nodes" in log and "Traceback" not in log
+    same(run, undisturbed)
+
+
+def test_a_job_on_part_of_a_node_stops_by_its_end_time_without_a_signal(cluster, tmp_path):
+    part = ["--oversubscribe", "--cpus-per-task=1", "--mem=500M", "--time=3", "--signal=B:USR2@0"]
+    one_rank = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]
+    arguments = [*QUICKSTART[:1], *one_rank, "run.steps=100000", "data.eval=null", f"run.dir={tmp_path}"]
+    job = cluster.submit(*part, "launch/slurm.sbatch", "train", *arguments, nodes=1)
+    cluster.reach_step(job)
+    assert cluster.ask("squeue", "-h", "-j", job, "-o", "%C %m") == "1 500M"
+    cluster.wait_for(lambda: cluster.state(job) not in ("RUNNING", "COMPLETING"), 400)
+    assert "stopped before the job's time limit" in cluster.log(job) and cluster.state(job) == "PENDING"
+    assert (tmp_path / "checkpoints/LATEST").read_text() == f"step_{len(metrics_of(tmp_path)):06d}\n"
+    (tmp_path / "STOP").touch()  # while it waits
+    cluster.finish(job)
+    assert "start 2," not in cluster.log(job) and (tmp_path / "STOP").exists()
+
+
+def test_a_study_goes_on_across_its_time_limit(cluster, tmp_path):
+    settings = ["study.seeds=[0]", "study.recipes=[grpo, raft_pp]", "run.steps=6", f"study.dir={tmp_path}"]
+    job = cluster.submit(*LIMITS, "launch/slurm.sbatch", "study", "study_minimal", "--scale=smoke", *settings, nodes=1)
+    cluster.reach_limit(job)
+    cluster.finish(job)
+    assert "the study is stopped" in cluster.log(job) and "start 2," in cluster.log(job)
+    assert json.loads((tmp_path / "results.json").read_text())["unfinished"] == []
 
 
 def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, undisturbed, tmp_path):
