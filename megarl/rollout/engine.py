@@ -199,9 +199,9 @@ def weights_dtype(config: Config) -> torch.dtype:
 
 def engine_options(config: Config) -> dict[str, Any]:
     """Return the arguments of vllm.LLM. Weights start as dummies: the learner's first update brings the real ones."""
-    on_gpu = torch.cuda.is_available()
+    on_gpu, model = torch.cuda.is_available(), Path(config.model.path)
     options: dict[str, Any] = {
-        "model": str(Path(config.model.path).absolute()),  # an engine may have another working folder
+        "model": str(model.absolute()),  # an engine may have another working folder
         "load_format": "dummy",
         "config_format": "hf",  # even if other formats lie in the folder
         "tokenizer_mode": "hf",
@@ -216,7 +216,7 @@ def engine_options(config: Config) -> dict[str, Any]:
         "worker_extension_cls": WORKER_EXTENSION,
         "enforce_eager": config.rollout.enforce_eager or not on_gpu,
         "disable_log_stats": True,
-        "hf_overrides": config_corrections(config.model.path),
+        "hf_overrides": config_corrections(model) if (model / "config.json").is_file() else {},
     }
     if config.run.profile_steps:
         folder = (Path(config.run.dir) / FOLDER).resolve()
