@@ -19,6 +19,7 @@ spec:
           template:
             spec:
               restartPolicy: Never
+              terminationGracePeriodSeconds: 900 # for a step's updates and a checkpoint
               containers:
                 - name: megarl
                   image: megarl

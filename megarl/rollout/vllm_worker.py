@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import signal
 from typing import Any
 
 from megarl.rank import end_with_parent
@@ -10,6 +11,7 @@ from megarl.rollout.transfer import WeightTransferError, register
 register()
 if engine := multiprocessing.parent_process():  # one of several: else it would wait for the others, and keep its GPU
     end_with_parent()
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm sends it to the whole job; the trainer ends the engines
     if not engine.is_alive():
         os._exit(1)
 
