@@ -2,7 +2,7 @@
 
     checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer);
                                critic/ (the critic's shards, if the recipe has one); reference/ (the reference's, if it
-                               moves); files.json (size and hash of each file, checked before a run resumes)
+                               moves); files.json (size and hash of each file, checked before anything is read)
     checkpoints/LATEST         name of the newest complete checkpoint
 
 A checkpoint is written under a temporary name while the run goes on, flushed to disk, renamed, and only then named in
@@ -12,50 +12,64 @@ that a run resumes from.
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import re
 import shutil
 import sys
-from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
-import xxhash
-from megatron.core import dist_checkpointing
-from megatron.core.dist_checkpointing.core import CheckpointingException
-from megatron.core.dist_checkpointing.mapping import ShardedTensorFactory
-from megatron.core.dist_checkpointing.validation import StrictHandling
-from torch import Tensor
-from torch.distributed.checkpoint.api import CheckpointException
 
+from megarl.config.checkpoint_format import GATHERED, PER_RANK, Format
 from megarl.files import NotWritten, write_whole
+from megarl.files.outputs import move_into, remove_own
+from megarl.learner import optimizer_checkpoint
+from megarl.learner.integrity import digest, find_damage, record, recorded
 from megarl.learner.lora import trained_state
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
-from megarl.learner.saving import METADATA, Saving, first_cause, quiet
-from megarl.learner.trainable import Trainable, complete_groups
-from megarl.models.find_checkpoint import candidates, complete_checkpoints, instead_of, passed_over, step_of
-from megarl.models.hugging_face import copy_model_files
-from megarl.phases import get_on, phase
+from megarl.learner.optimizer_checkpoint import INDEX, OtherLayout
+from megarl.learner.saving import METADATA, Saving
+from megarl.learner.shards import Shards, Unreadable, pieces, tensors_of
+from megarl.learner.trainable import Trainable
+from megarl.models.find_checkpoint import (
+    OWN_FILES,
+    candidates,
+    complete_checkpoints,
+    instead_of,
+    passed_over,
+    step_folders,
+    step_of,
+)
+from megarl.models.hugging_face import copy_model_files, model_files
+from megarl.phases import phase
 from megarl.processes import memory_left
 from megarl.types import UserError
 
+T = TypeVar("T")
 Models = Mapping[str, Trainable | Stage]  # a Stage is a reference: it has no optimizer
-FILES = "files.json"
-RESTORING_BYTES = 18  # per parameter: weight and moments in float32, and half as much again where parts are joined
-READ_BYTES = 2**24  # bytes at a time
+PARTIAL = re.compile(r"step_\d+(\.\d+)?\.partial")
 
 
 class CheckpointStore:
-    """The checkpoints of one run folder. Every method is collective."""
+    """The checkpoints of one run folder. Every method is collective.
 
-    def __init__(self, folder: Path, mesh: Mesh, keep: int) -> None:
+    `format` is that of the optimizer's state in new checkpoints. If a node has less than `gathering_bytes` of memory
+    left when one is due, it is written per rank instead.
+    """
+
+    def __init__(
+        self, folder: Path, mesh: Mesh, keep: int, format: Format = GATHERED, gathering_bytes: int = 0
+    ) -> None:
         self.folder, self.mesh, self.keep = folder, mesh, keep
-        self._writing: tuple[int, Saving] | None = None  # the step of the checkpoint being written, and its Saving
+        self.format, self._gathering_bytes = format, gathering_bytes
+        self._writing: tuple[int, Path, Saving] | None = None  # step and folder of the checkpoint being written
+        self._hf_files: list[str] = []  # what a checkpoint's hf/ holds
 
     def latest(self) -> Path | None:
         """Return the best of `candidates` whose files are as they were written, and print which others are passed over.
@@ -64,7 +78,7 @@ class CheckpointStore:
         if found and self.mesh.rank == 0 and (words := passed_over(found[0])):
             print(f"megarl: {words}", file=sys.stderr)
         for path in found:
-            damage = self._damage(path)
+            damage = find_damage(path, self.mesh)
             if damage is None:
                 return path
             if self.mesh.rank == 0:
@@ -72,27 +86,6 @@ class CheckpointStore:
         if found:
             raise UserError(f"{found[0]} is damaged, like all before it: restore one, or begin another run")
         return None
-
-    def _damage(self, path: Path) -> str | None:
-        """Describe the first file that isn't as it was written, or return None. Collective."""
-        written = self.mesh.broadcast(_written(path) if self.mesh.rank == 0 else None)
-        if written is None:
-            return f"{FILES} can't be read"
-        found = self._digests(path, list(written))
-        wrong = [name for name, digest in found.items() if digest != written[name]]
-        if not wrong:
-            return None
-        size, reason = found[wrong[0]]
-        return f"{wrong[0]} {reason if size is None else 'is not what was written'}"
-
-    def _digests(self, path: Path, names: list[str]) -> dict[str, list[Any]]:
-        """Return the size and hash of each of these files, or why it can't be read. Collective: each rank reads its
-        share, as far as possible the files that it wrote."""
-        mine = {name: _digest(path / name) for name in names if _writer(name) % self.mesh.world_size == self.mesh.rank}
-        return {name: digest for found in self.mesh.gather(mine) for name, digest in found.items()}
-
-    def _partial(self, step: int) -> Path:
-        return self.folder / f"step_{step:06d}.partial"
 
     def write(
         self, step: int, models: Models, hf_folder: str | Path, state: dict[str, Any], ends: Iterable[int] = ()
@@ -102,30 +95,66 @@ class CheckpointStore:
         `state` must be JSON; hf_folder and ends are as for `copy_model_files`.
         """
         self.commit(wait=True)
-        partial = self._partial(step)
         if self.mesh.rank == 0:
-            self._remove_partial()
+            names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
+            self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json")]
+            for left in self.folder.glob("step_*.partial"):  # of a run that ended while it was writing
+                if PARTIAL.fullmatch(left.name):
+                    self._remove(left)
         if refused := self.mesh.broadcast(self._lacks_room() if self.mesh.rank == 0 else None):
             raise NotWritten(refused)
+        partial = self.mesh.broadcast(self._new_partial(step) if self.mesh.rank == 0 else None)
         if self.mesh.rank == 0:
             for name in models:
                 _folder_of(name, partial).mkdir(parents=True, exist_ok=True)
             copy_model_files(hf_folder, partial / "hf", ends)
             (partial / "state.json").write_text(json.dumps({"step": step, **state}, indent=2))
         self.mesh.barrier()
-        states = {_folder_of(name, partial): _sharded_state(trainable) for name, trainable in models.items()}
+        format = self._format_now()
+        folders = {_folder_of(name, partial): model for name, model in models.items()}
+        states = {folder: self._sharded_state(model, folder, format) for folder, model in folders.items()}
         shards = f"__{self.mesh.rank}_*"  # torch's names for this rank's files
-        self._writing = step, Saving(states, lambda: {file: _digest(file) for file in partial.rglob(shards)})
+        saving = Saving(states, lambda: {file: digest(file) for file in partial.rglob(shards)}, format=format)
+        self._writing = step, partial, saving
 
-    def _remove_partial(self) -> None:
-        """Remove partial checkpoints: something may have ended a run while it was writing or removing them."""
-        for left in self.folder.glob("step_*.partial"):
-            shutil.rmtree(left, ignore_errors=True)
+    def _new_partial(self, step: int) -> Path:
+        paths = (self.folder / f"step_{step:06d}{f'.{i}' if i else ''}.partial" for i in count())
+        return next(path for path in paths if not os.path.lexists(path))
+
+    def _format_now(self) -> Format:
+        if self.format == PER_RANK or not any(self.mesh.gather(memory_left() < self._gathering_bytes)):
+            return self.format
+        if self.mesh.rank == 0:
+            print(f"megarl: too little host memory is left to gather a checkpoint: it is {PER_RANK}", file=sys.stderr)
+        return PER_RANK
+
+    def _sharded_state(self, model: Trainable | Stage, folder: Path, format: Format) -> dict[str, Any]:
+        """Return what to save of a model; for a per-rank checkpoint, write the index of its buckets."""
+        weights = _model_state(model)
+        if isinstance(model, Stage):
+            return {"model": weights}
+        if format == PER_RANK and (
+            found := self.mesh.collect(optimizer_checkpoint.bucket_index(model.optimizer, weights))
+        ):
+            places = {name: place for of_rank in found for name, place in of_rank.items()}
+            (folder / INDEX).write_text(json.dumps({"layout": _fixed_layout(model), "parameters": places}))
+        return {"model": weights, "optimizer": optimizer_checkpoint.sharded_state(model.optimizer, weights, format)}
+
+    def _remove(self, checkpoint: Path) -> None:
+        """Remove the files that megarl wrote in a checkpoint, first the one that makes it count as complete."""
+        if checkpoint.is_symlink():
+            return
+        names = [*self._hf_files, *(recorded(checkpoint) or ())]
+        remove_own(checkpoint, r"metadata\.json")
+        remove_own(checkpoint, "|".join([f"((critic|reference)/)?({OWN_FILES})", *map(re.escape, names)]))
+        for name in ("hf", "critic", "reference", ""):  # they may have been empty from the start
+            with suppress(OSError):
+                (checkpoint / name).rmdir()
 
     def _lacks_room(self) -> str | None:
         """Return an error message if the disk has less space left than the last checkpoint takes. For rank 0."""
         last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
-        if last is None or not (written := _written(last)):
+        if last is None or not (written := recorded(last)):
             return None
         needed = sum(size for size, _ in written.values())
         free = shutil.disk_usage(self.folder).free
@@ -141,135 +170,136 @@ class CheckpointStore:
         complete checkpoints before it, `keep` - 1 stay."""
         if self._writing is None:
             return
-        step, saving = self._writing
+        step, partial, saving = self._writing
         if not wait and not all(self.mesh.gather(saving.is_done())):
             return
         self._writing = None
         with phase("saving"):
             found = self.mesh.gather(saving.finish())
-        digests = {file: digest for of_rank in found for file, digest in of_rank.items()}
         if self.mesh.rank == 0:
-            partial, target = self._partial(step), self.folder / f"step_{step:06d}"
-            digests |= {file: _digest(file) for file in partial.rglob("*") if file.is_file() and file not in digests}
-            written = {str(file.relative_to(partial)): digest for file, digest in digests.items()}
-            (partial / FILES).write_text(json.dumps(written, indent=1))
+            target = self.folder / f"step_{step:06d}"
+            record(partial, {file: known for of_rank in found for file, known in of_rank.items()})
             _make_durable(partial)
-            partial.rename(target)
+            move_into(partial, target)
             _sync(self.folder)  # before LATEST, which might otherwise outlive the renaming
             write_whole(self.folder / "LATEST", target.name + "\n")
             _sync(self.folder)
+            self._remove(partial)
             complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
-            for other in complete[: -self.keep]:
-                other.rename(self._partial(step_of(other)))  # so that a partial removal leaves no checkpoint
-            self._remove_partial()
+            kept = complete[-self.keep :]
+            for other in step_folders(self.folder):
+                half_removed = not (other / "metadata.json").exists()
+                if step_of(other) < step_of(kept[0]) and (other in complete or half_removed):
+                    self._remove(other)
         self.mesh.barrier()
 
     def load(self, path: Path, models: Models) -> dict[str, Any]:
-        """Restore models and optimizers in place, whatever layout wrote them, and return the saved state."""
-        if os.environ.get("LOCAL_RANK", "0") == "0" and (words := _lacks_memory(models)):
-            print(f"megarl: warning: {words}", file=sys.stderr)
-        for name, trainable in models.items():
-            try:
-                with quiet():
-                    state = _sharded_state(trainable, is_loading=True)
-                    loaded, _, lacking = dist_checkpointing.load(
-                        state, str(_folder_of(name, path)), strict=StrictHandling.RETURN_ALL
-                    )
-            except (CheckpointException, CheckpointingException) as error:
-                raise UserError(f"{path} can't be loaded: {first_cause(error)}; {instead_of(path)}") from None
-            lacking = {name for of_rank in self.mesh.gather(lacking) for name in of_rank if not _is_extra(name)}
-            if lacking:
-                raise UserError(f"{path} lacks {', '.join(sorted(lacking)[:3])}; {instead_of(path)}")
-            # Not strict: extra states may be absent and, with adapters, the rest of the model.
-            if isinstance(trainable, Stage):
-                trainable.load_state_dict(loaded["model"], strict=False)
-            else:
-                trainable.module.load_state_dict(loaded["model"], strict=False)
-                trainable.optimizer.load_state_dict(loaded["optimizer"])
-                complete_groups(trainable.optimizer)
-            del state, loaded  # as large as the model in float32, with its moments
+        """Restore models and optimizers in place from a checkpoint that `latest` has verified; return the saved state.
+
+        Any layout may have written it, except that a per-rank checkpoint needs the same tensor-parallel sizes.
+        """
+        for name, model in models.items():
+            misplaced = _on_all_ranks(self.mesh, lambda: _restore(model, path, name))  # noqa: B023, called at once
+            if (keys := sorted({key for of_rank in misplaced for key in of_rank})) and self.mesh.rank == 0:
+                print(
+                    f"megarl: warning: in {_folder_of(name, path)}, the optimizer's state of {', '.join(keys[:3])}"
+                    f"{', ...' * (len(keys) > 3)} doesn't match the weights; their moments start again at zero",
+                    file=sys.stderr,
+                )
         return json.loads((path / "state.json").read_text())
+
+
+def _restore(model: Trainable | Stage, checkpoint: Path, name: str) -> list[str]:
+    weights = _model_state(model)
+    try:
+        shards = Shards(_folder_of(name, checkpoint))
+        shards.fill(tensors_of(weights))
+        return [] if isinstance(model, Stage) else optimizer_checkpoint.restore(model.optimizer, weights, shards)
+    except Unreadable as error:
+        raise UserError(f"{checkpoint} can't be loaded: {error}; {instead_of(checkpoint)}") from None
+    except OtherLayout as error:
+        raise UserError(
+            f"{checkpoint} is a {PER_RANK} checkpoint, which resumes only with {error}; to change that, resume with "
+            f"these sizes and run.checkpoint_format={GATHERED}, and change them after the next checkpoint"
+        ) from None
+
+
+def _on_all_ranks(mesh: Mesh, work: Callable[[], T]) -> list[T]:
+    """Return every rank's result of `work`; if it raises UserError on any rank, raise the first one on all."""
+    result: Any = None
+    refusal = None
+    try:
+        result = work()
+    except UserError as error:
+        refusal = str(error)
+    results, refusals = zip(*mesh.gather((result, refusal)), strict=True)
+    if any(refusals):
+        raise UserError(next(filter(None, refusals)))
+    return list(results)
 
 
 def save_model(model: Any, mesh: Mesh, folder: Path, hf_folder: str | Path) -> None:
     """Write only the model and hf/, no optimizer: `load_model` reads this, but no run resumes from it. Collective."""
     if mesh.rank == 0:
-        copy_model_files(hf_folder, folder / "hf")
+        folder.mkdir(parents=True, exist_ok=True)
     mesh.barrier()
     Saving({folder: {"model": model.sharded_state_dict(metadata=dict(METADATA))}}, copies=False).finish()
+    if mesh.rank == 0:
+        record(folder, {})
+        copy_model_files(hf_folder, folder / "hf")
+    mesh.barrier()
+
+
+def open_verified(folder: Path, mesh: Mesh) -> Shards:
+    """Return the reader of a checkpoint that passes the check of a resume. Collective. Raises UserError."""
+    if damage := find_damage(folder, mesh):
+        earlier = [path for path in complete_checkpoints(folder.parent) if path.name < folder.name]
+        instead = f", or name {earlier[-1]}" if earlier and folder in step_folders(folder.parent) else ""
+        raise UserError(f"{folder} can't be loaded: it is damaged ({damage}); restore it{instead}")
+    try:
+        return Shards(folder)
+    except Unreadable as error:
+        raise UserError(f"{folder} can't be loaded: {error}") from None
 
 
 def load_model(model: Any, mesh: Mesh, folder: Path) -> None:
     """Fill the model from a checkpoint of any layout, with or without an optimizer's state. Collective.
 
-    Raises UserError, on all ranks, if the checkpoint lacks tensors, has unknown ones, doesn't fit or can't be read.
+    Raises UserError, on all ranks, if the checkpoint is damaged, lacks tensors, has unknown ones or doesn't fit.
     """
-    parts = model.sharded_state_dict(metadata=dict(METADATA))
-    state = {"model": {name: _filled_in_place(part) for name, part in parts.items()}}
-    try:
-        with quiet():
-            loaded, unread, lacking = dist_checkpointing.load(state, str(folder), strict=StrictHandling.RETURN_ALL)
-    except (CheckpointException, CheckpointingException) as error:
-        raise UserError(f"{folder} can't be loaded: {first_cause(error)}") from None
-    lacking = set().union(*mesh.gather(lacking))  # each rank asks for different names
-    for what, names in (("lacks", lacking), ("has unknown tensors", unread)):
-        if weights := sorted(filter(_is_weight, names)):
-            raise UserError(f"{folder} {what}: {', '.join(weights)}")
-    # Not strict: extra states may be absent, and all else was checked by name.
-    model.load_state_dict(loaded["model"], strict=False)
+    fill_model(model, mesh, open_verified(folder, mesh))
 
 
-def _filled_in_place(part: Any) -> Any:
-    """Return a part of a sharded state, to be loaded without joining its pieces in new memory: they are views of it."""
-    if not isinstance(part, ShardedTensorFactory):
-        return part
-    whole, join = part.data, part.merge_fn
+def fill_model(model: Stage, mesh: Mesh, shards: Shards) -> None:
+    """Do what `load_model` does with a checkpoint that is open; of a model with adapters, fill only those."""
+    parts = tensors_of(trained_state(model) if model.adapters else _model_state(model))
+    asked = set().union(*mesh.gather({piece.key for part in parts for piece in pieces(part)}))
+    stored = shards.weights.keys()
+    for what, keys in (("lacks", asked - stored), ("has unknown tensors", stored - asked)):
+        if keys:
+            raise UserError(f"{shards.folder} {what}: {', '.join(sorted(keys)[:3])}{', ...' * (len(keys) > 3)}")
 
-    def merge(pieces: list[Tensor]) -> Tensor:
-        inside = all(piece.untyped_storage().data_ptr() == whole.untyped_storage().data_ptr() for piece in pieces)
-        return whole if inside else join(pieces)
+    def fill() -> None:
+        try:
+            shards.fill(parts)
+        except Unreadable as error:
+            raise UserError(f"{shards.folder} can't be loaded: {error}") from None
 
-    return replace(part, merge_fn=merge)
+    _on_all_ranks(mesh, fill)
 
 
-def stored_dtypes(folder: Path) -> set[torch.dtype]:
+def stored_dtypes(folder: Path | Shards) -> set[torch.dtype]:
     """Return the dtypes of the model's tensors in a checkpoint, except routers' biases, which are always float32."""
-    tensors = _metadata(folder).items()
-    return {tensor.dtype for name, tensor in tensors if _is_weight(name) and not name.endswith("expert_bias")}
+    return {dtype for key, dtype in _opened(folder).weights.items() if not key.endswith("expert_bias")}
 
 
-def has_adapters(folder: Path) -> bool:
+def has_adapters(folder: Path | Shards) -> bool:
     """Return whether a checkpoint holds only the adapters of its model."""
-    return any(name.startswith("adapters.") for name in _metadata(folder))
+    return any(key.startswith("adapters.") for key in _opened(folder).weights)
 
 
-def _metadata(folder: Path) -> dict[str, Any]:
-    with quiet():
-        return dict(dist_checkpointing.load_tensors_metadata(str(folder)))
-
-
-def _is_weight(name: str) -> bool:
-    """Return whether a tensor is the model's: not the optimizer's, nor Transformer Engine's extra state of a weight."""
-    return not name.startswith("optimizer.") and not _is_extra(name)
-
-
-def _is_extra(name: str) -> bool:
-    """Return whether a name is an extra state's, including names of objects, which end with their shard."""
-    return "_extra_state" in name.rpartition(".")[2]
-
-
-def _lacks_memory(models: Models) -> str | None:
-    """Return a warning if this node has less memory left than its ranks take to restore the largest of these models:
-    Megatron has each rank read the whole optimizer state of its layers, not only the part that the rank keeps."""
-    trained = [model.module for model in models.values() if isinstance(model, Trainable)]
-    largest = max((sum(p.numel() for p in module.parameters() if p.requires_grad) for module in trained), default=0)
-    needed, left = RESTORING_BYTES * largest * int(os.environ.get("LOCAL_WORLD_SIZE", 1)), memory_left()
-    if needed <= left:
-        return None
-    return (
-        f"restoring the optimizer takes up to {needed >> 30:,} GiB of this node's memory, which has {left >> 30:,} "
-        "left: if that ends the run, go on with more tensor- or pipeline-parallel ranks"
-    )
+def _opened(folder: Path | Shards) -> Shards:
+    return folder if isinstance(folder, Shards) else Shards(folder)
 
 
 def _folder_of(name: str, checkpoint: Path) -> Path:
@@ -277,48 +307,17 @@ def _folder_of(name: str, checkpoint: Path) -> Path:
     return checkpoint if name == "policy" else checkpoint / name
 
 
-def _sharded_state(trainable: Trainable | Stage, is_loading: bool = False) -> dict[str, Any]:
-    if isinstance(trainable, Stage):
-        return {"model": trainable.sharded_state_dict(metadata=dict(METADATA))}
-    module = trainable.module
-    model_state = trained_state(module) if trainable.frozen else module.sharded_state_dict(metadata=dict(METADATA))
-    return {
-        "model": model_state,
-        "optimizer": trainable.optimizer.sharded_state_dict(
-            model_state, is_loading=is_loading, metadata=dict(METADATA)
-        ),
-    }
+def _model_state(model: Trainable | Stage) -> dict[str, Any]:
+    if isinstance(model, Stage):
+        return model.sharded_state_dict(metadata=dict(METADATA))
+    return trained_state(model.module) if model.frozen else _model_state(model.module)
 
 
-def _written(checkpoint: Path) -> dict[str, list[Any]] | None:
-    """Return the content of files.json: empty for an older checkpoint, which has none; None if it is damaged."""
-    try:
-        return dict(json.loads((checkpoint / FILES).read_text()))
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, TypeError):
-        return None
-
-
-def _writer(name: str) -> int:
-    """Return the rank that wrote a file, as torch's names for shards tell; 0 for other files."""
-    match = re.match(r"__(\d+)_", Path(name).name)
-    return int(match[1]) if match else 0
-
-
-def _digest(file: Path) -> list[Any]:
-    hashed, size = xxhash.xxh3_64(), 0
-    try:
-        with file.open("rb") as opened:
-            while part := opened.read(READ_BYTES):
-                get_on()
-                hashed.update(part)
-                size += len(part)
-    except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.EIO):  # the file may be intact, and readable the next time
-            raise
-        return [None, f"can't be read ({error.strerror})"]
-    return [size, hashed.hexdigest()]
+def _fixed_layout(model: Trainable) -> dict[str, int]:
+    """Return the settings that must stay the same for a per-rank checkpoint of this model to be resumed."""
+    config = model.module.config
+    names = ["tensor_model_parallel_size"] + ["expert_tensor_parallel_size"] * bool(config.num_moe_experts)
+    return {f"learner.{name}": getattr(config, name) for name in names}
 
 
 def _make_durable(path: Path) -> None:

@@ -3,19 +3,24 @@ differed, the run would go on with a wrong result."""
 
 from __future__ import annotations
 
+import os
 import platform
 import socket
 import time
 import uuid
+from collections import Counter
 from pathlib import Path
 
 import xxhash
 
 from megarl.config import Config, dump_config
+from megarl.config.checkpoint_format import GATHERED, checkpoint_bytes, choose_format
 from megarl.inputs import inputs
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
+from megarl.models.family import architecture, read_hf_config
+from megarl.processes import memory_limit
 from megarl.types import UserError
 from megarl.versions import package_versions
 
@@ -32,27 +37,40 @@ def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path 
     check_precision(config.model.precision)
     mesh = Mesh(config.learner)
     check_ranks(config, mesh)
-    store = CheckpointStore(Path(config.run.dir) / "checkpoints", mesh, config.run.keep_checkpoints)
+    store = _checkpoint_store(config, mesh)
     return mesh, store, store.latest() if resume else None
+
+
+def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:
+    """Return the run's checkpoints, in a format that fits the nodes' memory. Collective. Raises UserError."""
+    hosts, memories = zip(*mesh.gather((socket.gethostname(), memory_limit())), strict=True)
+    arch, per_node = architecture(read_hf_config(config.model.path)), max(Counter(hosts).values())
+    format = choose_format(config, arch, mesh.world_size, per_node, min(memories))
+    is_auto = config.run.checkpoint_format == "auto"
+    gathering = checkpoint_bytes(config, arch, GATHERED, mesh.world_size, per_node) if is_auto else 0
+    return CheckpointStore(Path(config.run.dir) / "checkpoints", mesh, config.run.keep_checkpoints, format, gathering)
 
 
 def check_ranks(config: Config, mesh: Mesh) -> None:
     """Raise UserError, on all ranks, if one differs from rank 0, naming the first and what differs. Collective."""
-    marker, word = Path(config.run.dir) / ".ranks", mesh.broadcast(uuid.uuid4().hex if mesh.rank == 0 else None)
-    if mesh.rank == 0:
-        marker.parent.mkdir(parents=True, exist_ok=True)
-        marker.write_text(word)
-    mesh.barrier()
-    own = {
-        "run.dir": _sees(marker, word),
-        "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
-        "Python": platform.python_version(),
-        **package_versions(),
-        **inputs(config, Path(config.model.path), {}),
-    }
-    everyone = mesh.gather((socket.gethostname(), own))
-    if mesh.rank == 0:
-        marker.unlink()
+    word = mesh.broadcast(uuid.uuid4().hex if mesh.rank == 0 else None)
+    marker = Path(config.run.dir) / f".ranks-{word}"
+    try:
+        if mesh.rank == 0:
+            marker.parent.mkdir(parents=True, exist_ok=True)
+            marker.write_text(word)
+        mesh.barrier()
+        own = {
+            "run.dir": _sees(marker, word),
+            "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
+            "Python": platform.python_version(),
+            **package_versions(),
+            **_fingerprints(config, mesh),
+        }
+        everyone = mesh.gather((socket.gethostname(), own))
+    finally:
+        if mesh.rank == 0:
+            marker.unlink(missing_ok=True)
     (first, expected), *others = everyone
     for rank, (host, found) in enumerate(others, start=1):
         for name in [*expected, *found]:
@@ -63,6 +81,21 @@ def check_ranks(config: Config, mesh: Mesh) -> None:
                     f"rank {rank} on {host}: {name} is {found.get(name)}, but {expected.get(name)} on {first}; install "
                     "the same environment on every node"
                 )
+
+
+def _fingerprints(config: Config, mesh: Mesh) -> dict[str, str]:
+    """Return the fingerprints of this rank's input files. Collective.
+
+    Of the ranks that see the same folders on one host, only the first reads them; none does if all ranks see the same.
+    """
+    folders = [
+        os.stat(path) for path in (".", config.model.path, config.model.reference) if path and Path(path).exists()
+    ]
+    views = mesh.gather((socket.gethostname(), *((folder.st_dev, folder.st_ino) for folder in folders)))
+    if len(set(views)) == 1:
+        return {}
+    reader = views.index(views[mesh.rank])
+    return mesh.gather(inputs(config, Path(config.model.path), {}) if mesh.rank == reader else {})[reader]
 
 
 def _sees(marker: Path, word: str) -> bool:

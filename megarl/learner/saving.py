@@ -14,10 +14,15 @@ from textwrap import shorten
 from types import SimpleNamespace
 from typing import Any
 
-from megatron.core import dist_checkpointing
+from megatron.core import dist_checkpointing, parallel_state
+from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.dist_checkpointing.strategies.fully_parallel import FullyParallelSaveStrategyWrapper
+from megatron.core.dist_checkpointing.strategies.torch import TorchDistSaveShardedStrategy
+from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
+from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.files import NotWritten, refusal
 
 # Threads of this process write: Megatron's own writer processes would outlive a killed rank, and hold its run folder.
@@ -33,24 +38,44 @@ METADATA = {
 }
 
 
+def metadata_of(format: Format) -> dict[str, Any]:
+    return METADATA | {"distrib_optim_sharding_type": format}
+
+
 class Saving:
     """A save of sharded states in the background; each folder is a Megatron checkpoint once `finish` returns.
 
     The constructor and `finish` are collective; both raise NotWritten, in one line, if a rank can't write. Between them
     the tensors may change, unless `copies` is false: then they are written from where they are. Each rank's writer
-    thread calls `then` when the rank's part is written, and `finish` returns the result.
+    thread calls `then` when the rank's part is written, and `finish` returns the result. Data-parallel ranks
+    divide the writing of the weights among them.
     """
 
     def __init__(
-        self, states: dict[Path, dict[str, Any]], then: Callable[[], Any] = lambda: None, copies: bool = True
+        self,
+        states: dict[Path, dict[str, Any]],
+        then: Callable[[], Any] = lambda: None,
+        copies: bool = True,
+        format: Format = GATHERED,
     ) -> None:
         self._requests = {}
+        replicas = parallel_state.get_data_parallel_group(with_context_parallel=True)
         for folder, state in states.items():
+            changing = _storages(state) if copies else set()
             with _one_line(folder):
                 request = dist_checkpointing.save(
-                    state, str(folder), content_metadata=dict(METADATA), async_sharded_save=True, async_strategy="mcore"
+                    state,
+                    str(folder),
+                    FullyParallelSaveStrategyWrapper(TorchDistSaveShardedStrategy(), replicas),
+                    content_metadata=metadata_of(format),
+                    async_sharded_save=True,
+                    async_strategy="mcore",
                 )
-                self._requests[folder] = request, _arguments(request, copies)
+            for tensors in _tensor_lists(request):
+                for i, (item, tensor) in enumerate(tensors):
+                    # Not Megatron's preloading: torch rounds pinned memory up to powers of two, and never frees it.
+                    tensors[i] = item, tensor.to("cpu", copy=tensor.untyped_storage().data_ptr() in changing)
+            self._requests[folder] = request
         writer = ThreadPoolExecutor(1, "saving")
         self._written: Future[Any] = writer.submit(self._write, then)
         writer.shutdown(wait=False)
@@ -61,34 +86,30 @@ class Saving:
 
     def finish(self) -> Any:
         found = self._written.result()
-        for folder, (request, _) in self._requests.items():
+        for folder, request in self._requests.items():
             with _one_line(folder):
                 for finalize in request.finalize_fns:
                     finalize()
         return found
 
     def _write(self, then: Callable[[], Any]) -> Any:
-        for request, arguments in self._requests.values():
+        for request in self._requests.values():
             if request.async_fn:
-                request.async_fn(*arguments, **request.async_fn_kwargs)
-                arguments.clear()
+                request.async_fn(*request.async_fn_args, **request.async_fn_kwargs)
+            for tensors in _tensor_lists(request):
+                tensors.clear()
         return then()
 
 
-def _arguments(request: Any, copies: bool) -> list[Any]:
-    """Return the writer's arguments, with GPU tensors copied to the host and, if `copies`, the others cloned."""
-    if request.async_fn is None:  # there is nothing to write on this rank
-        return []
-    rank, buckets, results = request.async_fn_args
-    if any(tensor.is_cuda for *_, (_, tensors) in buckets for _, tensor in tensors):
-        return [rank, request.preload_fn(), results]
-    if not copies:
-        return [rank, buckets, results]
-    cloned = [
-        (file, key, (data, [(item, tensor.clone()) for item, tensor in tensors]))
-        for file, key, (data, tensors) in buckets
-    ]
-    return [rank, cloned, results]
+def _storages(state: dict[str, Any]) -> set[int]:
+    """Return the addresses of a sharded state's tensors. Megatron copies the views among them, but no others."""
+    tensors = (getattr(part, "data", None) for part in nested_values(state))
+    return {tensor.untyped_storage().data_ptr() for tensor in tensors if isinstance(tensor, Tensor)}
+
+
+def _tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
+    """Return the request's own lists of the tensors that this rank writes, one for each file."""
+    return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []
 
 
 @contextmanager

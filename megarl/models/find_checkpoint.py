@@ -10,6 +10,7 @@ from pathlib import Path
 from megarl.types import UserError
 
 STEP = re.compile(r"step_\d+")
+OWN_FILES = r"__\d+_\d+\.distcp|\.metadata(\.tmp)?|(metadata|state|files|buckets)\.json"  # of one model's shards
 
 
 def step_of(checkpoint: Path) -> int:
@@ -17,9 +18,18 @@ def step_of(checkpoint: Path) -> int:
 
 
 def step_folders(folder: Path) -> list[Path]:
-    """Return the folders that are named like checkpoints, complete or not, in the order of their steps."""
+    """Return the checkpoints, complete or not, in the order of their steps."""
     found = folder.iterdir() if folder.is_dir() else ()
-    return sorted((path for path in found if STEP.fullmatch(path.name)), key=step_of)
+    return sorted((path for path in found if STEP.fullmatch(path.name) and not _is_the_users(path)), key=step_of)
+
+
+def _is_the_users(folder: Path) -> bool:
+    """Return whether a folder holds only files that megarl didn't write, as it does after its checkpoint is removed."""
+    try:
+        names = [path.name for path in folder.iterdir()]
+    except OSError:
+        return False
+    return bool(names) and not any(re.fullmatch(OWN_FILES, name) for name in names)
 
 
 def complete_checkpoints(folder: Path) -> list[Path]:

@@ -1,6 +1,6 @@
 """Rank program: what is learned under one layout goes on under the next, and so on around.
 
-torchrun --nproc-per-node N relayout_ranks.py OUT FOLDER MODEL MODEL_WITH_EXPERTS ONE_WITH_EXPERTS_IN_ITS_SECOND_HALF
+python fork_ranks.py N relayout_ranks.py FOLDER MODEL MODEL_WITH_EXPERTS ONE_WITH_LATE_EXPERTS A_TIED_ONE CASE ...
 """
 
 import os
@@ -9,14 +9,17 @@ from pathlib import Path
 
 import torch
 from dealing import learn
+from fork_ranks import AGAIN
 from layout_ranks import Layout, config_for, make_batch
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import LoraConfig
+from megarl.config.checkpoint_format import GATHERED, PER_RANK
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.family import read_hf_config
+from megarl.types import UserError
 
 RECIPE = RECIPES["reinforce"]
 LAYOUTS = {
@@ -32,8 +35,25 @@ CASES = {  # ranks -> what -> layouts
         "adapters": LAYOUTS,
         "experts": OF_EXPERTS,
         "late experts": {name: LAYOUTS[name] for name in ("PP=2", "DP=2")},
+        "padded buckets": {name: LAYOUTS[name] for name in ("PP=2", "DP=2")},
+        "padded buckets per rank": {name: LAYOUTS[name] for name in ("PP=2", "DP=2", "TP=2")},
+        "late experts per rank": {name: OF_EXPERTS[name] for name in ("PP=2", "EP=2", "DP=2")},
     },
-    3: {name: {"PP=3 VPP=2": Layout(pp=3, vpp=2), "PP=3": Layout(pp=3)} for name in ("deep", "deep adapters")},
+    3: {
+        **{name: {"PP=3 VPP=2": Layout(pp=3, vpp=2), "PP=3": Layout(pp=3)} for name in ("deep", "deep adapters")},
+        **{
+            f"{name} per rank": {"PP=3 VPP=2": Layout(pp=3, vpp=2), "DP=3": Layout()}
+            for name in ("deep", "deep adapters")
+        },
+    },
+    4: {
+        "experts per rank": {
+            "TP=2 EP=2": Layout(tp=2, ep=2, sequence_parallel=True),
+            "TP=2 PP=2": Layout(tp=2, pp=2, sequence_parallel=True),
+            "TP=2 CP=2": Layout(tp=2, cp=2, sequence_parallel=True, share_prompts=False),
+            "DP=4 EP=2": Layout(ep=2),
+        }
+    },
 }
 
 
@@ -42,34 +62,60 @@ def next_norms(learner: Learner) -> list[float]:
     return [learn(learner, make_batch(RECIPE)).grad_norm for _ in range(2)]
 
 
+def start(model: str, lora: LoraConfig | None, layout: Layout) -> Learner:
+    config = config_for(model, layout)
+    changes = {
+        "run": config.run.model_copy(update={"track_kl": False}),
+        "learner": config.learner.model_copy(update={"lora": lora}),
+        "optim": config.optim.model_copy(update={"lr": 0.1}),
+    }
+    return Learner(config.model_copy(update=changes), RECIPE, read_hf_config(model), Mesh(config.learner))
+
+
+def go_around(folder: Path, model: str, case: str, layouts: dict[str, Layout]) -> dict[tuple[str, str], dict]:
+    lora = LoraConfig(rank=3, alpha=6) if "adapters" in case else None
+    format, results, expected, before = PER_RANK if "per rank" in case else GATHERED, {}, [], None
+
+    def load(learner: Learner) -> None:
+        store = CheckpointStore(folder, learner.mesh, keep=1)
+        store.load(store.latest(), learner.trainables)
+
+    def save(learner: Learner, step: int, format: str) -> None:
+        store = CheckpointStore(folder, learner.mesh, keep=1, format=format)
+        store.write(step, learner.trainables, model, {})
+        store.commit(wait=True)
+
+    for step, name in enumerate((*layouts, next(iter(layouts)))):
+        learner, refusal = start(model, lora, layouts[name]), None
+        if before:
+            try:
+                load(learner)
+            except UserError as error:  # do what it says
+                refusal = str(error)
+                learner.mesh.close(last=False)
+                load(learner := start(model, lora, before))
+                save(learner, 2 * step - 1, GATHERED)
+                learner.mesh.close(last=False)
+                load(learner := start(model, lora, layouts[name]))
+            results[case, name] = {"expected": expected, "found": next_norms(learner), "refusal": refusal}
+            results[case, name]["TP before"] = before.tp
+        else:
+            next_norms(learner)
+        save(learner, 2 * step, format)
+        expected, before = next_norms(learner), layouts[name]
+        learner.mesh.close(last=False)
+    return results
+
+
 def main() -> None:
-    out, folder, dense, experts, late = sys.argv[1:]
-    results = {}
-    for case, layouts in CASES[int(os.environ["WORLD_SIZE"])].items():
-        model = {"model": dense, "adapters": dense, "late experts": late}.get(case, experts)
-        lora = LoraConfig(rank=3, alpha=6) if "adapters" in case else None
-        expected: list[float] = []  # by the layout before, behind its checkpoint
-        for step, name in enumerate((*layouts, next(iter(layouts)))):
-            config = config_for(model, layouts[name])
-            changes = {
-                "run": config.run.model_copy(update={"track_kl": False}),
-                "learner": config.learner.model_copy(update={"lora": lora}),
-                "optim": config.optim.model_copy(update={"lr": 0.1}),
-            }
-            mesh = Mesh(config.learner)
-            learner = Learner(config.model_copy(update=changes), RECIPE, read_hf_config(model), mesh)
-            store = CheckpointStore(Path(folder) / case, mesh, keep=1)
-            if latest := store.latest():
-                store.load(latest, learner.trainables)
-                results[case, name] = {"expected": expected, "found": next_norms(learner)}
-            else:
-                next_norms(learner)
-            store.write(step, learner.trainables, model, {})
-            store.commit(wait=True)
-            expected = next_norms(learner)
-            mesh.close(last=False)
+    """One case, in new ranks: those of the cases before have hundreds of threads."""
+    folder, dense, experts, late, tied, *cases = sys.argv[1:]
+    case, *left = [case for case in cases if not Path(folder, f"{case}.pt").exists()]
+    model = {"model": dense, "adapters": dense, "late": late, "padded": tied}.get(case.split()[0], experts)
+    results = go_around(Path(folder, case), model, case, CASES[int(os.environ["WORLD_SIZE"])][case])
     if int(os.environ["RANK"]) == 0:
-        torch.save(results, out)
+        torch.save(results, Path(folder, f"{case}.pt"))
+    sys.exit(AGAIN if left else 0)
 
 
 if __name__ == "__main__":

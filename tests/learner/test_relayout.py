@@ -1,4 +1,5 @@
-"""A checkpoint goes on under any layout, whichever wrote it: the model, adapters, experts."""
+"""A checkpoint goes on under any layout, whichever wrote it: the model, adapters, experts. A per-rank checkpoint
+refuses another tensor-parallel size, and the way that its error names works."""
 
 from functools import cache
 from pathlib import Path
@@ -9,26 +10,32 @@ from relayout_ranks import CASES
 from tiny_models import make_model
 
 pytestmark = pytest.mark.processes
+FULL = ("late experts per rank",)
 
 
 @pytest.fixture(scope="module")
-def results(run_ranks, qwen3, qwen3_moe, deep, tmp_path_factory):
+def results(run_ranks, qwen3, qwen3_moe, deep, tmp_path_factory, request):
+    selected = {item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)}
     folder = tmp_path_factory.mktemp("relayout")
     late = make_model(folder / "late", "glm4_moe", first_k_dense_replace=2)
+    tied = make_model(folder / "tied", "llama", hidden_size=192)  # the embedding's bucket isn't a multiple of 128
 
     @cache
-    def on(ranks):
-        out, experts = folder / f"{ranks}.pt", {2: qwen3_moe, 3: deep}[ranks]
-        run_ranks(Path(__file__).with_name("relayout_ranks.py"), ranks, out, folder, qwen3, experts, late)
-        return torch.load(out, weights_only=False)
+    def run(ranks, cases):
+        models = qwen3, deep if ranks == 3 else qwen3_moe, late, tied
+        run_ranks(Path(__file__).with_name("relayout_ranks.py"), ranks, folder, *models, *cases, seconds=1800)
 
-    return on
+    def of(ranks, case, layout):
+        run(ranks, tuple(other for other in CASES[ranks] if other in selected))
+        return torch.load(folder / f"{case}.pt", weights_only=False)[case, layout]
+
+    return of
 
 
 @pytest.mark.parametrize(
     ("ranks", "case", "layout"),
     [
-        pytest.param(ranks, case, layout, marks=pytest.mark.full if ranks == 3 else ())
+        pytest.param(ranks, case, layout, marks=pytest.mark.full if ranks > 2 or case in FULL else ())
         for ranks, cases in CASES.items()
         for case, layouts in cases.items()
         for layout in layouts
@@ -36,6 +43,13 @@ def results(run_ranks, qwen3, qwen3_moe, deep, tmp_path_factory):
 )
 def test_the_next_gradients_are_those_of_the_layout_that_wrote_it(results, ranks, case, layout):
     """Two: the second shows that the optimizer's state went along."""
-    first, second = results(ranks)[case, layout]["expected"]
+    result = results(ranks, case, layout)
+    first, second = result["expected"]
     assert abs(first - second) > 1e-3 * first
-    assert results(ranks)[case, layout]["found"] == pytest.approx([first, second], rel=1e-5)
+    assert result["found"] == pytest.approx([first, second], rel=1e-5)
+    refusal, before = result["refusal"], result["TP before"]
+    if "per rank" in case and before != CASES[ranks][case][layout].tp:
+        assert f"resumes only with learner.tensor_model_parallel_size={before}" in refusal
+        assert "resume with these sizes and run.checkpoint_format=fully_reshardable" in refusal
+    else:
+        assert refusal is None
