@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
-import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from megarl.config import LearnerConfig, Precision
-from megarl.files import NotWritten, write_whole
-from megarl.learner.certificate import certificate
-from megarl.learner.checkpoint import has_adapters, load_model, save_model, stored_dtypes
+from megarl.files import NotWritten, refusal, write_whole
+from megarl.files.outputs import check_new_folder, check_own, new_folder, reserve, scratch
+from megarl.learner.base_model import base_of
+from megarl.learner.certificate import SIGNATURE, certificate
+from megarl.learner.checkpoint import fill_model, has_adapters, load_model, open_verified, save_model, stored_dtypes
+from megarl.learner.integrity import how_verified
+from megarl.learner.lora import add_adapters, merged
 from megarl.learner.mesh import Mesh
-from megarl.learner.model import Stage, build_model, transformer_config
+from megarl.learner.model import Stage, build_model, params_dtype, transformer_config
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.find_checkpoint import find_checkpoint
@@ -26,18 +31,18 @@ from megarl.models.weights import hf_names, to_store
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}
+ROUTER_BIAS = "e_score_correction_bias"  # float32 in every precision
 
 
 @contextmanager
-def _on_disk(model: Any, out: Path) -> Iterator[None]:
-    """Keep the model's parameters in files beside `out`, mapped into memory: the system loads what is used, and writes
+def _on_disk(model: Any, place: Path) -> Iterator[None]:
+    """Keep the model's parameters in files in `place`, mapped into memory: the system loads what is used, and writes
     it back when memory is short, so a model may be larger than the memory."""
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=out.parent, prefix=".convert_") as folder:
+    with scratch(place, "parameters") as folder:
         for i, param in enumerate(model.parameters()):
             if param.device.type == "cpu":
-                file = str(Path(folder) / str(i))
-                param.data = torch.from_file(file, True, param.numel(), dtype=param.dtype).view(param.shape)
+                reserve(file := folder / str(i), param.nbytes)
+                param.data = torch.from_file(str(file), True, param.numel(), dtype=param.dtype).view(param.shape)
         yield
 
 
@@ -47,10 +52,10 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     arch = architecture(hf_config)
     files = HuggingFaceFiles(source)
     files.check_names(arch, source)
-    dtypes = {tensor.dtype for name, tensor in files.tensors(arch) if not name.endswith("e_score_correction_bias")}
+    dtypes = {tensor.dtype for name, tensor in files.tensors(arch) if not name.endswith(ROUTER_BIAS)}
     precision = precision or _precision_of(source, dtypes)
     model = _empty_model(hf_config, precision, mesh)
-    with _on_disk(model, out), _written_whole(out) as partial:
+    with new_folder(out) as partial, _on_disk(model, partial.parent):
         load_hf_weights(model, arch, mesh, source)
         save_model(model, mesh, partial, source)
         if certify:
@@ -61,33 +66,43 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     if certify:
         write_whole(certificate_of(out), proof)
     not_read = f"; not read: {', '.join(files.unread)}" if files.unread else ""
-    return _summary(out, len(hf_names(arch)), model, precision) + not_read
+    return _summary(out, len(hf_names(arch)), model, precision, dtypes) + not_read
 
 
-def to_hf(source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool) -> str:
-    """Write a Hugging Face folder, and return a line that says what was written."""
+def to_hf(
+    source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool, base_model: Path | None = None
+) -> str:
+    """Write a Hugging Face folder, and return a line that says what was written. Adapters are merged into their base
+    model: `base_model`, or else the run's."""
     checkpoint = find_checkpoint(source)
+    shards = open_verified(checkpoint, mesh)
     hf_folder = checkpoint / "hf"
     hf_config = read_hf_config(hf_folder)
-    arch = architecture(hf_config)
-    if has_adapters(checkpoint):
-        whole = checkpoint.parents[1] / "hf"
-        instead = (
-            f"the whole model of the run's last step is {whole}"
-            if whole.is_dir()
-            else "the run writes the whole model at its end"
-        )
-        raise UserError(f"{checkpoint} holds adapters alone (learner.lora); {instead}")
-    precision = precision or _precision_of(checkpoint, stored_dtypes(checkpoint))
-    model = _empty_model(hf_config, precision, mesh)
-    with _on_disk(model, out), _written_whole(out) as partial:
-        load_model(model, mesh, checkpoint)
-        save_hf_model(partial, hf_folder, to_store(WeightStream(model, arch, mesh).tensors(), arch))
+    arch, dtypes = architecture(hf_config), stored_dtypes(shards)
+    precision = precision or _precision_of(checkpoint, dtypes)
+    about = {"source": str(checkpoint), "source_verified": how_verified(checkpoint)}
+    if base_model and not has_adapters(shards):
+        raise UserError(f"{checkpoint} holds a whole model, not adapters; leave out --base-model")
+    base, lora = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None)
+    model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
+    with new_folder(out) as partial, _on_disk(model, partial.parent):
+        if base and lora:
+            load_hf_weights(model, arch, mesh, base)
+            add_adapters(model, lora, mesh)
+            about["adapters_merged_into"] = str(base)
+        fill_model(model, mesh, shards)
+        tensors = _in_precision(WeightStream(model, arch, mesh, merged(model)).tensors(), precision)
+        save_hf_model(partial, hf_folder, to_store(tensors, arch))
         if certify:
-            proof = certificate(model, arch, precision, partial, partial, mesh)
+            proof = certificate(model, arch, precision, partial, partial, mesh, of_checkpoint=about)
     if certify:
         write_whole(certificate_of(out), proof)
-    return _summary(out, len(hf_names(arch)), model, precision)
+    return _summary(out, len(hf_names(arch)), model, precision, dtypes)
+
+
+def _in_precision(tensors: Iterator[tuple[str, Tensor]], precision: Precision) -> Iterator[tuple[str, Tensor]]:
+    for name, tensor in tensors:
+        yield name, tensor if name.endswith(ROUTER_BIAS) else tensor.to(params_dtype(precision))
 
 
 def _empty_model(hf_config: Any, precision: Precision, mesh: Mesh) -> Stage:
@@ -98,23 +113,40 @@ def _empty_model(hf_config: Any, precision: Precision, mesh: Mesh) -> Stage:
     return build_model(hf_config, config, mesh)
 
 
-COMMANDS = {"to-megatron": to_megatron, "to-hf": to_hf}
+COMMANDS: dict[str, Callable[..., str]] = {"to-megatron": to_megatron, "to-hf": to_hf}
 
 
 def convert(
-    command: str, source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool = False
+    command: str,
+    source: Path,
+    out: Path,
+    precision: Precision | None,
+    mesh: Mesh,
+    certify: bool = False,
+    base_model: Path | None = None,
 ) -> str:
-    """Run a command if `out` is new or empty; `certify` also writes a certificate beside it. Raises UserError."""
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise UserError(f"{out} exists and is not an empty folder; name another")
+    """Run a command if `out` is new or empty; `certify` also writes a certificate beside it; `base_model` is for
+    `to_hf`. Raises UserError, or NotWritten if the system refuses the output."""
+    check_new_folder(out)
+    if certify:
+        check_own(beside := certificate_of(out), SIGNATURE, "move it away, or name another output")
+        if beside.parent.is_dir() and not os.access(beside.parent, os.W_OK):
+            raise UserError(f"{beside} can't be written: no permission in {beside.parent}; name a folder inside {out}")
     try:
+        if base_model:
+            return to_hf(source, out, precision, mesh, certify, base_model)
         return COMMANDS[command](source, out, precision, mesh, certify)
     except UserError as error:
         raise UserError(str(error).replace("model.path=", "")) from None  # this command has no such setting
+    except Exception as error:  # safetensors and torch have their own types for a full disk
+        if words := refusal(error, out):
+            raise NotWritten(words) from None
+        raise
 
 
 def certificate_of(out: Path) -> Path:
-    return out.with_name(out.name + ".certificate.json")
+    named = out if out.name not in ("", "..") else Path(os.path.abspath(out))
+    return named.with_name(named.name + ".certificate.json")
 
 
 def _precision_of(source: Path, dtypes: set[torch.dtype]) -> Precision:
@@ -125,21 +157,16 @@ def _precision_of(source: Path, dtypes: set[torch.dtype]) -> Precision:
     raise UserError(f"{source} holds {stored}; choose what to write with --dtype fp32 or bf16")
 
 
-@contextmanager
-def _written_whole(out: Path) -> Iterator[Path]:
-    """Yield a folder beside `out` that becomes `out` at the end; a conversion that fails leaves nothing behind."""
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=out.parent, prefix=".convert_") as temporary:
-        partial = Path(temporary) / "partial"
-        partial.mkdir()
-        yield partial
-        partial.rename(out)
-
-
-def _summary(out: Path, tensors: int, model: Any, precision: Precision) -> str:
-    parameters = sum(param.numel() for param in model.parameters())
+def _summary(out: Path, tensors: int, model: Any, precision: Precision, stored: set[torch.dtype]) -> str:
+    parameters = sum(param.numel() for name, param in model.named_parameters() if ".adapters." not in name)
     size = sum(file.stat().st_size for file in out.rglob("*") if file.is_file())
-    return f"{out}: {tensors} Hugging Face tensors, {parameters:,} parameters in {precision}, {size:,} bytes on disk"
+    dtype = params_dtype(precision)
+    wider = sorted(str(other).removeprefix("torch.") for other in stored if torch.promote_types(other, dtype) != dtype)
+    rounded = f"; rounded from {', '.join(wider)}" if wider else ""
+    return (
+        f"{out}: {tensors} Hugging Face tensors, {parameters:,} parameters in {precision}, {size:,} bytes on disk"
+        f"{rounded}"
+    )
 
 
 def main() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
 
 import torch
@@ -22,8 +21,8 @@ A Megatron checkpoint loads at any tensor- and pipeline-parallel size. Its folde
 tokenizer, as in a run's checkpoints, so it converts back by itself. Checkpoints of other Megatron frameworks come in
 through the Hugging Face export of that framework.
 
-What was written is read back: every tensor must have the original's bits, and the log-probs of a probe must be those of
-transformers. OUT.certificate.json says so, with hashes of the files and versions of the packages.
+A damaged checkpoint is refused. The output is read back: every tensor must equal the source's, rounded only by --dtype,
+and the log-probs of a probe must be those of transformers. OUT.certificate.json records what was compared.
 
 examples:
   megarl convert to-megatron models/qwen2.5-0.5b checkpoints/qwen2.5-0.5b
@@ -54,13 +53,17 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
         command.add_argument("source", type=path, metavar=source)
         command.add_argument("out", type=path, metavar="OUT", help="folder to write; complete or absent")
         command.add_argument("--dtype", choices=PRECISIONS.values(), help="precision to write (default: as stored)")
+        if direction == "to-hf":
+            text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"
+            command.add_argument("--base-model", type=path, metavar="FOLDER", help=text)
+    parser.set_defaults(base_model=None)
     options = parser.parse_args(arguments)
     if torch.cuda.is_available():  # the model may be larger than a GPU
         again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
-        sys.exit(subprocess.run(again, env=os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""}).returncode)
+        os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
     try:
         mesh = Mesh(LearnerConfig(world_size=1))
-        print(convert(options.command, options.source, options.out, options.dtype, mesh, certify=True))
+        print(convert(options.command, options.source, options.out, options.dtype, mesh, True, options.base_model))
         print(f"read back and compared with the original: {certificate_of(options.out)}")
         mesh.close()
     except (UserError, NotWritten, OSError) as error:

@@ -14,11 +14,14 @@ from tiny_models import make_model
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
+from megarl.config.checkpoint_format import GATHERED, PER_RANK
 from megarl.files import NotWritten
 from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.convert import convert
 from megarl.learner.learner import Learner
 from megarl.learner.saving import Saving
 from megarl.models.family import read_hf_config
+from megarl.models.find_checkpoint import step_folders
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes  # Megatron's checkpoint writer forks
@@ -65,9 +68,13 @@ def kind(request, monkeypatch):
     return request.param.split()
 
 
-@pytest.mark.parametrize("recipe", [RECIPE, RECIPES["ppo"]], ids=lambda recipe: recipe.name)
+@pytest.mark.parametrize(
+    ("recipe", "format"),
+    [(RECIPE, GATHERED), (RECIPES["ppo"], GATHERED), (RECIPES["ppo"], PER_RANK)],
+    ids=lambda x: getattr(x, "name", x),
+)
 @pytest.mark.parametrize("updates", [0, 3])
-def test_a_restored_learner_takes_the_same_next_step(qwen2, mesh, tmp_path, updates, recipe, kind):
+def test_a_restored_learner_takes_the_same_next_step(qwen2, mesh, tmp_path, updates, recipe, format, kind):
     precision, optimizer = kind
     config = config_for(str(qwen2), LAYOUT)
     config = config.model_copy(update={"model": config.model.model_copy(update={"precision": precision})})
@@ -79,9 +86,11 @@ def test_a_restored_learner_takes_the_same_next_step(qwen2, mesh, tmp_path, upda
     for step in range(updates):
         learn(original, step)
     assert type(original.policy.optimizer.chained_optimizers[0].optimizer).__name__ == optimizer
-    store = CheckpointStore(tmp_path, mesh, keep=2)
+    store = CheckpointStore(tmp_path, mesh, keep=2, format=format)
     save(store, updates, original, qwen2, note="kept")
+    moments = [tensor for tensor in restored.policy.optimizer_state if tensor.dim()]
     assert store.load(store.latest(), restored.trainables) == {"step": updates, "note": "kept"}
+    assert {*map(id, moments)} <= {*map(id, restored.policy.optimizer_state)}  # none was allocated again
     assert (store.latest() / "critic").is_dir() == recipe.needs_critic
     for step in range(2):
         results = [learn(learner, step) for learner in (original, restored)]
@@ -113,15 +122,56 @@ def test_a_restored_learner_has_the_reference_that_the_policy_had_become(qwen2, 
     assert losses[0] == losses[1]
 
 
-def test_a_node_with_too_little_memory_to_restore_is_warned_of(qwen2, mesh, tmp_path, monkeypatch, capfd):
+def test_a_node_with_too_little_memory_left_writes_per_rank(qwen2, mesh, tmp_path, monkeypatch, capfd):
+    learner = Learner(config_for(str(qwen2), LAYOUT), RECIPE, read_hf_config(qwen2), mesh)
+    store = CheckpointStore(tmp_path, mesh, keep=2, gathering_bytes=2000)
+    assert not (save(store, 1, learner, qwen2) / "buckets.json").exists()
+    monkeypatch.setattr("megarl.learner.checkpoint.memory_left", lambda: 1000)
+    assert (save(store, 2, learner, qwen2) / "buckets.json").exists()
+    assert "too little host memory is left to gather" in capfd.readouterr().err
+
+
+def test_an_optimizer_that_is_not_sharded_is_restored_too(qwen2, mesh, tmp_path):
+    config = config_for(str(qwen2), LAYOUT)
+    original, restored = (Learner(config, RECIPE, read_hf_config(qwen2), mesh, shard_optimizer=False) for _ in range(2))
+    dealing.learn(original, make_batch(RECIPE))
+    store = CheckpointStore(tmp_path, mesh, keep=1)
+    store.load(save(store, 1, original, qwen2), restored.stored)
+    losses = [[dealing.learn(one, make_batch(RECIPE)).loss for _ in range(2)] for one in (original, restored)]
+    assert losses[0] == losses[1]
+
+
+def test_stored_moments_that_are_not_those_of_the_weights_are_dropped_with_a_warning(qwen2, mesh, tmp_path, capfd):
+    """As in checkpoints that were gathered without the padding between buckets."""
+    config = config_for(str(qwen2), LAYOUT)
+    config = config.model_copy(update={"model": config.model.model_copy(update={"precision": "bf16"})})
+    original, restored = (Learner(config, RECIPE, read_hf_config(qwen2), mesh) for _ in range(2))
+    dealing.learn(original, make_batch(RECIPE))
+    weights = [one.policy.module.output_layer.weight for one in (original, restored)]
+    weights[0].main_param.copy_(weights[0].main_param.roll(64))
+    store = CheckpointStore(tmp_path, mesh, keep=1)
+    store.load(save(store, 1, original, qwen2), restored.stored)
+    assert "state of output_layer.weight doesn't match the weights" in capfd.readouterr().err
+    assert torch.equal(weights[1].main_param, weights[0].flatten().float())
+    assert not restored.policy.optimizer.optimizer.state[weights[1].main_param]["exp_avg"].any()
+
+
+def test_removing_checkpoints_leaves_the_users_files(qwen2, mesh, tmp_path):
     learner = Learner(config_for(str(qwen2), LAYOUT), RECIPE, read_hf_config(qwen2), mesh)
     store = CheckpointStore(tmp_path, mesh, keep=1)
-    path = save(store, 1, learner, qwen2)
-    store.load(path, learner.trainables)
-    assert "warning" not in capfd.readouterr().err
-    monkeypatch.setattr("megarl.learner.checkpoint.memory_left", lambda: 1000)
-    store.load(path, learner.trainables)
-    assert "restoring the optimizer takes up to" in capfd.readouterr().err
+    save(store, 1, learner, qwen2)
+    names = ["step_000001/notes.md", "step_000001/hf/model.safetensors", "step_000001/eval/metadata.json"]
+    names += ["step_000002.partial/notes.md", "step_000003/notes.md", "step_best.partial/state.json"]
+    for name in names:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    for step in (2, 3, 4):
+        assert save(store, step, learner, qwen2) == store.latest()
+        assert "notes" not in (store.latest() / "files.json").read_text()
+    left = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
+    assert {name for name in left if not name.startswith("step_000004/")} == {"LATEST", *names}
+    assert all((tmp_path / name).read_text() == name for name in names)
+    assert step_folders(tmp_path) == [tmp_path / "step_000004"]
 
 
 def test_layers_are_stored_together_as_in_every_checkpoint_so_far(qwen2, mesh, tmp_path):
@@ -204,13 +254,17 @@ def damaged(change):
     return damage
 
 
-@pytest.mark.parametrize("change", ["a flipped bit", "truncated", "missing"])
+@pytest.mark.parametrize("change", ["a flipped bit", "truncated", "missing", "a flipped bit, no files.json"])
 def test_a_checkpoint_that_is_not_as_it_was_written_is_passed_over_by_name(qwen2, mesh, tmp_path, capsys, change):
     learner = Learner(config_for(str(qwen2), LAYOUT), RECIPE, read_hf_config(qwen2), mesh)
     store = CheckpointStore(tmp_path, mesh, keep=2)
     one, two = (save(store, step, learner, qwen2) for step in (1, 2))
+    if "files.json" in change:
+        (two / "files.json").unlink()
     assert store.latest() == two and capsys.readouterr().err == ""
-    damaged(change)(two)
+    damaged(change.partition(",")[0])(two)
+    with pytest.raises(UserError, match=rf"it is damaged \(__0_0.distcp .*; restore it, or name {one}$"):
+        convert("to-hf", tmp_path, tmp_path / "exported", None, mesh)
     assert store.latest() == one
     reason = "can't be read" if change == "missing" else "is not what was written"
     assert f"{two} is damaged (__0_0.distcp {reason}" in capsys.readouterr().err

@@ -56,7 +56,10 @@ def test_the_first_part_that_computes_something_else_is_named(mesh, qwen2, broke
 def test_a_certificate_tells_what_was_compared(mesh, qwen2):
     model, arch = make(qwen2, mesh, "bf16")
     found = json.loads(certificate(model, arch, "bf16", qwen2, qwen2, mesh))
-    assert found["tensors_equal_bit_for_bit"] == 4 * 12 + 3
+    assert (found["tensors_equal_bit_for_bit"], found["tensors_rounded"]) == (0, 4 * 12 + 3)
+    assert 0 < found["largest_rounding_error"] <= 2**-8
+    exact = json.loads(certificate(make(qwen2, mesh)[0], arch, "fp32", qwen2, qwen2, mesh))
+    assert (exact["tensors_equal_bit_for_bit"], exact["tensors_rounded"]) == (4 * 12 + 3, 0)
     assert found["logprobs_against_transformers"]["tokens"] == 63
     assert 0 < found["logprobs_against_transformers"]["mean_difference"] < 0.05
     assert "config.json" in found["sha256"] and len(found["sha256"]["model.safetensors"]) == 64
