@@ -1,0 +1,57 @@
+"""megarl's Triton kernels on the emulated device.
+
+Their launchers run unchanged. By default a launch is only checked, and ops/reference.py fills in its results, since
+Triton's interpreter is slow; inside `interpreted` the kernels themselves compute.
+"""
+
+from contextlib import contextmanager
+from functools import partial
+from unittest.mock import patch
+
+from emulated_gpu.device import host, launch, mapped, state, tensors
+
+NAMES = ("logit_stats", "merge_stats", "logit_grad", "policy_epilogue")
+
+
+class Kernel:
+    """In place of a jitted function: kernel[grid](arguments)."""
+
+    interpreted = False
+
+    def __init__(self, name, jitted):
+        self.name, self.jitted = name, jitted
+
+    def __getitem__(self, grid):
+        return partial(self._launch, grid)
+
+    def _launch(self, grid, *args, **kwargs):
+        launch(self.name, args)
+        if self.interpreted:
+            self.jitted[grid](*host(args), **kwargs)
+
+
+@contextmanager
+def interpreted():
+    """Run the kernels themselves, in tiles of few rows: the interpreter takes milliseconds for each."""
+    from megarl.ops import tuning
+
+    tiles = {"forward": (32, 32), "backward": (64, 32)}
+    with patch.object(Kernel, "interpreted", True), patch.dict(tuning.TILES["NVIDIA H100"], tiles):
+        yield
+
+
+def _filled(launcher, reference, *args):
+    results = launcher(*args)
+    if state.values and not Kernel.interpreted:
+        computed = reference(*(mapped(host, x) if tensors(x) else x for x in args))
+        for out, value in zip(tensors(results), tensors(computed), strict=True):
+            host(out).copy_(value)
+    return results
+
+
+def install():
+    from megarl.ops import kernels, reference
+
+    for name in NAMES:
+        setattr(kernels, f"{name}_kernel", Kernel(name, getattr(kernels, f"{name}_kernel")))
+        setattr(kernels, name, partial(_filled, getattr(kernels, name), getattr(reference, name)))
