@@ -7,6 +7,7 @@ gets the plan and its own sequences.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -81,6 +82,7 @@ class Share:
     weights: Tensor | None = None  # f64[K], weight of each sequence's tokens in the update's loss
     numbers: Tensor | None = None  # i64[K], number of each sequence in the step
     tokens: int = 0  # response tokens in the whole update, on all ranks
+    scores: bool = False  # the batch's old log-probs are still to be filled in, by this update
 
 
 @dataclass(frozen=True)
@@ -107,11 +109,19 @@ class Deal:
     plan: Plan
     rank: int
     batch: Batch  # the sequences plan.numbers(rank), in this order
+    first_unscored: bool = False  # the old log-probs lack those of the first update's sequences
 
     def whole(self) -> Share:
         """Return all sequences of the rank, to be scored."""
         cuts = [cut for update in self.plan.updates for cut in update[self.rank]]
         return Share(self.batch, self._positions(cuts), self.plan.share_prompts)
+
+    def after_first(self) -> Share:
+        """Return the sequences of `whole` but those of the first update that has something to learn from."""
+        plan, whole = self.plan, self.whole()
+        first = next((i for i in range(len(plan.updates)) if plan.of_update(i).any()), len(plan.updates))
+        skipped = sum(len(update[self.rank]) for update in plan.updates[: first + 1])
+        return replace(whole, micro_batches=whole.micro_batches[skipped:])
 
     def updates(self, weigh: Weigh) -> list[Share]:
         """Return the rank's share of each update that has something to learn from: equally many on every rank."""
@@ -232,22 +242,33 @@ def _deal(units: list[Unit], lengths: list[int], rules: Rules) -> list[MicroBatc
         load, rank = loads[0]
         heapq.heapreplace(loads, (load + unit[0], rank))
         hands[rank].append(unit)
-    dealt = [_cut(hand, lengths, rules) for hand in hands]
+    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, lengths, rules) for hand in hands]
     most = max(map(len, dealt))
     return [cuts + [[] for _ in range(most - len(cuts))] for cuts in dealt]
 
 
+def _pack(units: list[Unit], rules: Rules) -> MicroBatches:
+    """Pack units, given largest first, by first-fit decreasing: a micro-batch takes the largest that still fits."""
+    left, cuts = units[::-1], []
+    while left:
+        room, cut, place = rules.micro_batch_tokens // rules.multiple * rules.multiple, [], len(left)
+        while place:  # the first unit goes in even if it is too large
+            tokens, members = left.pop(place - 1)
+            room, cut = room - tokens, cut + members
+            place = bisect_right(left, room, key=lambda unit: unit[0])
+        cuts.append(cut)
+    return cuts
+
+
 def _cut(units: list[Unit], lengths: list[int], rules: Rules) -> MicroBatches:
-    """Cut units into micro-batches of neighbours, which are of similar size, so that padding stays small."""
+    """Cut units into padded micro-batches of neighbours, which are of similar size, so that padding stays small."""
     cuts: MicroBatches = []
-    total = longest = 0  # of the last cut
-    for tokens, members in units:
+    longest = 0  # of the last cut
+    for _, members in units:
         longest_member = max(lengths[i] for i in members)
-        total, longest = total + tokens, max(longest, longest_member)
-        rows = len(members) + (len(cuts[-1]) if cuts else 0)
-        size = rules.padded(total) if rules.packing else rows * rules.padded(longest)
-        if not cuts or size > rules.micro_batch_tokens:
+        longest = max(longest, longest_member)
+        if not cuts or (len(cuts[-1]) + len(members)) * rules.padded(longest) > rules.micro_batch_tokens:
             cuts.append([])
-            total, longest = tokens, longest_member
+            longest = longest_member
         cuts[-1] += members
     return cuts

@@ -1,4 +1,4 @@
-"""Compute all experts of a layer in two grouped matrix products instead of two products per expert."""
+"""All experts of a layer in two of torch's grouped GEMMs, where Transformer Engine's grouped GEMM isn't used."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from megatron.core.transformer.moe.experts import SequentialMLP
 from megatron.core.transformer.spec_utils import ModuleSpec
 from torch import Tensor
 
+from megarl.ops.transfer import upload
+
 
 class GroupedExperts(SequentialMLP):
     """Megatron's experts, computed in grouped products; checkpoints and optimizer still hold each expert's own weights.
@@ -23,10 +25,13 @@ class GroupedExperts(SequentialMLP):
         """hidden [T, H], sorted by expert; probs [T], the weight of each row's output -> [T, H]"""
         if self.config.fp8 and not self.config.add_bias_linear:
             return super().forward(hidden, tokens_per_expert, probs)
-        counts = tokens_per_expert.to(hidden.device)
+        counts = upload(tokens_per_expert, hidden.device)
         ends = counts.cumsum(0).to(torch.int32)
 
         def linear(x: Tensor, layers: list[Any], share: Tensor | float = 1.0) -> Tensor:
+            for layer in layers:  # they aren't called, but DDP waits in these hooks for an overlapped parameter gather
+                for hook in layer._forward_pre_hooks.values():
+                    hook(layer, (x,))
             out = GroupedProduct.apply(x, ends, *[layer.weight for layer in layers])
             if not self.config.add_bias_linear:
                 return out

@@ -5,14 +5,11 @@ Plain torch, so it runs on a CPU and, where Transformer Engine is missing, on a 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
-from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_group
 from megatron.core.tensor_parallel.mappings import all_to_all
 from megatron.core.transformer.module import MegatronModule
@@ -24,7 +21,9 @@ from megatron.core.transformer.transformer_layer import get_transformer_layer_of
 from megatron.core.transformer.utils import is_layer_window_attention
 from torch import Tensor
 
-from megarl.data.packing import before, context_parts, segment_positions
+from megarl.learner.packed import PackedSequences as PackedSequences
+from megarl.learner.packed import Rectangle as Rectangle
+from megarl.ops.transfer import upload
 
 # Switch off Transformer Engine's product for routers, which reads a 16-bit bias as 32-bit and rounds float32 to TF32.
 # Megatron's own product computes in float32. It looks this name up even where Transformer Engine isn't installed.
@@ -51,84 +50,6 @@ def _layer(config: TransformerConfig, experts: int | None) -> ModuleSpec:
         names = layer.submodules.sharded_state_dict_keys_map
         layer.submodules.sharded_state_dict_keys_map = {n: to for n, to in names.items() if n != "pre_mlp_layernorm."}
     return layer
-
-
-@dataclass
-class PackedSequences(PackedSeqParams):
-    """Segment boundaries of a packed micro-batch; what every layer derives from them is computed once."""
-
-    prefix: Tensor | None = None  # i64[segments], as in MicroBatch
-    routes: Tensor | None = None  # i64[layers, T, experts a token], the experts to choose; -1: the router's own choice
-    chosen: dict[int, Tensor] = field(default_factory=dict)  # layer of the stage -> i64[T, experts a token]
-
-    @classmethod
-    def of(cls, cu_seqlens: Tensor, prefix: Tensor | None, device: torch.device) -> PackedSequences:
-        """Build it on `device` from CPU tensors: cu_seqlens i32[segments + 1], and prefix as in MicroBatch."""
-        ends, longest = cu_seqlens.to(device), int(cu_seqlens.diff().max())
-        return cls(
-            qkv_format="thd",
-            cu_seqlens_q=ends,
-            cu_seqlens_kv=ends,
-            max_seqlen_q=longest,
-            max_seqlen_kv=longest,
-            prefix=None if prefix is None else prefix.to(device),
-        )
-
-    @cached_property
-    def positions(self) -> Tensor:
-        """i64[T]: each token's position in its sequence."""
-        return segment_positions(self.cu_seqlens_q.long(), self.prefix)
-
-    @cached_property
-    def dealt(self) -> Tensor:
-        """i64[T]: the indices of each context-parallel rank's tokens, one rank after the other."""
-        return context_parts(self.cu_seqlens_q, get_context_parallel_group().size()).flatten()
-
-    @cached_property
-    def gathered(self) -> Tensor:
-        """i64[T]: the position of each token in `dealt`."""
-        return self.dealt.argsort()
-
-    @cached_property
-    def rectangles(self) -> list[Rectangle]:
-        """All segments, in rectangles of similar length (and prefix length), each of them less than half padding."""
-        cu_seqlens = self.cu_seqlens_q.long()
-        starts, lengths = cu_seqlens[:-1], cu_seqlens.diff()
-        prefix = torch.full_like(lengths, -1) if self.prefix is None else self.prefix
-        behind = before(lengths, prefix)
-        size_class = torch.stack([(x.clamp(min=1) + (x > 0)).log2().floor() for x in (lengths, behind)])
-        result = []
-        for value in size_class.unique(dim=1).unbind(1):
-            rows = (size_class == value[:, None]).all(0).nonzero().squeeze(-1)
-            columns = torch.arange(int(lengths[rows].max()), device=cu_seqlens.device)
-            valid = columns < lengths[rows, None]
-            query = (starts[rows, None] + columns) * valid
-            if not behind[rows].any():
-                result.append(Rectangle(query, valid, query, None))
-                continue
-            ahead = torch.arange(int(behind[rows].max()), device=cu_seqlens.device)
-            seen = ahead < behind[rows, None]
-            key = torch.cat([(starts[prefix[rows], None] + ahead) * seen, query], 1)
-            causal = torch.ones(len(columns), len(columns), dtype=torch.bool, device=cu_seqlens.device).tril()
-            shape = (len(rows), len(columns))
-            mask = torch.cat([seen[:, None].expand(*shape, -1), causal.expand(*shape, -1)], 2)
-            result.append(Rectangle(query, valid, key, mask.unsqueeze(1)))
-        return result
-
-    @cached_property
-    def order(self) -> Tensor:
-        """i64[T]: the position of each token among the valid tokens of all rectangles."""
-        return torch.cat([rectangle.query[rectangle.valid] for rectangle in self.rectangles]).argsort()
-
-
-@dataclass(frozen=True)
-class Rectangle:
-    """Segments that one attention call computes, one per row, as padded indices of tokens."""
-
-    query: Tensor  # i64[B, S]
-    valid: Tensor  # bool[B, S], true on the segment's tokens
-    key: Tensor  # i64[B, K], the prefix, then the segment itself
-    mask: Tensor | None  # bool[B, 1, S, K], the keys that a query sees; None: causal
 
 
 class ContextExchange:
@@ -192,6 +113,7 @@ class RotaryAttention(MegatronModule):
 
         Padding must be at the end of a row, where the causal mask hides it from the tokens before it.
         """
+        self.inv_freq = upload(self.inv_freq, query.device)
         if packed_seq_params is None:  # never under context parallelism, which packs
             positions = torch.arange(query.size(0), device=query.device)
             query, key = (_rotate(x, positions[:, None], self.inv_freq) for x in (query, key))
@@ -205,7 +127,7 @@ class RotaryAttention(MegatronModule):
         outputs = [
             self._attend(
                 query[r.query], key[r.key], value[r.key], self._seen(places[r.query], places[r.key], r.mask), sinks
-            )[r.valid]
+            ).flatten(0, 1)[r.places]
             for r in packed_seq_params.rectangles
         ]
         return heads.of_own_tokens(torch.cat(outputs)[packed_seq_params.order]).flatten(1)
@@ -258,7 +180,7 @@ def _with_sinks(
 def _rotate(x: Tensor, positions: Tensor, inv_freq: Tensor) -> Tensor:
     """Apply rotary embeddings (arXiv 2104.09864, halves rotated as in Llama) to x [..., heads, D]. With fewer than D/2
     frequencies only the first dimensions are rotated."""
-    angle = positions[..., None].float() * inv_freq.to(x.device)
+    angle = positions[..., None].float() * inv_freq
     cos, sin = (f(angle).to(x.dtype).unsqueeze(-2) for f in (torch.cos, torch.sin))
     half = len(inv_freq)
     first, second, rest = x.split([half, half, x.size(-1) - 2 * half], dim=-1)

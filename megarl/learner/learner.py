@@ -24,6 +24,7 @@ from megarl.batch import Batch, Sequences
 from megarl.config import Config
 from megarl.data.packing import MicroBatch, lay_out
 from megarl.data.plan import Deal, Rules, Share, Update, make_plan
+from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.lora import add_adapters, merged, save_adapters, without_adapters
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
@@ -31,6 +32,7 @@ from megarl.learner.model import (
     build_critic,
     build_model,
     can_share_prompts,
+    check_options,
     output_weight,
     token_multiple,
     transformer_config,
@@ -44,6 +46,7 @@ from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.hugging_face import export_model
 from megarl.models.weights import to_store
 from megarl.ops.linear import linear_logprob
+from megarl.ops.transfer import upload
 from megarl.types import Metrics
 
 
@@ -68,12 +71,14 @@ class Learner:
         self.config, self.recipe, self.mesh, self.temperature = config, recipe, mesh, temperature
         self.arch = architecture(hf_config)
         precision = config.model.precision
-        self.share_prompts = can_share_prompts(config.learner, precision) and config.learner.share_prompts
+        check_options(config.learner, precision, hf_config)
+        self.share_prompts = can_share_prompts(config.learner, precision, self.arch) and config.learner.share_prompts
         if config.learner.replay_routes and recipe.rejection != "none":
             self.share_prompts = False  # the routes of a prompt are those of its first response, which may be rejected
 
-        def transformer() -> Any:  # one for each model: Megatron attaches the model's gradient hooks to it
-            made = transformer_config(hf_config, config.learner, precision)
+        def transformer(of: Any = hf_config) -> Any:  # one for each model: Megatron attaches its gradient hooks to it
+            made = transformer_config(of, config.learner, precision)
+            made.perform_initialization = False  # every weight is loaded
             made.finalize_model_grads_func = reduce_gradients
             return made
 
@@ -89,7 +94,7 @@ class Learner:
             load_hf_weights(module, self.arch, mesh, config.model.path)
             if config.learner.lora:
                 add_adapters(module, config.learner.lora, mesh)
-            return Trainable(module, optim, shard_optimizer)
+            return Trainable(module, optim, shard_optimizer, config.learner)
 
         self.policy = trainable(build_model, config.optim)
         if self.arch.experts:
@@ -100,7 +105,7 @@ class Learner:
         compares = recipe.needs_reference or config.run.track_kl
         if compares and config.model.reference:
             other = read_hf_config(config.model.reference)
-            settings, self.reference_arch = transformer_config(other, config.learner, precision), architecture(other)
+            settings, self.reference_arch = transformer(other), architecture(other)
             self.reference = build_model(other, settings, mesh).requires_grad_(False)
             load_hf_weights(self.reference, self.reference_arch, mesh, config.model.reference)
             self.token_multiple = math.lcm(self.token_multiple, token_multiple(settings))
@@ -119,6 +124,7 @@ class Learner:
     @property
     def stored(self) -> dict[str, Trainable | Stage]:
         """The models that a checkpoint holds, including the reference if it changes during the run."""
+        self._gather_weights()
         models: dict[str, Trainable | Stage] = {**self.trainables}
         if self.reference is not None and self.config.schedule.reference_every:
             models["reference"] = self.reference
@@ -144,12 +150,21 @@ class Learner:
     def renew_reference(self) -> None:
         """Set the reference to the current policy."""
         assert self.reference is not None
+        self._gather_weights()
         self.reference.load_state_dict(self.policy.module.state_dict())
+
+    def _gather_weights(self) -> None:
+        """Call this before weights are read other than by a forward pass: learner.overlap_param_gather defers it."""
+        for trainable in self.trainables.values():
+            trainable.gather_weights()
 
     @contextmanager
     def at_rest(self) -> Iterator[None]:
         """Lend what learner.offload names while the block runs; meanwhile the learner only hands out its weights."""
         what, trainables = self.config.learner.offload, list(self.trainables.values())
+        self._gather_weights()
+        for trainable in trainables:
+            free_fp8_weights(trainable.module)
         if what != "none":
             keep = [tensor for trainable in trainables for tensor in trainable.optimizer_state]
             if what == "all":
@@ -193,11 +208,14 @@ class Learner:
             parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))
         return Deal(mesh.broadcast(plan), mesh.dp_rank, mesh.scatter(parts).batch())
 
-    def annotate(self, deal: Deal) -> Deal:
+    def annotate(self, deal: Deal, *, defer_first: bool = False) -> Deal:
         """Return the deal with what the recipe needs to learn from it. Call this before the step's first update.
 
         Adds old log-probs, reference log-probs, the correction of rollout mismatch (and removes the responses that it
         rejects), values and, from these, advantages and returns.
+
+        `defer_first`: where only the loss reads old log-probs, leave those of the first mini-batch to its update, which
+        computes the same ones. The deal's `updates` must then be run in their order.
         """
         recipe, batch = self.recipe, copy(deal.batch)  # the given deal stays as it is
         deal = replace(deal, batch=batch)
@@ -205,7 +223,10 @@ class Learner:
         if self.config.learner.replay_routes:
             routes = Routes(self.policy.module, self.mesh, len(batch.tokens))
         if routes or recipe.needs_old_logprobs(self.config.updates_per_step):
-            scored, entropy = self.score(deal.whole(), routes=routes)
+            if defer_first and not routes and not recipe.needs_old_logprobs(1):
+                deal = replace(deal, first_unscored=True)
+            share = deal.after_first() if deal.first_unscored else deal.whole()
+            scored, entropy = self.score(share, routes=routes)
         batch.old_logprobs = batch.rollout_logprobs if recipe.old_policy == "rollout" else scored
         if recipe.corrects_mismatch:
             deal = self._correct_mismatch(deal)
@@ -237,7 +258,10 @@ class Learner:
         """Return what each optimizer update of a step learns from, epoch after epoch."""
         limit = self.config.rollout.max_response_tokens
         shares = deal.updates(lambda tokens, prompts: sequence_weights(self.recipe, tokens, prompts, limit))
-        return shares * self.config.schedule.epochs
+        shares *= self.config.schedule.epochs
+        if shares and deal.first_unscored:
+            shares[0] = replace(shares[0], scores=True)
+        return shares
 
     def score(self, share: Share, *, reference: bool = False, routes: Routes | None = None) -> tuple[Tensor, Tensor]:
         """Return (log-probs f32[T], entropy f32[T]) of the share's response tokens by the current policy or reference.
@@ -250,6 +274,8 @@ class Learner:
         with without_adapters(module) if reference else nullcontext():
             head = self._policy_head(module, share.batch, self.reference_arch if reference else self.arch)
             (logprobs, entropy), _ = self._run(chunks, share, head, 2, routes=routes)
+        if module is not self.policy.module:
+            free_fp8_weights(module)
         return logprobs, entropy
 
     def update(self, share: Share, step: int, max_norm: float = math.inf) -> Update:
@@ -284,13 +310,13 @@ class Learner:
             logprobs, entropy = outputs
 
             def of_token(values: Tensor) -> Tensor:
-                return micro.of_token(values).to(logprobs.device).flatten()
+                return upload(micro.of_token(values), logprobs.device).flatten()
 
             def given(values: Tensor | None) -> Tensor | None:
                 return None if values is None else of_token(values)
 
             def counted(index: Tensor) -> Tensor:  # renumbered from 0: no need to ask the device for the maximum
-                return micro.of_token(index).unique(return_inverse=True)[1].to(logprobs.device).flatten()
+                return upload(micro.of_token(index).unique(return_inverse=True)[1], logprobs.device).flatten()
 
             tokens = Tokens(
                 logprobs=logprobs.flatten(),
@@ -300,7 +326,7 @@ class Learner:
                 mask=of_token(batch.mask),
                 sequence=counted(sequence),
                 prompt=counted(prompt),
-                old_logprobs=given(batch.old_logprobs),
+                old_logprobs=given(None if share.scores else batch.old_logprobs),
                 ref_logprobs=given(batch.ref_logprobs),
                 correction=given(batch.correction),
                 held=given(batch.held),
@@ -310,6 +336,9 @@ class Learner:
 
         head = self._policy_head(self.policy.module, batch, self.arch)
         (logprobs, entropy), total = self._run(self.policy.chunks, share, head, 2, loss=loss, routes=routes)
+        if share.scores:
+            assert batch.old_logprobs is not None
+            batch.old_logprobs.copy_(logprobs)  # a view of the deal's, which later epochs and the metrics read
         return logprobs, entropy, total
 
     def backward_critic(self, share: Share) -> float:
@@ -322,7 +351,7 @@ class Learner:
 
         def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
             (values,) = outputs
-            old, target, weight = (micro.of_token(x).to(values.device) for x in (old_values, returns, weights))
+            old, target, weight = (upload(micro.of_token(x), values.device) for x in (old_values, returns, weights))
             return value_loss(self.recipe, values, old, target, weight)
 
         _, total = self._run(self.critic.chunks, share, _value_head, 1, loss=loss)
@@ -330,11 +359,13 @@ class Learner:
 
     def hf_weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the policy's Hugging Face tensors on rank 0, nothing on other ranks; every rank must iterate."""
+        self._gather_weights()
         with self._weights.back():
             yield from self._stream.tensors()
 
     def weight_rounds(self, size: int, keepers: set[int]) -> Iterator[Iterator[tuple[str, Tensor]]]:
         """Yield the policy's tensors on the keepers, in rounds of about `size` bytes each; every rank must iterate."""
+        self._gather_weights()
         with self._weights.back():
             yield from self._stream.rounds(size, keepers)
 
@@ -343,6 +374,7 @@ class Learner:
 
         ends: tokens that end a response, for the folder's generation_config.json.
         """
+        self._gather_weights()
         if lora := self.config.learner.lora:
             base = self.config.model.path
             save_adapters(folder.with_name("adapter"), self.policy.module, self.arch, lora, self.mesh, base)
@@ -373,7 +405,7 @@ class Learner:
             logprobs, entropy = linear_logprob(
                 hidden.flatten(0, 1),
                 output_weight(module),
-                micro.targets.to(hidden.device).flatten(),
+                upload(micro.targets, hidden.device).flatten(),
                 keep=(micro.of_token(batch.mask) > 0).flatten(),
                 tp_group=self.mesh.tp_group,
                 vocab_size=arch.vocab_size,

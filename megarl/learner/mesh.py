@@ -73,6 +73,7 @@ class Mesh:
             virtual_pipeline_model_parallel_size=chunks if chunks > 1 else None,
             context_parallel_size=config.context_parallel_size,
             expert_model_parallel_size=config.expert_model_parallel_size,
+            expert_tensor_parallel_size=config.expert_tp_size,
             distributed_timeout_minutes=TIMEOUT_MINUTES,
         )
         cpu.patch_megatron()
@@ -90,6 +91,8 @@ class Mesh:
         self.copy = parallel_state.get_data_parallel_rank(with_context_parallel=True)
         self.copies = self.dp_size * self.cp_size
         self.ep_size = config.expert_model_parallel_size
+        self.etp_group = parallel_state.get_expert_tensor_parallel_group()
+        self.etp_rank, self.etp_size = self.etp_group.rank(), self.etp_group.size()
         replicas = self.gather(self.dp_rank)
         self._replicas = [[r for r, of in enumerate(replicas) if of == i] for i in range(self.dp_size)]
         self._replica, _ = dist.new_subgroups_by_enumeration(self._replicas, timeout=TIMEOUT, backend="gloo")
@@ -104,6 +107,7 @@ class Mesh:
         layout = f"TP={self.tp_size} PP={self.pp_size} DP={self.dp_size}"
         for name, size in (("CP", self.cp_size), ("EP", self.ep_size)):
             layout += f" {name}={size}" * (size > 1)
+        layout += f" ETP={self.etp_size}" * (self.etp_size != self.tp_size)
         return f"{self.world_size} ranks on {self.device.type}: {layout}"
 
     @property

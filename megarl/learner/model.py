@@ -15,14 +15,20 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, Precision
 from megarl.learner.experts import group_experts
+from megarl.learner.fast_paths import check_attention_backend, fast_paths, forget_routing, has_apex, without_apex_check
 from megarl.learner.layers import RMSNorm, local_block_spec
 from megarl.learner.mesh import Mesh
+from megarl.learner.pass_through import check_pass_through, megatron_config
+from megarl.learner.shared_prompts import support_shared_prompts
 from megarl.models.family import Architecture, architecture, layers_of_stages, rotary
 from megarl.models.keys import Experts
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.types import UserError
 
 FP8_TOKENS = 16
+FP8_BLOCK = 128  # sequence parallelism gathers block-scaled activations in FP8 only if each rank has whole blocks
+FP8_FORMATS = {"tensorwise": "hybrid", "blockwise": "e4m3"}  # with fine scales, gradients don't need E5M2's range
+GPU_TOKENS = 8  # Transformer Engine can't tell the layout of q, k and v from one token, and GEMMs prefer multiples
 
 
 def check_precision(precision: Precision) -> None:
@@ -33,6 +39,21 @@ def check_precision(precision: Precision) -> None:
             raise UserError(
                 "model.precision=fp8 needs Transformer Engine and a Hopper or newer GPU; use fp32 or bf16 here"
             )
+
+
+def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) -> None:
+    """Raise UserError if this machine, or Megatron, can't train this model with these options."""
+    check_precision(precision)
+    check_attention_backend(learner, params_dtype(precision))
+    check_pass_through(learner)
+    config = transformer_config(hf_config, learner, precision)
+    for option in ("precision_aware_optimizer", "optimizer_cpu_offload"):
+        if getattr(learner, option) and not uses_transformer_engine(config.params_dtype):
+            raise UserError(f"learner.{option}=true needs a GPU, Transformer Engine, and bf16 or fp8; use false here")
+    for fusion in ("moe_grouped_gemm", "apply_rope_fusion", "gradient_accumulation_fusion"):
+        by_apex = fusion == "gradient_accumulation_fusion" and torch.cuda.is_available() and has_apex()
+        if getattr(config, fusion) and not config.with_transformer_engine and not by_apex:
+            raise UserError(f"learner.megatron.{fusion}=true needs Transformer Engine's layers; remove it here")
 
 
 def params_dtype(precision: Precision) -> torch.dtype:
@@ -79,19 +100,19 @@ def token_multiple(config: TransformerConfig) -> int:
     """
     ranks = config.tensor_model_parallel_size if config.sequence_parallel else 1
     pieces = 2 * config.context_parallel_size if config.context_parallel_size > 1 else 1
-    return ranks * pieces * (FP8_TOKENS if config.fp8 else 1)
+    if not config.fp8:
+        return math.lcm(ranks * pieces, GPU_TOKENS if config.with_transformer_engine else 1)
+    in_blocks = config.fp8_recipe == "blockwise" and ranks > 1 and pieces == 1
+    return ranks * pieces * (FP8_BLOCK if in_blocks else FP8_TOKENS)
 
 
-def can_share_prompts(learner: LearnerConfig, precision: Precision) -> bool:
-    """Return whether several responses can continue one shared prompt: only in the local attention, without context
-    parallelism. Raises UserError if learner.share_prompts=true where they can't."""
-    can = not uses_transformer_engine(params_dtype(precision)) and learner.context_parallel_size == 1
-    if learner.share_prompts is True and not can:
-        raise UserError(
-            f"learner.share_prompts=true: Transformer Engine's attention, which model.precision={precision} uses here, "
-            "keeps every response with its own prompt; use auto"
-        )
-    return can
+def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Architecture | None = None) -> bool:
+    """Return whether several responses may continue one shared prompt: not under context parallelism, and in
+    Transformer Engine's attention only if learner.share_prompts=true asks for it. Raises UserError if it can't be."""
+    fused = uses_transformer_engine(params_dtype(precision)) and (arch is None or arch.fits_transformer_engine)
+    if fused and learner.share_prompts is True and not learner.packing:
+        raise UserError("learner.share_prompts=true needs learner.packing=true in Transformer Engine's attention")
+    return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
 
 
 def name_in_chunk(name: str) -> str:
@@ -122,7 +143,7 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
     inv_freq, rotary_scale, inv_freq_of_windows = rotary(hf_config)
     clamp = arch.experts.clamp if arch.experts else None
     with_transformer_engine = uses_transformer_engine(dtype) and arch.fits_transformer_engine
-    config = TransformerConfig(
+    fields = dict(
         num_layers=arch.num_layers,
         hidden_size=arch.hidden_size,
         ffn_hidden_size=arch.ffn_hidden_size,
@@ -153,22 +174,16 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
         pipeline_dtype=dtype,
         autocast_dtype=dtype,
         bf16=dtype is torch.bfloat16,
-        fp8="hybrid" if precision == "fp8" else None,
-        fp8_recipe="tensorwise",  # scales by current values: delayed ones come from updates, and scoring lacks them
+        fp8=FP8_FORMATS[learner.fp8_recipe] if precision == "fp8" else None,
+        fp8_recipe=learner.fp8_recipe,  # both scale by current values: scoring would lack the history of delayed ones
         variable_seq_lengths=True,
         moe_token_dispatcher_type="alltoall",  # required for varying sequence lengths, in dense models too
         calculate_per_token_loss=True,  # gradients are summed: the loss carries its global denominator
         use_cpu_initialization=not on_gpu,
-        batch_p2p_comm=on_gpu,
-        batch_p2p_sync=on_gpu,
-        gradient_accumulation_fusion=False,
-        masked_softmax_fusion=False,
-        bias_activation_fusion=False,
-        persist_layer_norm=False,
-        apply_rope_fusion=with_transformer_engine,
         moe_layer_freq=1 if len(set(with_experts)) == 1 else with_experts,  # a list makes Megatron store layers singly
-        **recompute | stages | _mixture(arch.experts, learner),
+        **recompute | stages | _mixture(arch.experts, learner) | fast_paths(arch, learner, dtype),
     )
+    config = megatron_config(learner, "megatron", fields)
     config.with_transformer_engine = with_transformer_engine
     config.rotary_inv_freq, config.rotary_inv_freq_of_windows = inv_freq, inv_freq_of_windows
     config.router_aux_loss, config.layers_with_experts = learner.router_aux_loss, with_experts
@@ -192,6 +207,7 @@ def _mixture(experts: Experts | None, learner: LearnerConfig) -> dict[str, Any]:
         "moe_router_topk_scaling_factor": experts.scale if experts.scale != 1 else None,
         "moe_shared_expert_intermediate_size": experts.shared_ffn_hidden_size or None,
         "expert_model_parallel_size": learner.expert_model_parallel_size,
+        "expert_tensor_parallel_size": learner.expert_tp_size,
     }
 
 
@@ -250,21 +266,24 @@ def _build_chunk(
         position_embedding = "rope"
     else:
         spec, position_embedding = local_block_spec(config, virtual_stage), "none"  # the local attention applies RoPE
-    group_experts(spec.layer_specs)
-    model = GPTModel(
-        config=config,
-        transformer_layer_spec=spec,
-        vocab_size=arch.padded_vocab_size(mesh.tp_size),
-        max_sequence_length=arch.max_position_embeddings,
-        pre_process=mesh.is_first_stage and place == 0,
-        post_process=is_last,
-        parallel_output=True,
-        share_embeddings_and_output_weights=tied,
-        position_embedding_type=position_embedding,
-        vp_stage=virtual_stage,
-    )
+    if not config.moe_grouped_gemm:
+        group_experts(spec.layer_specs)
+    with without_apex_check():
+        model = GPTModel(
+            config=config,
+            transformer_layer_spec=spec,
+            vocab_size=arch.padded_vocab_size(mesh.tp_size),
+            max_sequence_length=arch.max_position_embeddings,
+            pre_process=mesh.is_first_stage and place == 0,
+            post_process=is_last,
+            parallel_output=True,
+            share_embeddings_and_output_weights=tied,
+            position_embedding_type=position_embedding,
+            vp_stage=virtual_stage,
+        )
     if position_embedding == "rope":
         model.rotary_pos_emb.inv_freq = config.rotary_inv_freq.to(mesh.device)
+        support_shared_prompts(model.decoder.layers)
     if is_last:
         # Replace Megatron's output layer, which would compute the logits of all tokens at once.
         model.output_layer.forward = lambda hidden, **_: (_of_all_tokens(hidden, config), None)
@@ -272,6 +291,8 @@ def _build_chunk(
         _as_gemma(model, config)
     model.to(device=mesh.device, dtype=config.params_dtype)
     for module in model.modules():
+        if hasattr(module, "token_dispatcher"):
+            module.register_forward_hook(forget_routing)
         if getattr(module, "expert_bias", None) is not None:
             module.expert_bias.data = module.expert_bias.data.float()  # whatever the layers' dtype
             module._apply_expert_bias = _nothing  # it would compile, only to count tokens for bias updates

@@ -12,9 +12,10 @@ from torch import Tensor
 
 from megarl.batch import Batch
 from megarl.data.packing import MicroBatch, context_parts
-from megarl.learner.layers import PackedSequences
 from megarl.learner.mesh import Mesh
+from megarl.learner.packed import PackedSequences
 from megarl.learner.routing import Routes, of_micro_batch, weigh_balance
+from megarl.ops.transfer import upload
 from megarl.phases import get_on
 
 Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch
@@ -36,7 +37,7 @@ def run_pass(
 
     The outputs are f32[width, T], 0 on ranks that don't hold the last stage. With `loss` the pass also runs backward,
     and leaves the gradient in the model's main_grad. `routes` records the chosen experts; routes in the batch are
-    followed. Nothing waits for the device between micro-batches, unless routes are recorded.
+    followed. Nothing here waits for the device between micro-batches.
     """
     result = torch.zeros(width, len(batch.tokens), device=mesh.device)
     total = torch.zeros(1, dtype=torch.float64, device=mesh.device)
@@ -47,9 +48,9 @@ def run_pass(
         own, rejoin = _context_part(mesh, micro)
         packed = _packed(micro, mesh.device)
         if packed and batch.routes is not None:
-            packed.routes = of_micro_batch(batch.routes, own, mesh, model.config).to(mesh.device)
+            packed.routes = upload(of_micro_batch(batch.routes, own, mesh, model.config), mesh.device)
         # No positions: only learned position embeddings need them, and no model family has these.
-        output = model(own.inputs.to(mesh.device), None, None, packed_seq_params=packed)
+        output = model(upload(own.inputs, mesh.device), None, None, packed_seq_params=packed)
         if packed and routes:
             routes.keep(own, packed)
 
@@ -57,8 +58,8 @@ def run_pass(
             outputs = tuple(rejoin(values) for values in head(output, own))
             value = outputs[0].sum() * 0 if loss is None else loss(outputs, micro)
             real = (micro.token >= 0).flatten().nonzero().flatten()
-            values = torch.stack(outputs).detach().float().flatten(1)[:, real.to(mesh.device)]
-            result.index_copy_(1, micro.token.flatten()[real].to(mesh.device), values)
+            values = torch.stack(outputs).detach().float().flatten(1)[:, upload(real, mesh.device)]
+            result.index_copy_(1, upload(micro.token.flatten()[real], mesh.device), values)
             total.add_(value.detach())
             return value, torch.zeros((), dtype=torch.int, device=output.device), {}
 
@@ -88,7 +89,7 @@ def _context_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[
         return micro, lambda values: values
     assert micro.cu_seqlens is not None
     parts = context_parts(micro.cu_seqlens, mesh.cp_size)
-    order = parts.flatten().argsort().to(mesh.device)
+    order = upload(parts.flatten().argsort(), mesh.device)
 
     def rejoin(values: Tensor) -> Tensor:
         ranks = gather_from_sequence_parallel_region(

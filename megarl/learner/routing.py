@@ -16,9 +16,10 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megarl.data.packing import MicroBatch
-from megarl.learner.layers import PackedSequences
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
+from megarl.learner.packed import PackedSequences
+from megarl.ops.transfer import start_download, upload
 
 
 class Choice:
@@ -85,10 +86,18 @@ class Routes:
         self.mesh, self.config = mesh, model.config
         self.layers = [layer.layer_number - 1 for layer in mixtures(model)]
         self._counts = torch.zeros(len(self.layers), self.config.num_moe_experts, device=mesh.device).double()
-        self.of_tokens: Tensor | None = None  # i16[T, layers, topk]; -1 for tokens that weren't routed
-        if tokens is not None:
-            shape = (tokens, len(self.layers), self.config.moe_router_topk)
-            self.of_tokens = torch.full(shape, -1, dtype=torch.int16)
+        self._tokens = tokens
+        self._kept: list[tuple[Tensor, Tensor, Tensor]] = []  # of a micro-batch: its tokens, layers, and their experts
+
+    @property
+    def of_tokens(self) -> Tensor | None:
+        """i16[T, layers, topk], once the pass has ended; -1 for tokens that weren't routed."""
+        if self._tokens is None:
+            return None
+        routes = torch.full((self._tokens, len(self.layers), self.config.moe_router_topk), -1, dtype=torch.int16)
+        for token, places, chosen in self._kept:
+            routes[token[token >= 0, None], places] = chosen[token >= 0]
+        return routes
 
     def keep(self, micro: MicroBatch, packed: PackedSequences) -> None:
         """Record the choices for a micro-batch after its forward pass through this stage or one chunk of it."""
@@ -99,18 +108,16 @@ class Routes:
         chosen = torch.stack([packed.chosen[place] for place in passed], dim=1).contiguous()
         if cut or mesh.tp_rank == 0:
             real = (_own_part(micro.token.flatten(), mesh, self.config) >= 0).nonzero().flatten()
-            first = torch.tensor(passed, device=chosen.device) * self._counts.size(1)
-            places = (chosen[real.to(chosen.device)] + first[:, None]).flatten()
+            first = upload(torch.tensor(passed) * self._counts.size(1), chosen.device)
+            places = (chosen[upload(real, chosen.device)] + first[:, None]).flatten()
             self._counts.view(-1).index_add_(0, places, torch.ones_like(places, dtype=torch.float64))
-        if self.of_tokens is None:
+        if self._tokens is None:
             return
         if cut:
             parts = [torch.empty_like(chosen) for _ in range(mesh.tp_size)]
             dist.all_gather(parts, chosen, group=mesh.tp_group)
             chosen = torch.cat(parts)
-        real = (micro.token.flatten() >= 0).nonzero().flatten()
-        tokens, places = micro.token.flatten()[real], torch.tensor(passed)
-        self.of_tokens[tokens[:, None], places] = chosen.cpu()[real].to(torch.int16)
+        self._kept.append((micro.token.flatten(), torch.tensor(passed), start_download(chosen.to(torch.int16))))
 
     def load(self) -> Tensor:
         """Return f64[layers with experts, experts]: the tokens that each expert got, on all ranks. Collective."""
@@ -122,7 +129,8 @@ class Routes:
 def of_micro_batch(routes: Tensor, micro: MicroBatch, mesh: Mesh, config: TransformerConfig) -> Tensor:
     """Select from `Routes.of_tokens` the tokens that this rank's routers see: i64[layers, S, topk]; -1: free choice."""
     token = _own_part(micro.token.flatten(), mesh, config)
-    chosen = torch.where((token >= 0)[:, None, None], routes[token.clamp(min=0)], -1)
+    chosen = routes.new_full((len(token), *routes.shape[1:]), -1)  # a rank may have no sequences, so no routes
+    chosen[token >= 0] = routes[token[token >= 0]]
     return chosen.transpose(0, 1).long()
 
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Callable
 from typing import Any
 
 import torch
-from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig
+from megatron.core.distributed import DistributedDataParallel
 from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
-from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
+from megatron.core.optimizer.clip_grads import clip_grad_by_total_norm_fp32
 from torch import Tensor
 
-from megarl.config import OptimConfig
-from megarl.learner.model import Stage
+from megarl.config import LearnerConfig, OptimConfig
+from megarl.learner.model import Stage, output_weight
+from megarl.learner.optimizer_state import complete_groups as complete_groups
+from megarl.learner.optimizer_state import parts_of, prepare
+from megarl.learner.pass_through import megatron_config
 
 
 class Diverged(RuntimeError):
@@ -24,20 +25,30 @@ class Diverged(RuntimeError):
 class Trainable:
     """A model and its optimizer; `sharded` divides optimizer state and reduced gradients over data-parallel ranks."""
 
-    def __init__(self, module: Stage, optim: OptimConfig, sharded: bool) -> None:
-        self.module, self.optim = module, optim
+    def __init__(self, module: Stage, optim: OptimConfig, sharded: bool, learner: LearnerConfig | None = None) -> None:
+        self.module, self.optim, learner = module, optim, learner or LearnerConfig()
         self.refused = 0  # updates in a row whose gradient wasn't finite
         # Megatron keeps experts separate if ranks divide them; doing so always gives all layouts the same checkpoints.
         for name, param in module.named_parameters():
             if ".experts." in name:
                 param.allreduce = False  # type: ignore[attr-defined]
-        # No overlap_grad_reduce: its hook needs a .grad of every parameter, but `linear_logprob` adds the output
-        # layer's to main_grad itself. It would gain little: an update reduces once, after many micro-batches.
-        settings = DistributedDataParallelConfig(grad_reduce_in_fp32=True, use_distributed_optimizer=sharded)
+        fields = {
+            "grad_reduce_in_fp32": True,
+            "use_distributed_optimizer": sharded,
+            "overlap_grad_reduce": learner.overlap_grad_reduce,
+            "overlap_param_gather": learner.overlap_param_gather and sharded,
+        }
+        settings = megatron_config(learner, "megatron_ddp", fields)
+        if settings.overlap_grad_reduce and module.chunks[-1].post_process and output_weight(module).requires_grad:
+            self._output_node = _give_placeholder_grad(output_weight(module))
         self.chunks = [DistributedDataParallel(module.config, settings, chunk) for chunk in module.chunks]
-        config = _optimizer_config(optim, module.config.params_dtype, sharded)
+        if settings.overlap_grad_reduce:  # the schedule reduces in the last micro-batch only
+            no_sync = [chunk.no_sync for chunk in self.chunks]
+            module.config.no_sync_func = no_sync if len(no_sync) > 1 else no_sync[0]
+        self._gather_is_due = False
+        config = _optimizer_config(optim, learner, module.config.params_dtype, sharded)
         self.optimizer = get_megatron_optimizer(config, self.chunks)
-        _prepare(self.optimizer)
+        prepare(self.optimizer)
 
     @property
     def frozen(self) -> bool:
@@ -50,18 +61,28 @@ class Trainable:
 
     @property
     def optimizer_state(self) -> list[Tensor]:
-        """Moments and, in lower precision, the float32 weights, except tensors that lie in the weights' own memory."""
+        """Moments and, in lower precision, the float32 weights, except those in the weights' memory or offloaded."""
+        device = self.weights[0].device
         of_weights = {weight.untyped_storage().data_ptr() for weight in self.weights}
-        parts = [part.optimizer for part in _parts(self.optimizer)]
+        parts = [part.optimizer for part in parts_of(self.optimizer)]
         tensors = [value for part in parts for state in part.state.values() for value in state.values()]
         tensors += [param for part in parts for group in part.param_groups for param in group["params"]]
-        return [t for t in tensors if torch.is_tensor(t) and t.untyped_storage().data_ptr() not in of_weights]
+        tensors = [t for t in tensors if torch.is_tensor(t) and t.device == device]
+        return [t for t in tensors if t.untyped_storage().data_ptr() not in of_weights]
 
     @property
     def gradients(self) -> list[Tensor]:
         """The buffers that every main_grad is a view of; zeros between updates."""
         buffers = [buffer for chunk in self.chunks for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers)]
         return [buffer.grad_data for buffer in buffers]
+
+    def gather_weights(self) -> None:
+        """Give every rank the weights of the last step, which an overlapped gather leaves to the next forward pass."""
+        if self._gather_is_due:
+            with torch.no_grad():
+                for chunk in self.chunks:
+                    chunk.start_param_sync(force_sync=True)
+        self._gather_is_due = False
 
     def zero_grad(self) -> None:
         for chunk in self.chunks:
@@ -77,12 +98,12 @@ class Trainable:
         for group in self.optimizer.param_groups:
             group["lr"] = lr
         self.optimizer.prepare_grads()
-        grad_norm = float(self.optimizer.get_grad_norm())
+        norm = self.optimizer.get_grad_norm()
+        grad_norm = float(norm)
         if math.isfinite(grad_norm):
             self.refused = 0
             if grad_norm < max_norm:
-                succeeded, _, _ = self.optimizer.step()
-                assert succeeded, "the optimizer refused a step without loss scaling"
+                self._apply(norm)
             return grad_norm
         self.refused += 1
         if self.refused > self.optim.max_refused_updates:
@@ -91,6 +112,18 @@ class Trainable:
                 "begin another run from an earlier checkpoint with a lower optim.lr, or look for a GPU that fails"
             )
         return grad_norm
+
+    @torch.no_grad()
+    def _apply(self, grad_norm: Tensor | float) -> None:
+        """Clip the gradients and step. Megatron's own `step` would compute their norm again."""
+        for part in parts_of(self.optimizer):
+            config, params = part.config, part.get_parameters()
+            if params and config.clip_grad > 0:
+                decoupled = config.use_precision_aware_optimizer_no_fp8_or_ds_fp8
+                clip_grad_by_total_norm_fp32(params, config.clip_grad, grad_norm, use_decoupled_grad=decoupled)
+        succeeded = self.optimizer.step_with_ready_grads()
+        assert succeeded, "the optimizer refused a step without loss scaling"
+        self._gather_is_due = self.chunks[0].ddp_config.overlap_param_gather
 
 
 def learning_rate(optim: OptimConfig, step: int, steps: int) -> float:
@@ -104,8 +137,8 @@ def learning_rate(optim: OptimConfig, step: int, steps: int) -> float:
     return optim.lr * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * cosine)
 
 
-def _optimizer_config(optim: OptimConfig, dtype: torch.dtype, sharded: bool) -> OptimizerConfig:
-    return OptimizerConfig(
+def _optimizer_config(optim: OptimConfig, learner: LearnerConfig, dtype: torch.dtype, sharded: bool) -> OptimizerConfig:
+    fields = dict(
         optimizer="adam",
         lr=optim.lr,
         weight_decay=optim.weight_decay,
@@ -116,85 +149,26 @@ def _optimizer_config(optim: OptimConfig, dtype: torch.dtype, sharded: bool) -> 
         params_dtype=dtype,
         bf16=dtype is torch.bfloat16,
         use_distributed_optimizer=sharded,
+        overlap_param_gather=learner.overlap_param_gather and sharded,
+        # Offloading builds on the precision-aware mode, in which Megatron keeps no master weights of its own.
+        use_precision_aware_optimizer=learner.precision_aware_optimizer or learner.optimizer_cpu_offload,
+        optimizer_cpu_offload=learner.optimizer_cpu_offload,
+        optimizer_offload_fraction=float(learner.optimizer_cpu_offload),
     )
+    return megatron_config(learner, "megatron_optimizer", fields)
 
 
-def _prepare(optimizer: Any) -> None:
-    """Prepare the optimizer, Transformer Engine's, Apex's or torch's, for being saved and restored at any time.
+def _give_placeholder_grad(weight: Tensor) -> Any:
+    """Give the output layer's weight a zero .grad whenever DDP's hook is about to run, which must be registered later.
 
-    Its moments are created now: a checkpoint may be due before the first update, if all samples were filtered out.
-    Restoring must treat the `step` of torch's AdamW separately (the other optimizers keep it in their groups):
-    Megatron's distributed optimizer looks for it among the tensors, and gives all parameters one shared counter, which
-    AdamW would then advance once for each parameter.
+    `linear_logprob` adds this gradient to main_grad itself, but with overlap DDP takes a missing .grad for an error.
+    Returns the weight's autograd node, which holds the hook only as long as it lives.
     """
-    parts = _parts(optimizer)
-    for part in parts:
-        part.init_state_fn(part.optimizer, part.config)
-        if isinstance(part, DistributedOptimizer):
-            _index_as_stored(part)
-            if not _has_parameters(part):
-                part.state_dict = _with_the_step_of(next(filter(_has_parameters, parts)), part)
-        if not isinstance(part.optimizer, torch.optim.AdamW):
-            continue
-        for state in part.optimizer.state.values():
-            state["step"] = torch.zeros(())
-        if isinstance(part, DistributedOptimizer):
-            part._set_main_param_and_optimizer_states = _restore_except_step(part)
 
+    def fill(*_: Any) -> None:
+        if weight.grad is None:
+            weight.grad = weight.new_zeros(()).expand_as(weight)
 
-def complete_groups(optimizer: Any) -> None:
-    """Add the optimizer's settings, torch's for example, that the optimizer of a restored checkpoint didn't have."""
-    for part in _parts(optimizer):
-        for group in part.optimizer.param_groups:
-            for name, value in part.optimizer.defaults.items():
-                group.setdefault(name, value)
-
-
-def _parts(optimizer: Any) -> list[Any]:
-    """Return the optimizer's parts, one for each kind of parameter."""
-    return getattr(optimizer, "chained_optimizers", [optimizer])
-
-
-def _has_parameters(part: Any) -> bool:
-    return any(group["params"] for group in part.optimizer.param_groups)
-
-
-def _with_the_step_of(other: DistributedOptimizer, empty: DistributedOptimizer) -> Callable[[], dict[str, Any]]:
-    """Return a state_dict function for `empty` that has the step of `other`: a pipeline stage without experts has an
-    optimizer for them that counts no steps, so a checkpoint whose common part its rank writes would lose the step."""
-    state_dict = empty.state_dict
-
-    def with_step() -> dict[str, Any]:
-        groups = other.state_dict()["optimizer"]["param_groups"]
-        step = next((group["step"] for group in groups if "step" in group), None)  # the same in all
-        own = empty.optimizer.state
-        if isinstance(empty.optimizer, torch.optim.AdamW):  # Megatron reads its step from some parameter's state
-            own["none"] = {"step": torch.tensor(float(step or 0))}
-        try:
-            state = state_dict()
-        finally:
-            own.pop("none", None)
-        if step is not None:
-            for group in state["optimizer"]["param_groups"]:
-                group["step"] = step
-        return state
-
-    return with_step
-
-
-def _index_as_stored(part: DistributedOptimizer) -> None:
-    """Index a group's parameters as Megatron stores them, float32 first; by itself it would use the model's order."""
-    for group, members in enumerate(zip(part.model_fp32_groups, part.model_float16_groups, strict=True)):
-        for order, param in enumerate(itertools.chain(*members)):
-            part.model_param_group_index_map[param] = (group, order)
-
-
-def _restore_except_step(part: DistributedOptimizer) -> Callable[[Tensor, dict[str, Tensor]], None]:
-    restore = part._set_main_param_and_optimizer_states
-
-    def restore_except_step(model_param: Tensor, tensors: dict[str, Tensor]) -> None:
-        own = part._get_main_param_and_optimizer_states(model_param)
-        restore(model_param, {"step": own["step"], **tensors})
-        part.optimizer.state[own["param"]]["step"] = own["step"].clone()
-
-    return restore_except_step
+    node = torch.autograd.graph.get_gradient_edge(weight).node
+    node.register_hook(fill)
+    return node

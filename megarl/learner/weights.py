@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, groupby, zip_longest
@@ -24,6 +24,7 @@ from megarl.types import UserError
 BUCKET_BYTES = 256 * 2**20
 LAYER = re.compile(r"decoder\.layers\.(\d+)\.")
 EXPERT = re.compile(r"(?<=\.local_experts\.)\d+")
+GROUPED_EXPERT = re.compile(r"(?<=\.experts\.)(linear_fc\d\.[a-z]+)(\d+)$")  # in Transformer Engine's grouped GEMM
 Row = tuple[Weight, torch.Size, torch.dtype]  # row of the weight table; shape and dtype of a shard
 
 
@@ -33,7 +34,8 @@ def load_hf_weights(model: Stage, arch: Architecture, mesh: Mesh, folder: str | 
     files.check_names(arch, folder)
     with torch.no_grad():
         for weight, param in named_weights(model, arch):
-            shard = split(weight.layout, [files[name] for name in weight.hf], arch, mesh.tp_size)[mesh.tp_rank]
+            group = mesh.etp_group if _is_expert(weight) else mesh.tp_group
+            shard = split(weight.layout, [files[name] for name in weight.hf], arch, group.size())[group.rank()]
             if shard.shape != param.shape:
                 raise UserError(
                     f"model.path={folder}: {weight.hf[0]} gives a shard of {list(shard.shape)}, "
@@ -63,6 +65,7 @@ def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor
 def global_name(model: Stage, name: str) -> str:
     """Return the name in the whole model of a parameter of this pipeline stage and expert-parallel rank."""
     chunk, own = model.chunks[int(name.split(".")[1])], name_in_chunk(name)
+    own = GROUPED_EXPERT.sub(r"local_experts.\2.\1", own)
     match = LAYER.match(own)
     if match is None:
         return own
@@ -72,13 +75,21 @@ def global_name(model: Stage, name: str) -> str:
 
 
 @dataclass(frozen=True)
-class _Part:
-    """Consecutive parameters of a stage: whole layers, or only one expert-parallel rank's experts in them."""
+class _Source:
+    """The groups of ranks that each hold the same parameters of a stage: its dense ones, or some of its experts."""
 
-    stage: int
-    places: list[int]  # indices among the parameters of the rank that holds them
-    rows: list[Row]
-    copy: int  # which of the ranks with the same layers sends the part
+    experts: bool  # they are expert-tensor-parallel groups
+    rows: dict[int, Row]  # by index among the parameters of a rank
+    leaders: list[int]  # the first rank of each group
+
+
+@dataclass(frozen=True)
+class _Part:
+    """A source's parameters of consecutive layers."""
+
+    experts: bool
+    rows: dict[int, Row]
+    leader: int  # of the group that sends the part
 
 
 class WeightStream:
@@ -88,7 +99,7 @@ class WeightStream:
 
     Collective: every rank iterates, but only some receive tensors. Each tensor-parallel group gathers whole layers on
     its first rank, which keeps them or sends them on to rank 0. Pipeline stages work in parallel, and so do the copies
-    of a stage, which divide its layers. Experts come from a copy that holds them, all else from copies with the first.
+    of a stage, which divide its layers. Experts come from an expert-tensor-parallel group that holds them.
     """
 
     def __init__(
@@ -103,9 +114,18 @@ class WeightStream:
             if not (arch.tied_embeddings and weight.megatron == "output_layer.weight" and not mesh.is_first_stage)
         ]
         rows = [(weight, param.shape, value(param).dtype) for weight, param in self._mine]
-        everyone = mesh.gather((mesh.pp_rank, mesh.copy, mesh.tp_rank, rows))
-        self._leaders = {(pp, copy): rank for rank, (pp, copy, tp, _) in enumerate(everyone) if tp == 0}
-        self._rows = {(pp, copy): rows for pp, copy, tp, rows in everyone if tp == 0 and copy < mesh.ep_size}
+        self._groups = {False: mesh.tp_group, True: mesh.etp_group}  # by whether they shard experts
+        self._rows: dict[int, list[Row]] = {}  # of a stage's first rank
+        self._sources: dict[int, dict[int, _Source]] = defaultdict(dict)  # stage -> expert-parallel rank -> source
+        dense = 0 if mesh.etp_size == mesh.tp_size else -1  # with the first experts if the same groups shard both
+        place = (mesh.pp_rank, mesh.tp_rank, mesh.etp_rank, get_expert_model_parallel_rank())
+        for rank, ((stage, tp_rank, etp_rank, ep_rank), theirs) in enumerate(mesh.gather((place, rows))):
+            self._rows.setdefault(stage, theirs)
+            for key in [dense] * (dense < 0 and tp_rank == 0) + [ep_rank] * (etp_rank == 0):
+                if key not in self._sources[stage]:
+                    own = {i: r for i, r in enumerate(theirs) if (key >= 0 if _is_expert(r[0]) else key == dense)}
+                    self._sources[stage][key] = _Source(key >= 0, own, [])
+                self._sources[stage][key].leaders.append(rank)
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield every Hugging Face tensor as (name, tensor) on rank 0, stage after stage; nothing on other ranks."""
@@ -117,29 +137,27 @@ class WeightStream:
         """Yield rounds of tensors, each with at most `size` bytes for each keeper, unless a single part is larger.
         Parts that no keeper holds go to rank 0. Every rank gets equally many rounds, and must iterate all of them."""
         stages = range(self.mesh.pp_size)
-        apart = [stage for stage in stages[1:] if all(self._keeping(stage, keepers))]  # they send nothing to rank 0
+        apart = [stage for stage in stages[1:] if self._keeps(stage, keepers)]  # they send nothing to rank 0
         in_turn = (self._shared_out(stage, size, keepers) for stage in stages if stage not in apart)
         beside = (self._shared_out(stage, size, keepers) for stage in apart)
         for parts in zip_longest(chain.from_iterable(in_turn), *beside, fillvalue=[]):
             yield self._tensors(chain.from_iterable(parts), keepers)
 
-    def _keeping(self, stage: int, keepers: set[int]) -> list[list[int]]:
-        """Return, for each expert-parallel rank of a stage, the copies that have its experts and keep tensors."""
-        keeping = [copy for copy in range(self.mesh.copies) if self._leaders[stage, copy] in keepers]
-        return [[copy for copy in keeping if copy % self.mesh.ep_size == i] for i in range(self.mesh.ep_size)]
+    def _keeps(self, stage: int, keepers: set[int]) -> bool:
+        """Return whether keepers hold all parameters of a stage."""
+        return all(keepers.intersection(source.leaders) for source in self._sources[stage].values() if source.rows)
 
     def _shared_out(self, stage: int, size: int, keepers: set[int]) -> Iterator[list[_Part]]:
         """Divide a stage's layers, in order, into rounds with at most `size` bytes, or a single part, per keeper."""
         round_, held = list[_Part](), Counter[int]()
-        keeping = self._keeping(stage, keepers)
-        for turn, places in enumerate(self._cuts(self._rows[stage, 0], size // self.mesh.ep_size)):
-            for first, copies in enumerate(keeping):
-                rows = self._rows[stage, first]
-                own = [i for i in places if first == 0 or ".experts." in rows[i][0].megatron]
-                if not own:
+        for turn, places in enumerate(self._cuts(self._rows[stage], size // self.mesh.ep_size)):
+            for source in self._sources[stage].values():
+                rows = {i: source.rows[i] for i in places if i in source.rows}
+                if not rows:
                     continue
-                part = _Part(stage, own, [rows[i] for i in own], copies[turn % len(copies)] if copies else first)
-                keeper, part_bytes = self._keeper(part, keepers), sum(map(_size, part.rows)) * self.mesh.tp_size
+                leaders = [rank for rank in source.leaders if rank in keepers] or source.leaders[:1]
+                part = _Part(source.experts, rows, leaders[turn % len(leaders)])
+                keeper, part_bytes = _keeper(part, keepers), sum(map(self._whole_size, rows.values()))
                 if held[keeper] and held[keeper] + part_bytes > size:
                     yield round_
                     round_, held = [], Counter()
@@ -147,20 +165,19 @@ class WeightStream:
                 held[keeper] += part_bytes
         yield round_
 
-    def _keeper(self, part: _Part, keepers: set[int]) -> int:
-        leader = self._leaders[part.stage, part.copy]
-        return leader if leader in keepers else 0
+    def _whole_size(self, row: Row) -> int:
+        """Bytes of all shards of a parameter."""
+        return _size(row) * self._groups[_is_expert(row[0])].size()
 
     def _cuts(self, rows: list[Row], size: int) -> Iterator[range]:
         """Yield the places of whole layers, in ranges of about `size` bytes."""
         start = end = held = 0
         for _, layer in groupby(rows, lambda row: _layer_of(row[0].megatron)):
-            sizes = [_size(row) for row in layer]
-            layer_bytes = sum(sizes) * self.mesh.tp_size
-            if end > start and held + layer_bytes > size:
+            sizes = [self._whole_size(row) for row in layer]
+            if end > start and held + sum(sizes) > size:
                 yield range(start, end)
                 start, held = end, 0
-            end, held = end + len(sizes), held + layer_bytes
+            end, held = end + len(sizes), held + sum(sizes)
         if end > start:
             yield range(start, end)
 
@@ -168,31 +185,36 @@ class WeightStream:
         """Yield the Hugging Face tensors of these parts that this rank is to have."""
         mesh = self.mesh
         for part in parts:
-            leader, keeper = self._leaders[part.stage, part.copy], self._keeper(part, keepers)
-            shards: list[list[Tensor]] = []
-            if (mesh.pp_rank, mesh.copy) == (part.stage, part.copy):
-                shards = self._gather(part, leader)
+            leader, keeper, rows = part.leader, _keeper(part, keepers), list(part.rows.values())
+            group = self._groups[part.experts]
+            shards = self._gather(part, group) if dist.get_global_rank(group, 0) == leader else []
             if leader != keeper and mesh.rank == leader:
                 dist.send(_flat([value for shard in shards for value in shard]), dst=keeper)
             if leader != keeper and mesh.rank == keeper:
-                size = sum(map(_size, part.rows))
-                received = torch.empty(mesh.tp_size, size, dtype=torch.uint8, device=mesh.device)
+                received = torch.empty(group.size(), sum(map(_size, rows)), dtype=torch.uint8, device=mesh.device)
                 dist.recv(received, src=leader)
-                shards = [_cut(flat, part.rows) for flat in received]
+                shards = [_cut(flat, rows) for flat in received]
             if mesh.rank == keeper:
-                for (weight, *_), of_ranks in zip(part.rows, zip(*shards, strict=True), strict=True):
+                for (weight, *_), of_ranks in zip(rows, zip(*shards, strict=True), strict=True):
                     yield from zip(weight.hf, join(weight.layout, list(of_ranks), self.arch), strict=True)
 
-    def _gather(self, part: _Part, leader: int) -> list[list[Tensor]]:
-        """Return the shards of the part from all tensor-parallel ranks on the first of them; nothing on the others."""
-        mesh = self.mesh
-        mine = [self._value(self._mine[place][1]) for place in part.places]
-        if mesh.tp_size == 1:
+    def _gather(self, part: _Part, group: dist.ProcessGroup) -> list[list[Tensor]]:
+        """Return the shards of the part from all ranks of its group on the first of them; nothing on the others."""
+        mine = [self._value(self._mine[place][1]) for place in part.rows]
+        if group.size() == 1:
             return [mine]
         flat = _flat(mine)
-        gathered = [torch.empty_like(flat) for _ in range(mesh.tp_size)] if mesh.rank == leader else None
-        dist.gather(flat, gathered, dst=leader, group=mesh.tp_group)
-        return [_cut(shard, part.rows) for shard in gathered or []]
+        gathered = [torch.empty_like(flat) for _ in range(group.size())] if group.rank() == 0 else None
+        dist.gather(flat, gathered, dst=part.leader, group=group)
+        return [_cut(shard, list(part.rows.values())) for shard in gathered or []]
+
+
+def _keeper(part: _Part, keepers: set[int]) -> int:
+    return part.leader if part.leader in keepers else 0
+
+
+def _is_expert(weight: Weight) -> bool:
+    return ".experts." in weight.megatron
 
 
 def _layer_of(name: str) -> str:

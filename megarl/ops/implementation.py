@@ -12,7 +12,7 @@ from torch import Tensor
 
 from megarl.ops import reference
 
-FLASH_ATTENTION = "2.8.3"  # the newest version that Transformer Engine 2.11 accepts
+FLASH_ATTENTION = "2.8.3"  # the newest version that Transformer Engine 2.17 accepts
 
 
 def implementation(tensor: Tensor) -> ModuleType:
@@ -32,10 +32,10 @@ def uses_transformer_engine(dtype: torch.dtype) -> bool:
     """
     if dtype is torch.float32 or not torch.cuda.is_available() or find_spec("transformer_engine") is None:
         return False
-    return torch.cuda.get_device_capability() >= (9, 0) or _has_flash_attention()
+    return torch.cuda.get_device_capability() >= (9, 0) or has_flash_attention()
 
 
-def _has_flash_attention() -> bool:
+def has_flash_attention() -> bool:
     """Whether flash-attn has a version that Transformer Engine accepts; else it keeps whole attention matrices."""
     try:
         return Version(version("flash-attn")) <= Version(FLASH_ATTENTION)

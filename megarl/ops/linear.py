@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.ops.implementation import implementation
+from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
 
 
@@ -80,7 +81,7 @@ class VocabularySlice:
 class _LinearLogprob(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype):  # type: ignore[no-untyped-def]
-        rows = None if keep is None else keep.nonzero().flatten().to(hidden.device)
+        rows = None if keep is None else upload(keep.nonzero().flatten(), hidden.device)
         chosen, ids = _at(hidden, rows), _at(targets, rows)
         logits_dtype = torch.promote_types(logits_dtype, hidden.dtype)
         exact = torch.promote_types(logits_dtype, torch.float32)

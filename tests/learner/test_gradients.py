@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from dealing import learn, only_update, score
+from dealing import collected, learn, only_update, score
 from experts import as_saved
 from layout_ranks import config_for, gradients_of, make_batch, unsettle
 from tiny_models import TIED, make_model
@@ -106,8 +106,10 @@ def test_padding_to_a_multiple_of_16_tokens_changes_no_gradient(mesh, qwen2, pac
     unsettle(learner.critic.module, mesh)
     found = []
     for learner.token_multiple in (1, 16):
-        share = only_update(learner, learner.annotate(learner.deal(make_batch(recipe))))
+        deal = learner.annotate(learner.deal(make_batch(recipe)))
+        share = only_update(learner, deal)
         logprobs, entropy, loss = learner.backward(share)
+        logprobs, entropy = collected(learner, deal, logprobs), collected(learner, deal, entropy)
         values = {"logprobs": logprobs, "entropy": entropy, "loss": torch.tensor(loss)}
         values["value loss"] = torch.tensor(learner.backward_critic(share))
         for kind, trainable in learner.trainables.items():

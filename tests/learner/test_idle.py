@@ -92,7 +92,7 @@ def test_an_update_in_which_nothing_has_an_advantage_moves_what_zeros_move(qwen2
     states = []
     for to_learn in (False, True):
         learner = learner_for(qwen2, mesh)
-        for batch in (moving, resting):
-            learner.update(only_update(learner, learner.deal(batch, to_learn=to_learn)), step=0)
+        learner.update(only_update(learner, learner.deal(moving)), step=0)
+        learner.update(only_update(learner, learner.deal(resting, to_learn=to_learn)), step=0)
         states.append(state_of(learner))
     assert [name for name in states[0] if not torch.equal(states[0][name], states[1][name])] == []

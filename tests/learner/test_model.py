@@ -21,11 +21,13 @@ def test_prompts_are_shared_where_the_attention_at_hand_can(monkeypatch, precisi
     monkeypatch.setattr(implementation, "find_spec", lambda name: name)
     monkeypatch.setattr(implementation, "version", lambda name: flash_attn)
     assert can_share_prompts(LearnerConfig(), precision) == can
+    assert can_share_prompts(LearnerConfig(share_prompts=True), precision)
+    padded = LearnerConfig(share_prompts=True, packing=False)
     if can:
-        assert can_share_prompts(LearnerConfig(share_prompts=True), precision)
+        assert can_share_prompts(padded, precision)
     else:
-        with pytest.raises(UserError, match=r"learner\.share_prompts=true.*use auto"):
-            can_share_prompts(LearnerConfig(share_prompts=True), precision)
+        with pytest.raises(UserError, match=r"learner\.share_prompts=true needs learner\.packing=true"):
+            can_share_prompts(padded, precision)
 
 
 @pytest.mark.parametrize(

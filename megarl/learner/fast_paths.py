@@ -1,0 +1,79 @@
+"""Megatron's fast paths on GPUs: which are on by default, what they need, and the memory that they hold on to."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from megatron.core.tensor_parallel import layers
+from megatron.core.transformer.enums import AttnBackend
+
+from megarl.config import LearnerConfig
+from megarl.models.family import Architecture
+from megarl.ops.implementation import has_flash_attention, uses_transformer_engine
+from megarl.types import UserError
+
+BACKEND_VARIABLES = {"flash": "NVTE_FLASH_ATTN", "fused": "NVTE_FUSED_ATTN", "unfused": "NVTE_UNFUSED_ATTN"}
+
+
+def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -> dict[str, Any]:
+    """Return TransformerConfig's fields that only change speed and memory; learner.megatron overrides them."""
+    on_gpu, has_te = torch.cuda.is_available(), uses_transformer_engine(dtype)
+    te_layers = has_te and arch.fits_transformer_engine
+    return {
+        "apply_rope_fusion": te_layers,
+        "bias_activation_fusion": te_layers,  # SwiGLU
+        "gradient_accumulation_fusion": te_layers or (on_gpu and has_apex()),
+        # Unfused, a token's expert outputs are summed by atomics: two passes over the same weights differ.
+        "moe_permute_fusion": has_te and arch.experts is not None,
+        "moe_grouped_gemm": te_layers and arch.experts is not None,
+        "attention_backend": AttnBackend[learner.attention_backend],
+        "batch_p2p_comm": on_gpu,
+        "batch_p2p_sync": on_gpu,
+        "deallocate_pipeline_outputs": on_gpu,
+    }
+
+
+def has_apex() -> bool:
+    """Whether Apex's kernel for gradient accumulation is installed. Transformer Engine's layers have their own."""
+    return bool(layers._grad_accum_fusion_available)
+
+
+@contextmanager
+def without_apex_check() -> Iterator[None]:
+    """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
+    before, layers._grad_accum_fusion_available = layers._grad_accum_fusion_available, True
+    try:
+        yield
+    finally:
+        layers._grad_accum_fusion_available = before
+
+
+def check_attention_backend(learner: LearnerConfig, dtype: torch.dtype) -> None:
+    """Raise UserError if Transformer Engine can't use learner.attention_backend here."""
+    backend = learner.attention_backend
+    if not uses_transformer_engine(dtype):
+        return
+    if backend == "flash" and not has_flash_attention():
+        raise UserError("learner.attention_backend=flash needs flash-attn 2 (docs/install.md); install it, or use auto")
+    for name, variable in BACKEND_VARIABLES.items():
+        if os.environ.get(variable) not in (None, str(int(backend in ("auto", name)))):
+            raise UserError(
+                f"{variable}={os.environ[variable]} contradicts learner.attention_backend={backend}; unset it, and "
+                f"choose the backend with that key: {', '.join(BACKEND_VARIABLES)} or auto"
+            )
+
+
+def free_fp8_weights(model: torch.nn.Module) -> None:
+    """Free the FP8 copies of the weights that Transformer Engine caches for a pass; the next pass casts them anyway."""
+    for module in model.modules():
+        getattr(module, "_fp8_workspaces", {}).clear()
+
+
+def forget_routing(layer: Any, *_: Any) -> None:
+    """A forward hook of MoE layers. Their dispatcher keeps its last routing, and with it the layer's autograd graph."""
+    dispatcher = layer.token_dispatcher
+    dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
