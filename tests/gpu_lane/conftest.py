@@ -1,0 +1,71 @@
+"""The emulated-GPU lane: its server, and the CPU's references."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import emulated_gpu
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from tiny_models import make_model
+
+HERE = Path(__file__).parent
+sys.path.append(str(HERE.parent / "learner"))  # for layout_ranks' batch
+LLAMA_ROPE = {"rope_type": "default", "rope_theta": 50.0}  # far from Megatron's default
+MODELS = {
+    "deep": ("qwen3_moe", {"num_hidden_layers": 7, "tie_word_embeddings": True}),
+    "llama": ("llama", {"rope_parameters": LLAMA_ROPE}),
+}
+
+
+@pytest.fixture(scope="session")
+def emulated() -> dict[str, str]:
+    """The environment for a process that imports emulated_gpu. Where that can't work, CI fails, and others skip."""
+    if reason := emulated_gpu.missing():
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+    paths = [HERE.parent, HERE.parent / "learner", *filter(None, [os.environ.get("PYTHONPATH")])]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
+
+
+@pytest.fixture(scope="module")
+def lane(emulated, mesh, tmp_path_factory):
+    """lane(case, bug=None) -> the answer of lane_server.py."""
+    from lane_cases import Case
+    from lane_gradients import make_learner, measure
+
+    folder = tmp_path_factory.mktemp("lane")
+
+    def run(text, bug=None):
+        case = Case(text)
+        if not (folder / case.model).exists():
+            _make_bf16_model(folder / case.model)
+        if not (file := folder / f"{case.reference.text}.pt").exists():
+            config = case.reference.config(folder, "fp32")
+            config = config.model_copy(update={"learner": config.learner.model_copy(update={"share_prompts": False})})
+            torch.save(measure(make_learner(config, mesh)), file)
+        print(json.dumps([text, bug]), file=server.stdin, flush=True)
+        answer = server.stdout.readline()
+        assert answer, "the lane's server has ended"
+        return json.loads(answer)
+
+    command = [sys.executable, HERE / "lane_server.py", folder]
+    with subprocess.Popen(command, env=emulated, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+        yield run
+        server.kill()
+
+
+def _make_bf16_model(folder):
+    """A tiny model whose float32 weights are exact in bf16, so that both sides start from the same function.
+
+    Its layers' matrices are halved: they would amplify rounding errors more than a trained model's, and hide bugs.
+    """
+    family, changes = MODELS.get(folder.name, (folder.name, {}))
+    file = make_model(folder, family, **changes) / "model.safetensors"
+    tensors = {
+        name: tensor.bfloat16().float() / (2 if ".layers." in name and tensor.dim() > 1 else 1)
+        for name, tensor in load_file(file).items()
+    }
+    save_file(tensors, file, metadata={"format": "pt"})

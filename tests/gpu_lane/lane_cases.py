@@ -1,0 +1,134 @@
+"""The cases of the emulated-GPU lane, and their tolerances."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import yaml
+
+from megarl.config import Config, parse_config
+from megarl.config.overrides import apply_overrides
+
+
+class Tolerance(NamedTuple):
+    """Limits of errors against the CPU's float32, relative to the norm of the reference."""
+
+    logprobs: float
+    matrix: float  # each matrix's gradient
+    scale: float  # its component along the reference, in which rounding errors cancel
+    vector: float  # each norm's or bias's gradient: few sums over all tokens, whose terms cancel
+
+
+# bf16 keeps 8 bits, and its errors grow to about 2% over these layers. E4M3 keeps 4 bits, and E5M2 (tensorwise
+# gradients) 3. MoE models follow the reference's routes, so they get no more room than dense ones.
+TOLERANCES = {"bf16": Tolerance(0.005, 0.07, 0.025, 0.1), "fp8": Tolerance(0.04, 0.35, 0.12, 0.5)}
+SHORT = {
+    "tp": "tensor_model_parallel_size",
+    "pp": "pipeline_model_parallel_size",
+    "vpp": "virtual_pipeline_model_parallel_size",
+    "cp": "context_parallel_size",
+    "ep": "expert_model_parallel_size",
+    "etp": "expert_tensor_parallel_size",
+}
+WORDS = {
+    "tensorwise": ["model.precision=fp8"],
+    "blockwise": ["model.precision=fp8", "learner.fp8_recipe=blockwise"],
+    "critic": ["recipe=ppo"],
+    "lora": ["learner.lora.rank=4"],
+    "overlap": [f"learner.overlap_{x}=true" for x in ("grad_reduce", "param_gather")]
+    + ["learner.megatron_ddp.bucket_size=30000"],
+    "bf16_moments": [f"learner.megatron_optimizer.{name}_dtype=bf16" for name in ("exp_avg", "exp_avg_sq")],
+    "unfused": [
+        f"learner.megatron.{name}=false"
+        for name in ("bias_activation_fusion", "gradient_accumulation_fusion", "moe_permute_fusion", "moe_grouped_gemm")
+    ],
+    "triton": [],  # megarl's kernels run in Triton's interpreter
+    "apex": [],  # Apex is installed
+}
+# Model, ranks, then WORDS and keys of the learner. Between them these cover every family and every option once.
+QUICK = [
+    "qwen2 1 triton",
+    "llama 2 tp=2 blockwise critic",
+    "qwen3 2 cp=2 recompute=full precision_aware_optimizer=true",
+    "mistral 2 overlap offload=optimizer",
+    "qwen3_moe 2 tp=2 ep=2 etp=1 blockwise recompute=full",
+    "glm4_moe 2 pp=2 lora share_prompts=true",
+    "gpt_oss 2 ep=2 replay_routes=true",
+    "gemma3_text 1 optimizer_cpu_offload=true",
+    "qwen2 1 tensorwise",
+]
+LAYOUTS = [  # each in bf16 and in both FP8 recipes
+    "llama 1",
+    "mistral 1 recompute=selective",
+    "qwen2 2 tp=2 recompute=full",
+    "qwen3 2 tp=2 sequence_parallel=false",
+    "qwen3 2 pp=2 critic",
+    "deep 3 pp=3 vpp=2",
+    "qwen2 4 tp=2 cp=2",
+    "qwen2 2 tp=2 lora recompute=full",
+    "qwen3 2 overlap share_prompts=true",
+    "qwen3_moe 2 ep=2 replay_routes=true",
+    "qwen3_moe 2 cp=2 unfused",
+    "glm4_moe 2 tp=2 recompute=selective",
+]
+BF16_ONLY = [
+    "qwen3 2 tp=2 packing=false",
+    "qwen2 1 offload=none attention_backend=fused megatron.apply_rope_fusion=false",
+    "qwen2 2 tp=2 share_prompts=true recompute=full",
+    "qwen3 3 overlap",  # buckets are padded
+    "llama 4 pp=2 overlap",
+    "qwen2 2 critic precision_aware_optimizer=true bf16_moments",
+    "qwen3_moe 2 critic optimizer_cpu_offload=true",
+    "qwen2 2 lora overlap",
+    "qwen3_moe 4 tp=2 ep=2",
+    "qwen3_moe 4 tp=2 ep=2 etp=1 overlap",
+    "glm4_moe 4 pp=4",
+    "glm4_moe 4 pp=2 ep=2 overlap",
+    "gpt_oss 2 overlap apex",
+    "gpt_oss 2 cp=2",
+    "gemma3_text 2 tp=2 apex",
+]
+FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
+
+
+@dataclass(frozen=True)
+class Case:
+    text: str
+
+    @property
+    def model(self) -> str:
+        return self.text.split()[0]
+
+    @property
+    def ranks(self) -> int:
+        return int(self.text.split()[1])
+
+    @property
+    def words(self) -> list[str]:
+        return self.text.split()[2:]
+
+    @property
+    def reference(self) -> "Case":
+        """The same training on one rank."""
+        return Case(" ".join([self.model, "1", *(word for word in self.words if word in ("critic", "lora"))]))
+
+    def config(self, folder: str, precision: str = "bf16") -> Config:
+        values = yaml.safe_load(BASE) | {"model": {"path": f"{folder}/{self.model}", "precision": precision}}
+        overrides = []
+        for word in self.words:
+            key, _, value = word.partition("=")
+            overrides += WORDS[word] if word in WORDS else [f"learner.{SHORT.get(key, key)}={value}"]
+        apply_overrides(values, overrides)
+        return parse_config(values)
+
+
+# With eps=1 Adam's first step is smooth in the gradient, and at these rates it is far above the rounding of bf16.
+BASE = """
+run: {track_kl: true}
+data: {train: arithmetic, max_prompt_tokens: 20}
+rollout: {max_response_tokens: 40}
+recipe: reinforce
+optim: {lr: 0.5, eps: 1.0, weight_decay: 0.01, grad_clip: 0.5}
+critic: {lr: 0.5}
+schedule: {minibatch_prompts: 8}
+learner: {micro_batch_tokens: 256, offload: all}
+"""

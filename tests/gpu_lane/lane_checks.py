@@ -1,0 +1,159 @@
+"""What every case of the lane checks, on each of its ranks of the emulated GPU."""
+
+import json
+import re
+import signal
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import torch
+from dealing import learn, score
+from emulated_gpu import apex, nccl, triton_kernels
+from emulated_gpu.device import state
+from emulated_gpu.replay import first_fault
+from lane_cases import TOLERANCES, Case
+from lane_gradients import make_learner, measure, the_batch
+
+from megarl.learner import passes
+from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.mesh import Mesh
+
+HANG_SECONDS = 900
+EXPERT = re.compile(r"(?<=experts\.)\d+")
+
+
+def check_case(text, folder, scratch):
+    """Raise AssertionError, whose message begins with the name of the check. Writes the errors to scratch/errors."""
+    signal.alarm(HANG_SECONDS)
+    case = Case(text)
+    if "apex" in case.words:
+        apex.install()
+    config = case.config(folder)
+    mesh = Mesh(config.learner)
+    learner = make_learner(config, mesh)
+    reference = torch.load(Path(folder, f"{case.reference.text}.pt"))
+    with no_syncs_between_micro_batches(), triton_kernels.interpreted() if "triton" in case.words else nullcontext():
+        found = measure(learner, reference)
+    if mesh.rank == 0:
+        errors = check_against(reference, found, TOLERANCES[config.model.precision])
+        Path(scratch, "errors").write_text(json.dumps(errors))
+    check_fast_paths(case, learner)
+    check_step(learner)
+    check_rest(learner)
+    check_resume(learner, Path(scratch))
+    if traces := mesh.collect(list(nccl.trace)):
+        assert not (fault := first_fault(traces)), f"collectives: {fault}"
+
+
+@contextmanager
+def no_syncs_between_micro_batches():
+    """The host never waits for the device in megarl's code between micro-batches."""
+    schedule, syncs = passes.get_forward_backward_func, []
+
+    def watched(**arguments):
+        before = state.syncs.copy()
+        schedule()(**arguments)
+        syncs.extend(site for site in state.syncs - before if site.startswith("megarl") and "synchronize" not in site)
+
+    passes.get_forward_backward_func = lambda: watched
+    yield
+    passes.get_forward_backward_func = schedule
+    assert not syncs, f"host syncs: {sorted(set(syncs))}"
+
+
+def check_against(reference, found, tolerance):
+    """Log-probs, and the gradient of each parameter, are those of the CPU in float32. Returns the largest errors."""
+
+    def relative(value, expected):
+        return float((value - expected).norm() / expected.norm())
+
+    errors = {}
+
+    def check(what, kind, name, error):
+        assert error < getattr(tolerance, kind), f"{what}: {name} has a {kind} error of {error:.3g}"
+        errors[kind] = max(errors.get(kind, (0, "")), (error, name))
+
+    check("log-probs", "logprobs", "the policy", relative(found["logprobs"], reference["logprobs"]))
+    if "values" in reference:
+        check("values", "matrix", "the critic", relative(found["values"], reference["values"]))
+    assert found["gradients"].keys() == reference["gradients"].keys(), "gradients: other parameters"
+    for name, expected in reference["gradients"].items():
+        gradient = found["gradients"][name]
+        if not expected.any():  # frozen, or an expert without tokens
+            assert not gradient.any(), f"gradients: {name} should have none"
+            continue
+        # An expert with few tokens has a small gradient, in which errors don't average out: its layer's others count.
+        peers = [
+            of.norm() for other, of in reference["gradients"].items() if EXPERT.sub("", other) == EXPERT.sub("", name)
+        ]
+        norm, error = max(expected.norm(), sum(peers) / len(peers)), gradient - expected
+        check("gradients", "vector" if expected.dim() == 1 else "matrix", name, float(error.norm() / norm))
+        if expected.dim() > 1:
+            check("gradients", "scale", name, abs(float((error * expected).sum() / expected.norm() / norm)))
+    return errors
+
+
+def check_fast_paths(case, learner):
+    """The fused kernels run by default, and only then; the same weights give the same log-probs twice."""
+    config, fused = learner.policy.module.config, "unfused" not in case.words
+    has_experts = any(hasattr(layer.mlp, "router") for layer in learner.policy.module.layers)
+    assert bool(state.kernels["permute"]) == (has_experts and fused), "fast paths: permute fusion"
+    assert bool(state.kernels["quantize"]) == bool(config.fp8), "fast paths: FP8"
+    assert bool(state.kernels["wgrad"]) == ("apex" in case.words), "fast paths: Apex"
+    if learner.arch.fits_transformer_engine:
+        assert state.kernels["attention"] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
+        assert config.bias_activation_fusion == config.gradient_accumulation_fusion == fused, "fast paths: fusions"
+        grouped = any(
+            name.endswith("experts.linear_fc1.weight0") for name, _ in learner.policy.module.named_parameters()
+        )
+        assert grouped == (has_experts and fused), "fast paths: grouped GEMM"
+
+
+def check_step(learner):
+    """The first step is that of AdamW in float64 on the clipped gradient, on every rank; it takes one norm."""
+    for trainable in learner.trainables.values():
+        optim = trainable.optim
+        params = {name: p for name, p in trainable.module.named_parameters() if p.requires_grad}
+        before = {name: (p.detach().cpu().double(), p.main_grad.cpu().double()) for name, p in params.items()}
+        norms = state.kernels["l2norm"]
+        norm = trainable.step(optim.lr)
+        assert state.kernels["l2norm"] - norms <= 1, "step: more than one gradient norm"
+        assert norm > optim.grad_clip, "step: the gradient is too small to be clipped"
+        assert learner.stored  # which gathers the weights
+        for name, (weight, gradient) in before.items():
+            gradient = gradient * optim.grad_clip / norm
+            expected = weight * (1 - optim.lr * optim.weight_decay) - optim.lr * gradient / (gradient.abs() + optim.eps)
+            found = params[name].detach().cpu().double()
+            assert torch.allclose(found, expected, rtol=2**-8 * 1.01, atol=1e-6), f"step: {name}"
+
+
+def check_rest(learner):
+    """At rest with offload=all, nothing of a weight's size stays on the GPU; then the learner is as it was."""
+    batch = the_batch(learner)
+    before = score(learner, batch)[0]
+    with learner.at_rest():
+        modules = [module for trainable in learner.trainables.values() for module in trainable.module.modules()]
+        assert not any(getattr(module, "_fp8_workspaces", None) for module in modules), "rest: FP8 weights are kept"
+        if learner.config.learner.offload == "all":
+            left = torch.cuda.memory_allocated() % 2**25  # apart from cuBLAS's workspaces
+            assert left < learner.lent_bytes / 4, f"rest: {left} bytes stay, {learner.lent_bytes} are lent"
+    assert torch.equal(score(learner, batch)[0], before), "rest: the same weights give other log-probs"
+
+
+def check_resume(learner, scratch):
+    """A restored learner takes the same next step, and syncs the weights that it then computes with."""
+    mesh, config, batch = learner.mesh, learner.config, the_batch(learner)
+    store = CheckpointStore(scratch / "checkpoints", mesh, 1)
+    store.write(1, learner.stored, config.model.path, {})
+    store.commit(wait=True)
+    restored = make_learner(config, mesh)
+    store.load(store.latest(), restored.stored)
+    synced = []
+    for one in (learner, restored):
+        learn(one, batch.select(torch.tensor([2])), 1)  # other replicas have nothing to learn from
+        if one is restored:
+            score(one, batch)  # a forward pass gathers the weights by itself
+        with one.at_rest():
+            synced.append({name: t.cpu() for part in one.weight_rounds(2**18, {0}) for name, t in part})
+    different = [name for name, tensor in synced[0].items() if not torch.equal(tensor, synced[1][name])]
+    assert not different, f"resume: the next step gives another {different[0]}"

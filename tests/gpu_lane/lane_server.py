@@ -1,0 +1,57 @@
+"""Imports everything once, then forks the ranks of each case: python lane_server.py FOLDER.
+
+Reads one request a line, [case, planted bug or null], and answers with {"errors": ...} or {"failure": traceback}.
+With LANE_COVERAGE=FOLDER the ranks record there which lines of megarl they run.
+"""
+
+import json
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+import emulated_gpu
+
+
+def run_rank(text, bug, folder, scratch):
+    from lane_checks import check_case
+    from planted_bugs import plant
+
+    recorder = None
+    if bug:
+        plant(bug)
+    elif data := os.environ.get("LANE_COVERAGE"):
+        import coverage
+
+        recorder = coverage.Coverage(f"{data}/.coverage", data_suffix=True, source_pkgs=["megarl"])
+        recorder.start()
+    check_case(text, folder, scratch)
+    if recorder:
+        recorder.save()
+
+
+def main():
+    answers = os.fdopen(os.dup(sys.stdout.fileno()), "w", buffering=1)
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    emulated_gpu.install()
+    import lane_checks  # noqa: F401
+    from emulated_gpu.ranks import fork_ranks
+    from lane_cases import Case
+
+    from megarl.models.family import read_hf_config
+
+    folder = sys.argv[1]
+    for line in sys.stdin:
+        text, bug = json.loads(line)
+        read_hf_config(Path(folder, Case(text).model))  # imports the family's part of transformers
+        with tempfile.TemporaryDirectory() as scratch:
+            try:
+                fork_ranks(run_rank, Case(text).ranks, text, bug, folder, scratch)
+                answer = {"errors": json.loads(Path(scratch, "errors").read_text())}
+            except Exception as error:
+                answer = {"failure": str(error)}
+        print(json.dumps(answer), file=answers)
+
+
+if __name__ == "__main__":
+    main()
