@@ -93,7 +93,8 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
         instead = ", or go on with --resume" if held == command in ("train", "sft") else ""
         raise UserError(f"run.dir={folder} already holds {HELD[held]}; name another folder{instead}")
     before = recorded_config(folder)
-    if _record(folder) is None and config_file(folder).name != config_name(folder):  # the user's config and results
+    has_records = any((folder / name).exists() for name in ("inputs.json", "versions.json"))
+    if not has_records and config_file(folder).name != config_name(folder):  # the user's config, beside their results
         raise UserError(f"run.dir={folder} has results that megarl has no record of writing; name another folder")
     if changed := differing(config, before, CHANGEABLE):
         key, now, old = changed[0]
