@@ -4,6 +4,8 @@ import json
 import os
 import shutil
 import stat
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -78,7 +80,7 @@ FORMS = {
     "no prefix": (False, with_tensors(lambda t: {name.removeprefix("model."): v for name, v in t.items()})),
     "a second prefix": (False, with_tensors(lambda t: {f"model.{name}": v for name, v in t.items()})),
     "a tie stored as the head": (True, with_tensors(lambda t: {HEAD if n == EMBEDDING else n: t[n] for n in t})),
-    "a head that contradicts its tie": (True, with_tensors(lambda t: t | {HEAD: t[EMBEDDING] + 1})),
+    "a head that contradicts its tie": (True, with_tensors(lambda t: t | {HEAD: t[EMBEDDING].flip(0)})),
     "a value head": (False, with_tensors(lambda t: t | {"v_head.summary.weight": torch.ones(1, 128)})),
     "no class": (False, lambda folder: edit(folder / "config.json", architectures="absent")),
     "a file named in the config": (False, named_in_config),
@@ -103,6 +105,17 @@ def test_what_transformers_loads_is_read_and_exported_as_the_same_model(models, 
     assert found.keys() == expected.keys()
     assert [name for name in found if not torch.equal(found[name], expected[name])] == []
     assert architecture(read_hf_config(tmp_path / "export")) == architecture(read_hf_config(source))
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("form", ["the bare decoder, as in memory", "a head that contradicts its tie"])
+def test_engine_learner_and_transformers_agree_on_a_folder_whose_config_is_overruled(form, tmp_path):
+    source = make_model(tmp_path / "source", "qwen3_moe", tie_word_embeddings=True)
+    FORMS[form][1](source)
+    command = [sys.executable, "-m", "megarl", "diff", str(source), "--tokens", "4", "--prompt", "1+1="]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr[-3000:]
 
 
 def test_tensors_beside_the_model_are_named(qwen2, tmp_path):
