@@ -63,8 +63,23 @@ FAULTS = [
         "tests/test_train.py::test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends",
     ),
     Fault(
+        "SIGTERM: preemption or eviction",
+        "saved without waiting for a rollout or an evaluation, and the same metrics and weights in the end",
+        "tests/test_train.py::test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_one",
+    ),
+    Fault(
+        "a rank is killed under `torchrun --max-restarts`",
+        "one restart, from the last checkpoint",
+        "tests/launch/test_torchrun.py::test_torchruns_restart_after_a_killed_rank_finishes_the_run",
+    ),
+    Fault(
+        "one task of a job array reaches its time limit",
+        "it alone is requeued",
+        "tests/launch/test_slurm.py::test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling",
+    ),
+    Fault(
         "Slurm's time limit",
-        "saved, requeued, and the same weights in the end; only the batch script gets the signal",
+        "saved, requeued, and the same weights in the end",
         "tests/launch/test_slurm.py::test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_with",
     ),
     Fault(

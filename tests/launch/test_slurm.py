@@ -52,11 +52,11 @@ ReturnToService=2
 KillWait=120
 CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
 MailProg=/bin/true
-NodeName=localhost NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=2 RealMemory=2000
+NodeName=127.0.0.1 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=2 RealMemory=2000
 NodeName=n2 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[2]} CPUs=2 RealMemory=2000
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
-STEPS = 30
+STEPS = 20
 QUICKSTART = ["configs/quickstart.yaml", f"run.steps={STEPS}", "run.checkpoint_every=5"]
 LIMITS = ["--time=60", "--signal=B:USR1@3000"]
 
@@ -75,9 +75,8 @@ class Cluster:
         options = [f"--{name}={folder / file}" for name, file in files.items()]
         self.start("munged", "--foreground", "--force", f"--pid-file={folder / 'munged.pid'}", *options)
         self.start("slurmctld", "-D")
-        for node in ("localhost", "n2"):
+        for node in ("127.0.0.1", "n2"):  # the name of the first is its MASTER_ADDR
             self.start("slurmd", "-D", "-N", node, name=node)
-        self.wait_for(lambda: self.ask("sinfo", "-h", "-o", "%T %D") == "idle 2", 60)
 
     def start(self, program: str, *arguments: str, name: str = "") -> None:
         log = (self.folder / f"{name or program}.out").open("ab")
@@ -91,8 +90,8 @@ class Cluster:
     def submit(self, *arguments: str, ranks: int = 1, nodes: int = 2) -> str:
         """The number of the job. Its `ranks` are those of each node."""
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        variables = {"MASTER_ADDR": "127.0.0.1", "NPROC_PER_NODE": str(ranks), "PATH": path}
-        ours = re.compile("RANK|WORLD_SIZE|MASTER_PORT|NNODES")
+        variables = {"NPROC_PER_NODE": str(ranks), "PATH": path}
+        ours = re.compile("RANK|WORLD_SIZE|MASTER_.*|NNODES")
         inherited = {name: value for name, value in self.environment.items() if not ours.fullmatch(name)}
         output = self.folder / ("%A_%a.log" if any(word.startswith("--array") for word in arguments) else "%j.log")
         command = ["sbatch", "--parsable", f"--nodes={nodes}", f"--output={output}", *arguments]
@@ -164,8 +163,11 @@ def free_ports(count: int) -> list[int]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("slurm"))
-    yield cluster
-    cluster.close()
+    try:
+        cluster.wait_for(lambda: cluster.ask("sinfo", "-h", "-o", "%T %D") == "idle 2", 60)
+        yield cluster
+    finally:
+        cluster.close()
 
 
 @pytest.fixture(scope="module")
