@@ -116,7 +116,7 @@ def train(config: Config, problems: Splits, resume: bool = False) -> None:
                 sampled = learner.deal(kept, to_learn=True)
             with log.phase("annotate"):
                 metrics = probe_agreement(config, learner, rollout)
-                learned = learner.annotate(sampled)
+                learned = learner.annotate(sampled, defer_first=True)
             if step == start and sampled.plan.tokens:
                 log.say(f"learner.share_prompts={config.learner.share_prompts}: {sampled.plan.saving}")
             with log.phase("update"):
