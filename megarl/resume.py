@@ -212,7 +212,8 @@ def held_by(folder: Path) -> str | None:
             return "eval"
         if (folder / "results.json").exists() or any(folder.glob("*/seed_*/config.yaml")):
             return "study"
-    results = [folder / "hf", *step_folders(folder / "checkpoints"), *(folder / "samples").glob("*.jsonl")]
+    results = [folder / "hf", *step_folders(folder / "checkpoints")]
+    results += (file for file in (folder / "samples").glob("*.jsonl") if _RECORDED.fullmatch(file.name))
     results += (folder / "rollouts").glob("step_[0-9]*")
     if _is_filled(folder / "metrics.jsonl") or any(path.exists() for path in results):
         return recorded or "train"
