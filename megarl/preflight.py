@@ -124,6 +124,8 @@ def check_precision(config: Config) -> None:
 
 
 def check_model(config: Config, command: str) -> None:
+    import torch
+
     from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
     from megarl.gpu_budget import adapter_parameters
     from megarl.models.hugging_face import HuggingFaceFiles, model_files
@@ -159,6 +161,11 @@ def check_model(config: Config, command: str) -> None:
             learner.expert_model_parallel_size,
             learner.virtual_pipeline_model_parallel_size,
         )
+        options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
+        if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
+            from megarl.learner.model import check_options  # only then, as it imports Megatron
+
+            check_options(learner, config.model.precision, hf_config)
         if learner.lora and not adapter_parameters(arch, learner.lora.rank, tuple(learner.lora.targets)):
             raise UserError(
                 f"learner.lora.targets={learner.lora.targets} are only in this model's experts, which get no adapters; "

@@ -54,6 +54,8 @@ CHANGEABLE = (
     "learner.attention_backend",
     "learner.overlap_grad_reduce",
     "learner.overlap_param_gather",
+    "learner.megatron",  # accepts only fields of speed, memory and rounding
+    "learner.megatron_ddp",
     "learner.packing",
     "learner.share_prompts",
     "learner.micro_batch_tokens",
