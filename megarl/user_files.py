@@ -15,6 +15,8 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
 
+from megarl.memfd import memfd_create
+
 
 class Snapshot:
     """The files of these functions, each called `module:function`, as they are now.
@@ -24,7 +26,7 @@ class Snapshot:
     """
 
     def __init__(self, functions: Iterable[str]) -> None:
-        descriptor = os.memfd_create("megarl-user-files")
+        descriptor = memfd_create("megarl-user-files")
         weakref.finalize(self, os.close, descriptor)
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
         found = {str(file): file.read_bytes() for function in functions for file in files_of(function)}

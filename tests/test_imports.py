@@ -15,7 +15,7 @@ import megarl
 ROOT = Path(megarl.__file__).parent
 IMPORTED = re.compile(r"^ *from (megarl[\w.]*) import (?:\(([^)]*)\)|(.+))$", re.MULTILINE)
 LAYERS = [  # of parts, the lowest first; parts of one layer don't know each other
-    {"types"},
+    {"types", "memfd"},
     {
         "batch",
         "estimates",

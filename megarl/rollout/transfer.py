@@ -16,6 +16,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from megarl.memfd import memfd_create
 from megarl.types import Untrustworthy
 
 BACKEND = "megarl_shared_memory"
@@ -36,7 +37,7 @@ class SharedMemory:
     """Anonymous memory that other processes open by its path: the kernel frees it however this process ends."""
 
     def __init__(self) -> None:
-        self._descriptor = os.memfd_create("megarl-weights")
+        self._descriptor = memfd_create("megarl-weights")
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.data = torch.empty(0, dtype=torch.uint8)
 
