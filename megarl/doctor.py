@@ -25,6 +25,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+import psutil
 from packaging.requirements import Requirement
 from rich.console import Console
 from rich.table import Table
@@ -33,6 +34,7 @@ from rich.text import Text
 from megarl.machine import OPEN_FILES, check_shared_memory, has_bf16_products
 from megarl.memory import GIB
 from megarl.processes import cores, memory_limit
+from megarl.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
 from megarl.types import UserError
 from megarl.versions import package_versions
 
@@ -40,7 +42,9 @@ if TYPE_CHECKING:
     from megarl.config import Config
 
 DRIVER = Path("/proc/driver/nvidia")
-INSTALLATION = "docs/cluster.md#install-for-gpus"
+ADAPTERS = Path("/sys/class/infiniband")  # of every kind of RDMA
+INSTALLATION = "docs/install.md#gpus"
+RDMA_GUIDE = "docs/install.md#rdma-between-nodes"
 FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
 FREE_GIB = 1.0  # disk space for a run whose config isn't given
@@ -86,7 +90,9 @@ def versions() -> Finding:
         extras = metadata.metadata("megarl").get_all("Provides-Extra") or []
         requirements = metadata.requires("megarl") or []
     except metadata.PackageNotFoundError:
-        return Finding(_listed(found), "warning", "pip install megarl, to have them checked")
+        return Finding(
+            _listed(found), "warning", "to have them checked, run in the checkout: pip install --no-deps -e ."
+        )
     wrong, right = [], []
     for text in requirements:
         wanted = Requirement(text)
@@ -174,7 +180,7 @@ def gpus() -> Finding:
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return Finding(f"{here}; CUDA_VISIBLE_DEVICES hides them")
     if torch.version.cuda is None:
-        fix = "to use them install torch's build for CUDA, then 'megarl[gpu]'"
+        fix = f"to use them, install the GPU build as in {INSTALLATION}"
         return Finding(f"{here}; this torch is built for CPUs alone", "warning", fix)
     why = said[0].message if said else "torch finds none"
     fix = "install a newer driver; or for an A100 or H100 NVIDIA's cuda-compat-13-0, its folder in LD_LIBRARY_PATH"
@@ -190,6 +196,10 @@ def layers() -> Finding:
         except Exception as error:  # its extension is missing, or built against another torch
             return Finding(f"Transformer Engine doesn't load: {error}", "fails", f"install it as in {INSTALLATION}")
 
+        if len(folders := cudnn_folders()) > 1:
+            fix = "take the system's cuDNN out of LD_LIBRARY_PATH, CUDNN_HOME and CUDA_HOME; torch brings its own"
+            return Finding(f"Transformer Engine mixes the cuDNN libraries of {' and '.join(folders)}", "warning", fix)
+
     from megarl.ops.implementation import FLASH_ATTENTION, uses_transformer_engine
 
     if uses_transformer_engine(torch.bfloat16):
@@ -198,8 +208,14 @@ def layers() -> Finding:
         why = f"before Hopper Transformer Engine's attention needs flash-attn, {FLASH_ATTENTION} or older"
         fix = f"pip install --no-build-isolation flash-attn=={FLASH_ATTENTION}"
         return Finding(f"megarl's own, which are slower: {why}", "warning", fix)
-    fix = "pip install --no-build-isolation 'transformer-engine[pytorch]'"
+    fix = f"install it as in {INSTALLATION}"
     return Finding("megarl's own, which are slower: Transformer Engine isn't installed", "warning", fix)
+
+
+def cudnn_folders() -> list[str]:
+    """Return the folders from which this process has loaded libraries of cuDNN."""
+    files = (Path(mapped.path) for mapped in psutil.Process().memory_maps())
+    return sorted({str(file.parent) for file in files if re.fullmatch(r"libcudnn\w*\.so[.\d]*", file.name)})
 
 
 def optimizer() -> Finding:
@@ -231,6 +247,43 @@ def collectives() -> Finding:
     return Finding(f"NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
 
 
+def between_nodes() -> Finding:
+    """Check what NCCL needs for RDMA. Where something is missing, it falls back to TCP without a warning."""
+
+    def tcp(why: str, fix: str) -> Finding:
+        return Finding(f"NCCL would use TCP, which slows jobs on several nodes: {why}", "warning", fix)
+
+    if os.environ.get("NCCL_NET", "").lower() == "socket":
+        return tcp("NCCL_NET=Socket", "unset NCCL_NET")
+    plugin = nccl_plugin()
+    if not plugin and os.environ.get("NCCL_IB_DISABLE", "0") not in ("", "0"):
+        return tcp("NCCL_IB_DISABLE is set", "unset NCCL_IB_DISABLE")
+    ports = {(file.parents[2].name, file.parent.name): file.read_text() for file in ADAPTERS.glob("*/ports/*/state")}
+    if not ports and plugin:
+        return Finding(f"NCCL's plugin {plugin} chooses the network; there is no RDMA adapter")
+    if not ports:
+        return tcp("there is no RDMA adapter", f"one node needs none; for several, see {RDMA_GUIDE}")
+    try:
+        opened = verbs_devices()
+    except OSError:
+        return tcp("libibverbs.so.1 is missing", "apt-get install libibverbs1 ibverbs-providers")
+    if not opened:
+        fix = "apt-get install ibverbs-providers; a container needs /dev/infiniband, a pod an RDMA resource"
+        return tcp("libibverbs can open no adapter", fix)
+    active = [port for port, state in sorted(ports.items()) if port[0] in opened and state.split()[-1] == "ACTIVE"]
+    if not active:
+        return tcp("no RDMA port is active", "ibv_devinfo shows their states")
+    if not (chosen := [name for name, port in active if is_selected(name, port)]):
+        return tcp("NCCL_IB_HCA selects no active port", f"unset it, or name {', '.join(name for name, _ in active)}")
+    if not plugin and all((ADAPTERS / name / "device/driver").resolve().name == "efa" for name in chosen):
+        return tcp("EFA needs a plugin of NCCL", "install aws-ofi-nccl, with its folder in LD_LIBRARY_PATH")
+    found = f"RDMA on {', '.join(dict.fromkeys(chosen))}" + f", with NCCL's plugin {plugin}" * bool(plugin)
+    if (limit := pinnable_bytes()) < GIB:
+        fix = "ulimit -l unlimited; in a container: --ulimit memlock=-1, or the capability IPC_LOCK"
+        return Finding(f"{found}, but only {limit / 2**20:g} MiB of memory can be pinned for it", "warning", fix)
+    return Finding(found)
+
+
 PARTS: dict[str, tuple[str, Callable[[], Finding]]] = {  # part -> (what is used without a GPU, the check with one)
     "layers": ("megarl's own", layers),
     "optimizer": ("torch's AdamW", optimizer),
@@ -248,7 +301,9 @@ def parts() -> dict[str, Finding]:
     for part, (otherwise, check) in PARTS.items():
         found[part] = _finding(check) if on_gpu else Finding(f"{otherwise}: there is no GPU")
     found["engine"] = engine("gpu" if on_gpu else "cpu")
-    if not on_gpu:
+    if on_gpu:
+        found["between nodes"] = _finding(between_nodes)
+    else:
         found["bf16"] = Finding(
             "this CPU multiplies it"
             if has_bf16_products()

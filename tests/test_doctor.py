@@ -1,10 +1,12 @@
 """What megarl doctor finds on machines that lack something."""
 
 import json
+import mmap
 import os
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -132,3 +134,14 @@ def test_a_torch_that_cannot_be_imported_is_a_finding_and_every_other_command_sa
     assert found["disk"]["verdict"] == "ok"
     done = megarl("recipes")
     assert done.returncode == 1 and done.stderr.count("\n") == 1 and "`megarl doctor` says" in done.stderr
+
+
+def test_the_folders_of_loaded_cudnn_libraries_are_found(tmp_path):
+    files = [tmp_path / "system/libcudnn.so.9.1", tmp_path / "pip/libcudnn_graph.so.9", tmp_path / "other/libcudart.so"]
+    with ExitStack() as loaded:
+        for file in files:
+            file.parent.mkdir()
+            file.write_bytes(b"0")
+            loaded.enter_context(mmap.mmap(loaded.enter_context(file.open("r+b")).fileno(), 0))
+        ours = [folder for folder in doctor.cudnn_folders() if folder.startswith(str(tmp_path))]
+    assert ours == [str(tmp_path / "pip"), str(tmp_path / "system")]

@@ -25,6 +25,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
         "memory",
         "phases",
         "rank",
+        "rdma",
         "stream",
         "sums",
         "user_files",
