@@ -79,11 +79,10 @@ if [[ -e $stop_file ]]; then
     log "$stop_file is older than this job: renamed to STOP.old"
 fi
 
+is_running() { [[ $(job_word JobState) =~ ^(RUNNING)?$ ]]; } # else Slurm has cancelled, preempted or requeued it
 requeued=false
 requeue() {
-    local state
-    state=$(job_word JobState)
-    if ! $requeued && [[ ${state:-RUNNING} == RUNNING ]]; then # else Slurm has cancelled, preempted or requeued it
+    if ! $requeued && is_running; then
         requeued=true
         log "$1"
         scontrol requeue "$job"
@@ -137,7 +136,7 @@ srun --relative=0 --nodes="$NNODES" --ntasks="$NNODES" --cpus-per-task="$cpus" -
 srun=$!
 while kill -0 "$srun" 2>/dev/null; do # a trapped signal ends wait early
     wait "$srun" || true
-    if $terminated; then # perhaps sent to this script alone
+    if $terminated && is_running; then # sent to this script alone
         terminated=false
         scancel --signal=TERM "$job" 2>/dev/null || true
     fi

@@ -225,7 +225,7 @@ def test_two_nodes_without_the_submitters_environment_save_on_sigterm_and_go_on(
 
 
 def test_a_job_on_part_of_a_node_stops_by_its_end_time_without_a_signal(cluster, tmp_path):
-    part = ["--oversubscribe", "--cpus-per-task=1", "--mem=500M", "--time=3", "--signal=B:USR2@0"]
+    part = ["--oversubscribe", "--cpus-per-task=1", "--mem=500M", "--time=4", "--signal=B:USR2@0"]
     one_rank = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]
     arguments = [*QUICKSTART[:1], *one_rank, "run.steps=100000", "data.eval=null", f"run.dir={tmp_path}"]
     job = cluster.submit(*part, "launch/slurm.sbatch", "train", *arguments, nodes=1)
