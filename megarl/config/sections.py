@@ -58,7 +58,7 @@ class RunConfig(Section):
     checkpoint_format: Literal["auto", "fully_reshardable", "dp_reshardable"] = Field(
         "auto",
         description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "
-        "dp_reshardable: each rank writes its own shard, TP, PP and EP are fixed; auto: the first if it fits in RAM",
+        "dp_reshardable: each rank writes its own shard, TP sizes are fixed; auto: the first if it fits in RAM",
     )
     evaluate_every: int = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
     track_kl: bool = Field(

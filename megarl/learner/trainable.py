@@ -13,7 +13,6 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig, OptimConfig
 from megarl.learner.model import Stage, output_weight
-from megarl.learner.optimizer_state import complete_groups as complete_groups
 from megarl.learner.optimizer_state import parts_of, prepare
 from megarl.learner.pass_through import megatron_config
 

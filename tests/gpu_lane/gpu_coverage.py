@@ -13,11 +13,12 @@ from emulated_gpu import SITE
 
 import megarl
 
-ON_GPU = re.compile(r"cuda|on_gpu|transformer_engine|fp8|\"rope\"|precision_aware|cpu_offload|overlap_|gather_is_due")
+ON_GPU = re.compile(
+    r"cuda|on_gpu|transformer_engine|fp8|\"rope\"|precision_aware|cpu_offload|overlap_|gather_is_due|int16"
+)
 ON_CPU = re.compile(r"is_cpu|== 'cpu'|not .*(is_cuda|transformer_engine|config\.fp8|is_available)")
 FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
     "learner/fast_paths.py": "free_fp8_weights|has_apex",
-    "learner/optimizer_state.py": "_restore_in_place|_exchange_in_float32",
     "learner/packed.py": "keys",
     "learner/shared_prompts.py": ".*",
     "learner/trainable.py": "_give_placeholder_grad",

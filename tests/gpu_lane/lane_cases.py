@@ -33,6 +33,7 @@ WORDS = {
     "tensorwise": ["model.precision=fp8"],
     "blockwise": ["model.precision=fp8", "learner.fp8_recipe=blockwise"],
     "critic": ["recipe=ppo"],
+    "per_rank": ["run.checkpoint_format=dp_reshardable"],
     "lora": ["learner.lora.rank=4"],
     "overlap": [f"learner.overlap_{x}=true" for x in ("grad_reduce", "param_gather")]
     + ["learner.megatron_ddp.bucket_size=30000"],
@@ -49,7 +50,7 @@ QUICK = [
     "qwen2 1 triton",
     "llama 2 tp=2 blockwise critic",
     "qwen3 2 cp=2 recompute=full precision_aware_optimizer=true",
-    "mistral 2 overlap offload=optimizer",
+    "mistral 2 overlap offload=optimizer per_rank",
     "qwen3_moe 2 tp=2 ep=2 etp=1 blockwise recompute=full",
     "glm4_moe 2 pp=2 lora share_prompts=true",
     "gpt_oss 2 ep=2 replay_routes=true",
@@ -62,11 +63,11 @@ LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "qwen2 2 tp=2 recompute=full",
     "qwen3 2 tp=2 sequence_parallel=false",
     "qwen3 2 pp=2 critic",
-    "deep 3 pp=3 vpp=2",
+    "deep 3 pp=3 vpp=2 per_rank",
     "qwen2 4 tp=2 cp=2",
     "qwen2 2 tp=2 lora recompute=full",
     "qwen3 2 overlap share_prompts=true",
-    "qwen3_moe 2 ep=2 replay_routes=true",
+    "qwen3_moe 2 ep=2 replay_routes=true per_rank",
     "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
 ]
@@ -76,11 +77,11 @@ BF16_ONLY = [
     "qwen2 2 tp=2 share_prompts=true recompute=full",
     "qwen3 3 overlap",  # buckets are padded
     "llama 4 pp=2 overlap",
-    "qwen2 2 critic precision_aware_optimizer=true bf16_moments",
-    "qwen3_moe 2 critic optimizer_cpu_offload=true",
-    "qwen2 2 lora overlap",
+    "qwen2 2 critic precision_aware_optimizer=true bf16_moments per_rank",
+    "qwen3_moe 2 critic optimizer_cpu_offload=true per_rank",
+    "qwen2 2 lora overlap per_rank",
     "qwen3_moe 4 tp=2 ep=2",
-    "qwen3_moe 4 tp=2 ep=2 etp=1 overlap",
+    "qwen3_moe 4 tp=2 ep=2 etp=1 overlap per_rank",
     "glm4_moe 4 pp=4",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 overlap apex",
@@ -123,7 +124,7 @@ class Case:
 
 # With eps=1 Adam's first step is smooth in the gradient, and at these rates it is far above the rounding of bf16.
 BASE = """
-run: {track_kl: true}
+run: {track_kl: true, checkpoint_format: fully_reshardable}
 data: {train: arithmetic, max_prompt_tokens: 20}
 rollout: {max_response_tokens: 40}
 recipe: reinforce

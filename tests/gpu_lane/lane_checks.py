@@ -143,7 +143,7 @@ def check_rest(learner):
 def check_resume(learner, scratch):
     """A restored learner takes the same next step, and syncs the weights that it then computes with."""
     mesh, config, batch = learner.mesh, learner.config, the_batch(learner)
-    store = CheckpointStore(scratch / "checkpoints", mesh, 1)
+    store = CheckpointStore(scratch / "checkpoints", mesh, 1, config.run.checkpoint_format)
     store.write(1, learner.stored, config.model.path, {})
     store.commit(wait=True)
     restored = make_learner(config, mesh)

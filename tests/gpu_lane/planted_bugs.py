@@ -73,8 +73,8 @@ BUGS = {
         "step: |must be equally long, not empty",
     ),
     "master weights' remainders aren't saved": Bug(
-        "megarl.learner.optimizer_state:_exchange_in_float32",
-        "view(torch.int32) + master)",
+        "megarl.learner.optimizer_checkpoint:_get",
+        "view(torch.int32) + tensor.int())",
         "view(torch.int32))",
         "qwen2 1 precision_aware_optimizer=true",
         "resume: ",
