@@ -73,7 +73,16 @@ def free_fp8_weights(model: torch.nn.Module) -> None:
         getattr(module, "_fp8_workspaces", {}).clear()
 
 
-def forget_routing(layer: Any, *_: Any) -> None:
-    """A forward hook of MoE layers. Their dispatcher keeps its last routing, and with it the layer's autograd graph."""
-    dispatcher = layer.token_dispatcher
-    dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
+def forget_routing(dispatcher: Any) -> None:
+    """Have an MoE layer's dispatcher drop its routing, which holds the layer's autograd graph, after each use.
+
+    A forward hook of the layer would miss selective recomputation, which doesn't call the layer.
+    """
+    combine = dispatcher.combine_postprocess
+
+    def combine_and_forget(*args: Any, **kwargs: Any) -> Any:
+        output = combine(*args, **kwargs)
+        dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
+        return output
+
+    dispatcher.combine_postprocess = combine_and_forget

@@ -13,13 +13,14 @@ from megatron.core.models.gpt.gpt_model import GPTModel
 from megatron.core.tensor_parallel.mappings import gather_from_sequence_parallel_region
 from megatron.core.transformer.transformer_config import TransformerConfig
 
-from megarl.config import LearnerConfig, Precision
+from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.learner.experts import group_experts
 from megarl.learner.fast_paths import check_attention_backend, fast_paths, forget_routing, has_apex, without_apex_check
 from megarl.learner.layers import RMSNorm, local_block_spec
 from megarl.learner.mesh import Mesh
-from megarl.learner.pass_through import check_pass_through, megatron_config
+from megarl.learner.pass_through import megatron_config
 from megarl.learner.shared_prompts import support_shared_prompts
+from megarl.learner.update_configs import ddp_config, optimizer_config
 from megarl.models.family import Architecture, architecture, layers_of_stages, rotary
 from megarl.models.keys import Experts
 from megarl.ops.implementation import uses_transformer_engine
@@ -45,7 +46,6 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
     """Raise UserError if this machine, or Megatron, can't train this model with these options."""
     check_precision(precision)
     check_attention_backend(learner, params_dtype(precision))
-    check_pass_through(learner)
     config = transformer_config(hf_config, learner, precision)
     for option in ("precision_aware_optimizer", "optimizer_cpu_offload"):
         if getattr(learner, option) and not uses_transformer_engine(config.params_dtype):
@@ -54,6 +54,8 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
         by_apex = fusion == "gradient_accumulation_fusion" and torch.cuda.is_available() and has_apex()
         if getattr(config, fusion) and not config.with_transformer_engine and not by_apex:
             raise UserError(f"learner.megatron.{fusion}=true needs Transformer Engine's layers; remove it here")
+    ddp_config(learner, sharded=True)
+    optimizer_config(OptimConfig(), learner, config.params_dtype, sharded=True)
 
 
 def params_dtype(precision: Precision) -> torch.dtype:
@@ -108,10 +110,8 @@ def token_multiple(config: TransformerConfig) -> int:
 
 def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Architecture | None = None) -> bool:
     """Return whether several responses may continue one shared prompt: not under context parallelism, and in
-    Transformer Engine's attention only if learner.share_prompts=true asks for it. Raises UserError if it can't be."""
+    Transformer Engine's attention only if learner.share_prompts=true asks for it."""
     fused = uses_transformer_engine(params_dtype(precision)) and (arch is None or arch.fits_transformer_engine)
-    if fused and learner.share_prompts is True and not learner.packing:
-        raise UserError("learner.share_prompts=true needs learner.packing=true in Transformer Engine's attention")
     return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
 
 
@@ -292,7 +292,7 @@ def _build_chunk(
     model.to(device=mesh.device, dtype=config.params_dtype)
     for module in model.modules():
         if hasattr(module, "token_dispatcher"):
-            module.register_forward_hook(forget_routing)
+            forget_routing(module.token_dispatcher)
         if getattr(module, "expert_bias", None) is not None:
             module.expert_bias.data = module.expert_bias.data.float()  # whatever the layers' dtype
             module._apply_expert_bias = _nothing  # it would compile, only to count tokens for bias updates

@@ -82,14 +82,11 @@ OWNED = {
 }
 
 
-def check_pass_through(learner: LearnerConfig) -> None:
-    """Raise UserError for a field that doesn't exist, that megarl owns, or whose value has the wrong type."""
-    for key in CLASSES:
-        _fields(learner, key)
-
-
 def megatron_config(learner: LearnerConfig, key: str, own: dict[str, Any]) -> Any:
-    """Return the Megatron config of `key`: megarl's `own` values, overridden by the user's. Raises UserError."""
+    """Return the Megatron config of `key`: megarl's `own` values, overridden by the user's.
+
+    Raises UserError for a field that doesn't exist, that megarl owns, or whose value Megatron can't take.
+    """
     given = _fields(learner, key)
     try:
         return CLASSES[key](**own | given)

@@ -7,14 +7,14 @@ from typing import Any
 
 import torch
 from megatron.core.distributed import DistributedDataParallel
-from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
+from megatron.core.optimizer import get_megatron_optimizer
 from megatron.core.optimizer.clip_grads import clip_grad_by_total_norm_fp32
 from torch import Tensor
 
 from megarl.config import LearnerConfig, OptimConfig
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.optimizer_state import parts_of, prepare
-from megarl.learner.pass_through import megatron_config
+from megarl.learner.update_configs import ddp_config, optimizer_config
 
 
 class Diverged(RuntimeError):
@@ -31,13 +31,7 @@ class Trainable:
         for name, param in module.named_parameters():
             if ".experts." in name:
                 param.allreduce = False  # type: ignore[attr-defined]
-        fields = {
-            "grad_reduce_in_fp32": True,
-            "use_distributed_optimizer": sharded,
-            "overlap_grad_reduce": learner.overlap_grad_reduce,
-            "overlap_param_gather": learner.overlap_param_gather and sharded,
-        }
-        settings = megatron_config(learner, "megatron_ddp", fields)
+        settings = ddp_config(learner, sharded)
         if settings.overlap_grad_reduce and module.chunks[-1].post_process and output_weight(module).requires_grad:
             self._output_node = _give_placeholder_grad(output_weight(module))
         self.chunks = [DistributedDataParallel(module.config, settings, chunk) for chunk in module.chunks]
@@ -45,8 +39,10 @@ class Trainable:
             no_sync = [chunk.no_sync for chunk in self.chunks]
             module.config.no_sync_func = no_sync if len(no_sync) > 1 else no_sync[0]
         self._gather_is_due = False
-        config = _optimizer_config(optim, learner, module.config.params_dtype, sharded)
-        self.optimizer = get_megatron_optimizer(config, self.chunks)
+        config = optimizer_config(optim, learner, module.config.params_dtype, sharded)
+        # The CPU-offloaded optimizer takes only leaves, and a shard of a float32 parameter is a view of it.
+        with torch.set_grad_enabled(not config.optimizer_cpu_offload):
+            self.optimizer = get_megatron_optimizer(config, self.chunks)
         prepare(self.optimizer)
 
     @property
@@ -134,27 +130,6 @@ def learning_rate(optim: OptimConfig, step: int, steps: int) -> float:
     progress = (step - optim.warmup_steps) / max(steps - optim.warmup_steps, 1)
     cosine = 0.5 * (1 + math.cos(math.pi * progress))
     return optim.lr * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * cosine)
-
-
-def _optimizer_config(optim: OptimConfig, learner: LearnerConfig, dtype: torch.dtype, sharded: bool) -> OptimizerConfig:
-    fields = dict(
-        optimizer="adam",
-        lr=optim.lr,
-        weight_decay=optim.weight_decay,
-        adam_beta1=optim.beta1,
-        adam_beta2=optim.beta2,
-        adam_eps=optim.eps,
-        clip_grad=optim.grad_clip,
-        params_dtype=dtype,
-        bf16=dtype is torch.bfloat16,
-        use_distributed_optimizer=sharded,
-        overlap_param_gather=learner.overlap_param_gather and sharded,
-        # Offloading builds on the precision-aware mode, in which Megatron keeps no master weights of its own.
-        use_precision_aware_optimizer=learner.precision_aware_optimizer or learner.optimizer_cpu_offload,
-        optimizer_cpu_offload=learner.optimizer_cpu_offload,
-        optimizer_offload_fraction=float(learner.optimizer_cpu_offload),
-    )
-    return megatron_config(learner, "megatron_optimizer", fields)
 
 
 def _give_placeholder_grad(weight: Tensor) -> Any:
