@@ -8,7 +8,7 @@ from dealing import micro_batches, positions
 
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.recipes import RECIPES
-from megarl.batch import Batch
+from megarl.batch import Batch, build_demonstration_batch
 from megarl.data.packing import lay_out
 from megarl.data.plan import Deal, Rules, Share, make_plan
 
@@ -195,3 +195,16 @@ def test_a_group_larger_than_a_micro_batch_or_a_ranks_part_is_split():
     (update,) = make_plan(batch, Rules(4, 1000, share_prompts=True)).updates
     assert sorted(len(cuts[0]) for cuts in update) == [2, 2, 2, 2] or len(update) == 4
     assert all(cuts[0] for cuts in update), "a rank has nothing to do"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_packing_is_first_fit_decreasing(seed):
+    lengths = torch.randint(2, 90, (60,), generator=torch.Generator().manual_seed(seed)).tolist()
+    batch = build_demonstration_batch([([0], [0] * length) for length in lengths])
+    expected: list[list[int]] = []
+    for length in sorted(lengths, reverse=True):
+        if (room := next((cut for cut in expected if sum(cut) + length <= 96), None)) is None:
+            expected.append(room := [])
+        room.append(length)
+    cuts = make_plan(batch, Rules(1, 100, multiple=8)).updates[0][0]
+    assert [[lengths[i] for i in cut] for cut in cuts] == expected

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from emulated_gpu.device import GPU, native, sync
 
-NAME = "NVIDIA H100 80GB HBM3 (emulated)"  # whatever reports the device says so
+NAME = "NVIDIA H100_emulated"  # every report of the device says so, and megarl finds no data sheet to compute MFU by
 TOTAL_BYTES = int(79.1 * 2**30)
 CONSTANTS = {
     "is_available": True,

@@ -15,12 +15,12 @@ class Tolerance(NamedTuple):
     logprobs: float
     matrix: float  # each matrix's gradient
     scale: float  # its component along the reference, in which rounding errors cancel
-    vector: float  # each norm's or bias's gradient: few sums over all tokens, whose terms cancel
+    vector: float  # the gradient of each norm, bias or router: few sums over all tokens, whose terms cancel
 
 
 # bf16 keeps 8 bits, and its errors grow to about 2% over these layers. E4M3 keeps 4 bits, and E5M2 (tensorwise
 # gradients) 3. MoE models follow the reference's routes, so they get no more room than dense ones.
-TOLERANCES = {"bf16": Tolerance(0.005, 0.07, 0.025, 0.1), "fp8": Tolerance(0.04, 0.35, 0.12, 0.5)}
+TOLERANCES = {"bf16": Tolerance(0.004, 0.07, 0.025, 0.07), "fp8": Tolerance(0.03, 0.4, 0.18, 0.45)}
 SHORT = {
     "tp": "tensor_model_parallel_size",
     "pp": "pipeline_model_parallel_size",

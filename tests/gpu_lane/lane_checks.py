@@ -87,8 +87,9 @@ def check_against(reference, found, tolerance):
             of.norm() for other, of in reference["gradients"].items() if EXPERT.sub("", other) == EXPERT.sub("", name)
         ]
         norm, error = max(expected.norm(), sum(peers) / len(peers)), gradient - expected
-        check("gradients", "vector" if expected.dim() == 1 else "matrix", name, float(error.norm() / norm))
-        if expected.dim() > 1:
+        is_small = expected.numel() <= 512
+        check("gradients", "vector" if is_small else "matrix", name, float(error.norm() / norm))
+        if not is_small:
             check("gradients", "scale", name, abs(float((error * expected).sum() / expected.norm() / norm)))
     return errors
 

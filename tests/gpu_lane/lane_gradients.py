@@ -8,6 +8,7 @@ from dealing import collected, dealt, only_update
 from layout_ranks import make_batch, unsettle
 
 from megarl.learner.learner import Learner
+from megarl.learner.optimizer_state import parts_of
 from megarl.learner.routing import Routes
 from megarl.learner.weights import WeightStream
 from megarl.models.family import read_hf_config
@@ -30,6 +31,9 @@ def make_learner(config, mesh):
     if config.learner.lora or learner.critic:
         for trainable in learner.trainables.values():
             trainable.optimizer.reload_model_params()
+            for part in parts_of(trainable.optimizer):  # Megatron forgets the offloaded copies of float32 parameters
+                for shard, copy in getattr(part.optimizer, "gpu_params_map_cpu_copy", {}).items():
+                    copy.copy_(shard.detach())
     return learner
 
 

@@ -44,6 +44,7 @@ class Layout(NamedTuple):
     ep: int = 1
     cp: int = 1
     vpp: int = 1
+    etp: int | None = None
 
 
 LAYOUTS = {  # ranks -> name -> layout
@@ -62,6 +63,7 @@ LAYOUTS = {  # ranks -> name -> layout
         "DP=2": Layout(),
         "DP=2 unshared": Layout(share_prompts=False),
         "EP=2": Layout(ep=2),
+        "TP=2 SP EP=2 ETP=1": Layout(tp=2, sequence_parallel=True, ep=2, etp=1),
         "CP=2": Layout(cp=2, share_prompts=False),
     },
     3: {
@@ -197,6 +199,7 @@ def config_for(model: str, layout):  # noqa: ANN001
                 "pipeline_model_parallel_size": layout.pp,
                 "virtual_pipeline_model_parallel_size": layout.vpp,
                 "expert_model_parallel_size": layout.ep,
+                "expert_tensor_parallel_size": layout.etp,
                 "context_parallel_size": layout.cp,
                 "sequence_parallel": layout.sequence_parallel,
                 "micro_batch_tokens": layout.tokens,
@@ -366,7 +369,7 @@ OTHERS = {  # that aren't a recipe's
 
 
 def of_mesh(layout: Layout) -> tuple[int, ...]:
-    return layout.tp, layout.pp, layout.vpp, layout.ep, layout.cp
+    return layout.tp, layout.pp, layout.vpp, layout.ep, layout.cp, layout.etp or layout.tp
 
 
 def main() -> None:

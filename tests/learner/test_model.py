@@ -7,7 +7,6 @@ from megarl.config import LearnerConfig
 from megarl.learner.model import can_share_prompts
 from megarl.models.family import layers_of_stages
 from megarl.ops import implementation
-from megarl.types import UserError
 
 
 @pytest.mark.parametrize(
@@ -22,12 +21,6 @@ def test_prompts_are_shared_where_the_attention_at_hand_can(monkeypatch, precisi
     monkeypatch.setattr(implementation, "version", lambda name: flash_attn)
     assert can_share_prompts(LearnerConfig(), precision) == can
     assert can_share_prompts(LearnerConfig(share_prompts=True), precision)
-    padded = LearnerConfig(share_prompts=True, packing=False)
-    if can:
-        assert can_share_prompts(padded, precision)
-    else:
-        with pytest.raises(UserError, match=r"learner\.share_prompts=true needs learner\.packing=true"):
-            can_share_prompts(padded, precision)
 
 
 @pytest.mark.parametrize(

@@ -49,9 +49,12 @@ def _gemm(a, transa, b, transb, out, bias, grad, accumulate):
     """Write the product to `out`. With `grad`, `bias` receives its gradient; else it is added."""
     m, n, k = _dimensions(a, transa, b, transb)
     check(out.numel() == m * n and out.is_contiguous(), f"the GEMM's output must be contiguous and {n}x{m}")
-    if not m * n:
+    if not m * n * k:  # an expert without tokens
+        if not accumulate:
+            out.zero_()
+        if grad and bias is not None:
+            bias.zero_()
         return
-    check(k > 0, "the inner dimension of a GEMM must be positive")
     check(is_quantized(a) == is_quantized(b), "A and B must both be FP8, or neither")
     state.flop += 2 * m * n * k
     if is_quantized(a):
@@ -107,12 +110,5 @@ def te_general_grouped_gemm(
         outs = outs[0].split(rows)
     for a, b, out, bias in zip(a_list, b_list, outs, biases, strict=True):
         check(out.dtype == torch_dtype(out_dtype), f"grouped GEMM output has invalid dtype {out.dtype}")
-        bias = bias if bias.numel() else None
-        if math.prod(_dimensions(a, transa, b, transb)):
-            _gemm(a, transa, b, transb, out, bias, grad, accumulate)
-            continue
-        if not accumulate:  # an expert without tokens
-            out.zero_()
-        if grad and bias is not None:
-            bias.zero_()
+        _gemm(a, transa, b, transb, out, bias if bias.numel() else None, grad, accumulate)
     return biases
