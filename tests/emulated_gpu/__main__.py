@@ -4,6 +4,7 @@ Only these processes have the emulated GPU. Programs that they start, such as vL
 """
 
 import argparse
+import os
 import runpy
 import sys
 from pathlib import Path
@@ -27,6 +28,7 @@ def main():
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     print("EMULATED GPU: nothing below is a GPU result or timing", file=sys.stderr)
+    os.environ.setdefault("EMULATED_GPUS", str(options.ranks or 1))
     emulated_gpu.install()
     if options.ranks is None:
         return run(options.program, options.arguments)

@@ -14,7 +14,7 @@ from megarl.rollout import engine
 class TorchWithoutGpu:
     """torch, for the module that decides how engines are started."""
 
-    cuda = SimpleNamespace(is_available=lambda: False)
+    cuda = SimpleNamespace(is_available=lambda: False, device_count=torch.cuda.device_count)
 
     def __getattr__(self, name):
         return getattr(torch, name)
