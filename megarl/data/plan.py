@@ -251,7 +251,7 @@ def _pack(units: list[Unit], rules: Rules) -> MicroBatches:
     """Pack units, given largest first, by first-fit decreasing: a micro-batch takes the largest that still fits."""
     left, cuts = units[::-1], []
     while left:
-        room, cut, place = rules.micro_batch_tokens // rules.multiple * rules.multiple, [], len(left)
+        room, cut, place = rules.micro_batch_tokens // rules.multiple * rules.multiple, list[int](), len(left)
         while place:  # the first unit goes in even if it is too large
             tokens, members = left.pop(place - 1)
             room, cut = room - tokens, cut + members
