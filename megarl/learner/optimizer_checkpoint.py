@@ -11,7 +11,7 @@ loading would read all of the rank's layers, and have Transformer Engine allocat
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -39,9 +39,18 @@ def sharded_state(optimizer: Any, model_state: dict[str, Any], format: Format) -
     """Return the optimizer's sharded state dict, to be saved. Collective."""
     with ExitStack() as stack:
         for part in _distributed(optimizer):
-            stack.enter_context(_replaced(part, _get_main_param_and_optimizer_states=partial(_get, part)))
+            get, settings = partial(_get, part), partial(_without_classes, part.state_dict)
+            stack.enter_context(_replaced(part, _get_main_param_and_optimizer_states=get, state_dict=settings))
             stack.enter_context(_gathered_with_padding(part) if format == GATHERED else _with_whole_buckets(part))
         return optimizer.sharded_state_dict(model_state, metadata=metadata_of(format))
+
+
+def _without_classes(state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Return the optimizer's settings as plain data: the CPU-offloaded one has the classes of its Adams among them."""
+    state = state_dict()
+    groups = state["optimizer"]["param_groups"]
+    groups[:] = [{name: value for name, value in group.items() if not callable(value)} for group in groups]
+    return state
 
 
 def bucket_index(optimizer: Any, model_state: dict[str, Any]) -> dict[str, Place]:
