@@ -188,7 +188,7 @@ class CheckpointStore:
             complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
             kept = complete[-self.keep :]
             for other in step_folders(self.folder):
-                half_removed = not (other / "metadata.json").exists()
+                half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
                 if step_of(other) < step_of(kept[0]) and (other in complete or half_removed):
                     self._remove(other)
         self.mesh.barrier()

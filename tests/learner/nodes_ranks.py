@@ -20,6 +20,8 @@ def main() -> None:
     rank, said = int(os.environ["RANK"]), {}
     shared = homes.resolve() / "shared"
     mesh = Mesh(config_for(str(shared / "model"), Layout()).learner)
+    inputs, said["hashed for"] = nodes.inputs, []
+    nodes.inputs = lambda *arguments: said["hashed for"].append(case) or inputs(*arguments)
     for case in ("alike", "another run folder", "another model", "another config"):
         os.chdir(homes / ("other" if rank and case not in ("alike", "another config") else "shared"))
         config = config_for("model" if case == "another model" else str(shared / "model"), Layout())

@@ -6,33 +6,31 @@ with a critic and a moving reference, on a fixed batch: an engine for each run w
 
 import gc
 import json
-import os
 import sys
 from contextlib import nullcontext
-from functools import partialmethod
 from pathlib import Path
 
 import dealing
+import torch
 from fork_ranks import AGAIN
 from layout_ranks import make_batch
 
 from megarl.config import Config, parse_config
 from megarl.data.prompts import Splits, load_splits
+from megarl.learner import nodes
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.learner.nodes import join_run
 from megarl.models.family import read_hf_config
 from megarl.resume import run_folder
 from megarl.sft import sft
 
-BATCH = 6  # runs of one set of ranks: each leaves threads behind
 ENDS = [7]  # a further end of turn, as a chat template may have
 
 
 def train(config: Config, _: Splits) -> None:
-    mesh, store, _ = join_run(config, resume=False)
+    mesh, store, _ = nodes.join_run(config, resume=False)
     learner = Learner(config, config.recipe, read_hf_config(config.model.path), mesh)
-    dealing.learn(learner, make_batch(config.recipe))
+    dealing.learn(learner, make_batch(config.recipe).select(torch.arange(6)))
     store.write(1, learner.stored, config.model.path, {}, ENDS)
     store.commit(wait=True)
     learner.export(Path(config.run.dir) / "hf", ENDS)
@@ -40,16 +38,18 @@ def train(config: Config, _: Splits) -> None:
 
 
 def main() -> None:
-    Mesh.close = partialmethod(Mesh.close, last=False)
-    leads = os.environ["RANK"] == "0"
-    jobs = [job for job in json.loads(Path(sys.argv[1]).read_text()) if not Path(job[1]["run"]["dir"], "hf").exists()]
+    """The runs of one layout share their process groups, whose threads would pile up; new ranks do the next."""
+    jobs = [(command, parse_config(values)) for command, values in json.loads(Path(sys.argv[1]).read_text())]
+    jobs = [(command, config) for command, config in jobs if not Path(config.run.dir, "hf").exists()]
+    alike = [(command, config) for command, config in jobs if config.learner == jobs[0][1].learner]
+    mesh = Mesh(alike[0][1].learner)
+    nodes.Mesh, mesh.close = lambda _: mesh, mesh.barrier
     gc.freeze()  # Megatron collects garbage several times for each checkpoint
-    for command, values in jobs[:BATCH]:
-        config = parse_config(values)
-        problems = load_splits(config.data, command) if leads else {}
-        with run_folder(config, command, False, problems) if leads else nullcontext():
+    for command, config in alike:
+        problems = load_splits(config.data, command) if mesh.rank == 0 else {}
+        with run_folder(config, command, False, problems) if mesh.rank == 0 else nullcontext():
             {"train": train, "sft": sft}[command](config, problems)
-    sys.exit(AGAIN if jobs[BATCH:] else 0)
+    sys.exit(AGAIN if len(alike) < len(jobs) else 0)
 
 
 if __name__ == "__main__":
