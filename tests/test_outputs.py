@@ -1,5 +1,6 @@
 """Scratch folders, new output folders, and how megarl tells its own files from a user's."""
 
+import errno
 import json
 import os
 import shutil
@@ -9,7 +10,7 @@ import pytest
 
 from megarl.config import dump_config, load_config
 from megarl.evaluation_folder import check_continues
-from megarl.files import holder, locked, write_whole
+from megarl.files import holder, locked, refusal, write_whole
 from megarl.files.outputs import check_new_folder, new_folder, remove_own, reserve, scratch
 from megarl.files.records import config_file, config_name
 from megarl.resume import check_run_folder, check_unclaimed, recorded_config, run_folder
@@ -69,6 +70,12 @@ def test_only_matching_files_and_the_folders_that_they_leave_empty_are_removed(t
     (tmp_path / "2.own").symlink_to("b/notes")
     remove_own(tmp_path, r".*\.own")
     assert names(tmp_path) == ["1.own.bak", "2.own", "b", "b/notes", "empty"]
+
+
+def test_a_full_disk_is_named_by_the_folder_and_not_by_scratch_files(tmp_path):
+    with new_folder(tmp_path / "out") as partial, scratch(partial, "parameters") as inner:
+        said = refusal(OSError(errno.ENOSPC, "", str(inner / "7")))
+    assert said == f"{tmp_path}: No space left on device; free some space"
 
 
 def test_reserved_space_is_allocated(tmp_path):

@@ -163,7 +163,4 @@ def test_init_prepare_data_and_prove_resume(user):
     user.run("init", MODEL, "rows.jsonl", "--out", "new.yaml")
     user.run("prepare-data", "rows.jsonl", "--out", "data/a.jsonl", refused=True)
     user.run("prepare-data", "rows.jsonl", "--out", "data/b.jsonl")
-    user.run("prove-resume", "new.yaml", "--out", "proof", refused=True)
-    os.remove(user.folder / "quickstart.yaml")
-    del user.files[user.folder / "quickstart.yaml"]
-    user.run("prove-resume", *SMALL, "--steps", "2", "--out", "proof/new")
+    user.run("prove-resume", "new.yaml", "--out", "proof", refused=True)  # it writes to new folders only

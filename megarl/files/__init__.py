@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from megarl.files.outputs import is_own, scratch
+from megarl.files.outputs import is_own, scratch, without_scratch
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"
@@ -179,7 +179,7 @@ def refusal(error: BaseException, folder: Path | None = None) -> str | None:
         number = cause.errno if isinstance(cause, OSError) else _number(str(cause))
         if number in REFUSALS and (cause is error or number not in COMMON):
             named = getattr(cause, "filename", None) or folder
-            return f"{f'{named}: ' if named else ''}{os.strerror(number)}; {REFUSALS[number]}"
+            return f"{f'{without_scratch(named)}: ' if named else ''}{os.strerror(number)}; {REFUSALS[number]}"
         if folder and _WRITERS.search(str(cause)):
             return _try_to_write(folder) or f"{folder}: a file could not be written whole; see whether the disk is full"
     return None

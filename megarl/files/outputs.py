@@ -46,6 +46,12 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
             shutil.rmtree(outer, ignore_errors=True)
 
 
+def without_scratch(path: object) -> str:
+    """Return a path for a message: for one in a scratch folder, which will be gone, the folder around that."""
+    found = re.match(r"(.*?)(?:^|/)\.[^/]*\.megarl-[0-9a-f]{16}", str(path))
+    return (found[1] or ".") if found else str(path)
+
+
 def _prefix(purpose: str) -> str:
     return f".{purpose[:40]}.megarl-"
 
