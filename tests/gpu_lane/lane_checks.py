@@ -36,6 +36,8 @@ def check_case(text, folder, scratch):
         found = measure(learner, reference)
     if mesh.rank == 0:
         errors = check_against(reference, found, TOLERANCES[config.model.precision])
+        if not config.learner.lora:
+            check_norm(found)
         Path(scratch, "errors").write_text(json.dumps(errors))
     check_fast_paths(case, learner)
     check_step(learner)
@@ -76,6 +78,7 @@ def check_against(reference, found, tolerance):
     check("log-probs", "logprobs", "the policy", relative(found["logprobs"], reference["logprobs"]))
     if "values" in reference:
         check("values", "matrix", "the critic", relative(found["values"], reference["values"]))
+    check("norm", "scale", "the policy's norm", abs(found["norm"] / reference["norm"] - 1))
     assert found["gradients"].keys() == reference["gradients"].keys(), "gradients: other parameters"
     for name, expected in reference["gradients"].items():
         gradient = found["gradients"][name]
@@ -92,6 +95,14 @@ def check_against(reference, found, tolerance):
         if not is_small:
             check("gradients", "scale", name, abs(float((error * expected).sum() / expected.norm() / norm)))
     return errors
+
+
+def check_norm(found):
+    """The optimizer's norm counts every element of the gradient once, however it is sharded or replicated."""
+    whole = torch.cat(
+        [gradient.flatten() for name, gradient in found["gradients"].items() if name.startswith("policy")]
+    )
+    assert abs(found["norm"] / float(whole.double().norm()) - 1) < 1e-4, "norm: not that of the whole gradient"
 
 
 def check_fast_paths(case, learner):

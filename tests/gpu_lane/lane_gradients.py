@@ -65,6 +65,8 @@ def measure(learner, reference=None):
     if learner.critic:
         learner.backward_critic(share)
     found["logprobs"] = collected(learner, deal, learner.backward(share)[0])
+    learner.policy.optimizer.prepare_grads()
+    found["norm"] = float(learner.policy.optimizer.get_grad_norm())
     found["gradients"] = {
         f"{model} {name}": gradient
         for model, trainable in learner.trainables.items()
