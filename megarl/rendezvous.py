@@ -84,7 +84,8 @@ def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
         fresh.add("joined", 1)
         return fresh
     prefix, answered = uuid.uuid4().hex, 0
-    fresh, deadline = dist.PrefixStore(prefix, store), time.monotonic() + store.timeout.total_seconds()
+    fresh = dist.PrefixStore(prefix, store)
+    deadline = time.monotonic() + store.timeout.total_seconds()  # type: ignore[attr-defined]  # not in torch's stubs
     while (joined := fresh.add("joined", 0)) < size - 1:
         if time.monotonic() > deadline:
             raise UserError(f"only {joined + 1} of WORLD_SIZE={size} ranks have started; look at the others' output")
