@@ -15,6 +15,7 @@ from folders import finish, write_config
 from rich.console import Console
 
 from megarl.resume import run_folder
+from megarl.stopping import Stopped
 from megarl.study.config import load_study
 from megarl.study.runner import Progress, is_finished, last_step, read_outcome, run_study
 from megarl.types import UserError
@@ -74,6 +75,22 @@ def test_rows_are_not_gone_on_with_from_another_model_than_the_finished_ones_had
     (model / "model.safetensors").write_bytes(weights)
     with pytest.raises(UserError, match="^raft_pp seed 0: model.path/model.safetensors has changed since "):
         run_study(study)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("script", "seconds_left", "status"),
+    [("exit 75", 9999, 75), ("exit 130", 9999, 130), ('touch "$MEGARL_STOP_FILES"', 9999, 0), ("exit 1", 20, 75)],
+)
+def test_no_row_starts_after_a_stop_or_just_before_the_time_limit(tmp_path, monkeypatch, script, seconds_left, status):
+    study = load_study(write_config(tmp_path))
+    monkeypatch.setattr("megarl.study.runner._check", lambda *_: None)
+    monkeypatch.setattr("megarl.study.runner.python_command", lambda *_: ["sh", "-c", script])
+    monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + seconds_left))
+    with pytest.raises(Stopped) as stopped:
+        run_study(study)
+    assert stopped.value.status == status
+    assert not read_outcome(study.rows[0]).finished and not study.rows[1].folder.exists()
 
 
 def test_a_line_of_metrics_that_is_being_written_does_not_count(tmp_path):
