@@ -1,9 +1,11 @@
-"""The check for a GPU runs from end to end on a CPU, so that no typo waits for the card."""
+"""The check for GPUs runs from end to end on CPU ranks, so that no typo waits for the cards."""
 
 import json
 import os
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,20 +13,44 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
-PARTS = ["engine", "quickstart", "learner", "fp8", "te", "kernels"]
+PARTS = ["doctor", "nccl", "layouts", "resume", "mfu", "fusions", "train"]
+PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels"]
 
 
-def check(*arguments):
+def check(*arguments, **variables):
     """Its exit status, and what it printed."""
     command = [sys.executable, str(ROOT / "tools/gpu_check.py"), *map(str, arguments)]
-    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=1200, env=environment)
+    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", **variables}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2000, env=environment)
     return done.returncode, done.stdout + done.stderr
+
+
+def on_two_nodes(folders, *arguments, **variables):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        variables |= {"NNODES": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    variables["GLOO_SOCKET_IFNAME"] = "lo"
+
+    def node(rank):
+        return check("--dry-run", "--ranks", 1, "--out", folders[rank], *arguments, NODE_RANK=str(rank), **variables)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(node, (0, 1)))
+
+
+def planted(folder, code):
+    """Variables with which every rank of a part runs this code first."""
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(f"import os\nRANK = os.environ.get('RANK')\n{code}\n")
+    return {"PYTHONPATH": os.pathsep.join([str(folder), str(ROOT)])}
+
+
+def parts_of(folder):
+    return json.loads((folder / "gpu_check.json").read_text())["parts"]
 
 
 @pytest.mark.full
 def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
-    status, shown = check("--dry-run", "--minutes", 20, "--out", tmp_path)
+    status, shown = check("--dry-run", "--minutes", 30, "--out", tmp_path)
     document = json.loads((tmp_path / "gpu_check.json").read_text())
     assert status == 0 and list(document["parts"]) == PARTS, shown
     assert {part["status"] for part in document["parts"].values()} == {"passed"}, shown
@@ -43,10 +69,20 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
         "engine: engine against learner, mean, after an update",
         "engine: weights after an update: load",
         "quickstart: bf16: engine against learner",
+        "train: 2 ranks: engine against learner",
+        "nccl: 2 ranks: all-to-all is right",
+        "layouts: DP=2, dense bf16 with overlap: update",
+        "layouts: TP=2, dense bf16 with SP: gradient",
+        "layouts: PP=2, dense bf16: gradient",
+        "layouts: EP=2, MoE bf16: scored twice",
+        "resume: MoE bf16, dp_reshardable: next update",
+        "fusions: MoE bf16 against fp32: gradient",
+        "mfu: toy, experts bf16: MFU",
     ):
         assert name in results
-    skipped = {name for name, result in results.items() if "skipped" in result}
-    assert {name for name in skipped if not name.startswith("kernels: ")} == {"te: attention", "fp8: fp8"}
+    skipped = {name for name, result in results.items() if "skipped" in result and "fit 2" not in result["skipped"]}
+    needs_a_gpu = ("kernels: ", "fp8", "on against off")
+    assert {name for name in skipped if not any(word in name for word in needs_a_gpu)} == {"te: attention"}
     assert results["learner: bf16 packed: gradient, median of 4 recipes"]["value"] > 0  # bars that something could miss
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
 
@@ -65,6 +101,62 @@ def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):
     assert status == 1 and list(parts) == ["kernels", "te"], shown
     assert all(part["status"].startswith("stopped after 1 s") for part in parts.values())
     assert all((tmp_path / f"{name}.log").exists() for name in parts)
+
+
+def test_a_rank_that_dies_ends_its_part_and_its_log_is_in_the_one_file(tmp_path):
+    code = "import time\nif RANK == '0': time.sleep(600)\nif RANK == '1': print('Xid 79', flush=True); os._exit(3)"
+    status, shown = check("--dry-run", "--only", "nccl", "--out", tmp_path, **planted(tmp_path / "site", code))
+    part = parts_of(tmp_path)["nccl"]
+    assert status == 1 and part["status"].startswith("ended with 3") and part["logs"] == ["Xid 79\n"], shown
+
+
+@pytest.mark.full
+def test_two_nodes_make_one_job_and_one_file(tmp_path):
+    ends = on_two_nodes([tmp_path] * 2, "--only", "nccl,resume")
+    assert [status for status, _ in ends] == [0, 0], ends
+    assert json.loads((tmp_path / "gpu_check.json").read_text())["machine"]["nodes"] == 2
+    held = [result["name"] for part in parts_of(tmp_path).values() for result in part["results"] if result["holds"]]
+    assert {"2 ranks: all-reduce is right", "dense bf16, dp_reshardable: next update"} <= set(held)
+
+
+@pytest.mark.full
+def test_a_rank_that_dies_on_another_node_ends_the_part_on_all(tmp_path):
+    variables = planted(tmp_path / "site", "if RANK == '1': os._exit(3)")
+    ends = on_two_nodes([tmp_path] * 2, "--only", "nccl", **variables)
+    assert [status for status, _ in ends] == [1, 1] and "nccl.1.log" in parts_of(tmp_path)["nccl"]["status"], ends
+
+
+@pytest.mark.full
+def test_nodes_without_a_shared_folder_are_refused(tmp_path):
+    for status, shown in on_two_nodes([tmp_path / "a", tmp_path / "b"]):
+        assert status == 2 and "name one that all nodes share" in shown
+
+
+@pytest.mark.full
+def test_a_missing_reduction_of_small_gradients_is_found_by_name(tmp_path):
+    code = """
+if RANK:
+    import sys, megarl.learner, megatron.core.distributed
+    module = sys.modules["megatron.core.distributed.finalize_model_grads"]
+    module._allreduce_non_tensor_model_parallel_grads = lambda *_: None
+"""
+    status, shown = check("--dry-run", "--only", "layouts", "--out", tmp_path, **planted(tmp_path / "site", code))
+    missed = {one["name"]: one for one in parts_of(tmp_path)["layouts"]["results"] if one["holds"] is False}
+    assert status == 1 and all(name.startswith("TP=2") for name in missed), shown
+    assert "norm" in missed["TP=2, dense bf16 with SP: gradient"]["where"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "said"),
+    [
+        ({"NNODES": "two"}, "NNODES=two is not a number"),
+        ({"NNODES": "2", "NODE_RANK": "2"}, "needs NODE_RANK"),
+        ({"NNODES": "2", "NODE_RANK": "1", "MASTER_ADDR": ""}, "needs MASTER_ADDR"),
+    ],
+)
+def test_a_job_whose_variables_are_incomplete_is_refused_in_one_line(tmp_path, variables, said):
+    status, shown = check("--dry-run", "--out", tmp_path / "out", **variables)
+    assert status == 2 and said in shown and len(shown.splitlines()) == 1 and not (tmp_path / "out").exists()
 
 
 def test_an_unknown_part_is_refused():

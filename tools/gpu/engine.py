@@ -21,25 +21,25 @@ from megarl.rollout.pool import RolloutPool
 
 def run(report: Report) -> None:
     precision = "bf16" if GPU else "fp32"
-    size, count, prompt, response = ("0.5B", 256, 64, 256) if GPU else ("toy", 8, 12, 8)
-    rollout = {"max_response_tokens": response, "bucket_mib": 256 if GPU else 1, "enforce_eager": True}
-    options = {"rollout": rollout, "optim": {"lr": 1e-3 if GPU else 1e-2}}
+    size, count, prompt, response = ("toy", 8, 12, 8) if report.toy else ("0.5B", 256, 64, 256)
+    rollout = {"max_response_tokens": response, "bucket_mib": 1 if report.toy else 256, "enforce_eager": True}
+    options = {"rollout": rollout, "optim": {"lr": 1e-2 if report.toy else 1e-3}}
     config = make_config(random_model(size, report.folder), precision, prompt, response, **options)
     names = manifest(architecture(read_hf_config(config.model.path)))
     began = time.monotonic()
     with RolloutPool(config, report.folder / "engine", names) as pool:
         pool.wait_ready()
-        report.number("engine ready", time.monotonic() - began, "s")
+        report.timing("engine ready", time.monotonic() - began, "s")
         learner = make_learner(config)
         for version, when in enumerate(("before an update", "after an update")):
             started = time.monotonic()
             pool.update_weights(learner.hf_weights(), version)
-            report.number(f"weights {when}: in all", time.monotonic() - started, "s")
+            report.timing(f"weights {when}: in all", time.monotonic() - started, "s")
             for part, seconds in pool.clock.take().items():
-                report.number(f"weights {when}: {part}", seconds, "s")
+                report.timing(f"weights {when}: {part}", seconds, "s")
             batch, by_engine, rate = _sample(pool, learner.arch.vocab_size, count, prompt, response)
             by_learner = score(learner, batch)[batch.mask > 0]
-            report.number(f"generation {when}", rate, "tokens/s")
+            report.timing(f"generation {when}", rate, "tokens/s")
             difference = (by_learner - by_engine).abs()
             report.at_most(f"engine against learner, mean, {when}", float(difference.mean()), LIMITS[precision], "nats")
             report.number(f"engine against learner, largest, {when}", float(difference.max()), "nats")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-from gpu.models import GPU
 from gpu.parity import compare
 from gpu.report import Report
 from gpu.steps import measure
@@ -24,16 +23,16 @@ def run(report: Report) -> None:
             return
         precision, limits = "bf16", (0.05, 0.2)
     compare(report, precision, limits, FP8_TOKENS)
-    for size in ("0.5B", "1.5B") if GPU else ("toy",):
-        measure(report, size, precision, 0.0 if report.dry_run else min(15.0, report.seconds_left / 4), FP8_TOKENS)
+    for size in ("toy",) if report.toy else ("0.5B", "1.5B"):
+        measure(report, size, precision, 0.0 if report.toy else min(15.0, report.seconds_left / 4), FP8_TOKENS)
 
 
 def _product(report: Report) -> None:
     """Measure a norm and a product, forward and backward, in bfloat16 and in fp8."""
     import transformer_engine.pytorch as te
-    from transformer_engine.common.recipe import DelayedScaling, Format
+    from transformer_engine.common.recipe import Float8CurrentScaling
 
-    tokens, width = 8192, 4096
+    tokens, width = (512, 256) if report.toy else (8192, 4096)
     x = torch.randn(tokens, width, device="cuda", dtype=torch.bfloat16)
     layer = te.LayerNormLinear(width, width, bias=False, normalization="RMSNorm", params_dtype=torch.bfloat16)
     weight = layer.weight.detach().double()
@@ -44,7 +43,7 @@ def _product(report: Report) -> None:
             if i == 2:
                 start.record()
             leaf = x.detach().requires_grad_()
-            with te.fp8_autocast(enabled=name == "fp8", fp8_recipe=DelayedScaling(fp8_format=Format.HYBRID)):
+            with te.autocast(enabled=name == "fp8", recipe=Float8CurrentScaling()):
                 y = layer(leaf)
             y.backward(torch.ones_like(y))
         end.record()
@@ -52,4 +51,4 @@ def _product(report: Report) -> None:
         rate = 10 * 6 * tokens * width**2 / (start.elapsed_time(end) / 1e3) / 1e12
         error = float((y[:512].detach().double() - exact).norm() / exact.norm())
         report.at_most(f"product, {name}: error", error, limit)
-        report.number(f"product, {name}: forward and backward", rate, "TFLOP/s")
+        report.timing(f"product, {name}: forward and backward", rate, "TFLOP/s")

@@ -25,39 +25,83 @@ _QWEN = dict(num_key_value_heads=2, vocab_size=151936, tie_word_embeddings=True)
 SIZES: dict[str, dict[str, Any]] = {
     "toy": dict(hidden_size=256, intermediate_size=512, num_hidden_layers=2, tie_word_embeddings=False, **_TOY),
     "toy, tied": dict(hidden_size=256, intermediate_size=512, num_hidden_layers=2, tie_word_embeddings=True, **_TOY),
+    "toy, deep": dict(hidden_size=256, intermediate_size=256, num_hidden_layers=8, tie_word_embeddings=True, **_TOY),
+    "toy, experts": dict(
+        hidden_size=256,
+        head_dim=64,
+        num_hidden_layers=2,
+        num_experts=8,
+        num_experts_per_tok=4,  # a sum of two would be the same in any order
+        moe_intermediate_size=256,
+        norm_topk_prob=True,
+        **_TOY,
+    ),
+    "30B-A3B, 4 layers": dict(
+        hidden_size=2048,
+        head_dim=128,
+        num_hidden_layers=4,
+        num_attention_heads=32,
+        num_key_value_heads=4,
+        num_experts=128,
+        num_experts_per_tok=8,
+        moe_intermediate_size=768,
+        norm_topk_prob=True,
+        vocab_size=12800,  # the share of 4 layers in 48
+    ),
     "0.5B": dict(hidden_size=896, intermediate_size=4864, num_hidden_layers=24, num_attention_heads=14, **_QWEN),
     "1.5B": dict(hidden_size=1536, intermediate_size=8960, num_hidden_layers=28, num_attention_heads=12, **_QWEN),
 }
 
 
 def random_model(size: str, folder: Path) -> Path:
-    """A Hugging Face folder with random weights, made once: Qwen2's architecture, or Llama's for the tied toy."""
+    """A Hugging Face folder with random weights, made once: Qwen2, Qwen3 with experts, or Llama for the tied toy."""
     from safetensors.torch import save_file
-    from transformers import LlamaConfig, Qwen2Config
+    from transformers import AutoConfig
 
     folder = folder / "models" / size.replace(", ", "_")
     if (folder / "model.safetensors").exists():
         return folder
-    llama = size == "toy, tied"
-    made = (LlamaConfig if llama else Qwen2Config)(
-        **SIZES[size], max_position_embeddings=4096, bos_token_id=None, eos_token_id=1, pad_token_id=0
+    family = "llama" if size == "toy, tied" else "qwen3_moe" if "num_experts" in SIZES[size] else "qwen2"
+    made = AutoConfig.for_model(
+        family, **SIZES[size], max_position_embeddings=4096, bos_token_id=None, eos_token_id=1, pad_token_id=0
     )
-    made.architectures = ["LlamaForCausalLM" if llama else "Qwen2ForCausalLM"]
+    made.architectures = [type(made).__name__.replace("Config", "ForCausalLM")]
     made.save_pretrained(folder)
     for file in TOKENIZER.glob("tokenizer*"):
         shutil.copyfile(file, folder / file.name)
-    arch, device = architecture(read_hf_config(folder)), torch.device("cuda" if GPU else "cpu")
+    arch, is_toy = architecture(read_hf_config(folder)), size.startswith("toy")
+    device = torch.device("cuda" if GPU and not is_toy else "cpu")  # toys are the same on every machine
     generator = torch.Generator(device).manual_seed(0)
 
     def tensor(name: str) -> torch.Tensor:
         noise = torch.randn(hf_shape(name, arch), generator=generator, device=device)
-        scale = 0.02 if arch.hidden_size > 256 else 0.05
+        scale = 0.05 if is_toy else 0.02
         return (1 + 0.1 * noise if "norm" in name else scale * noise).bfloat16().cpu()
 
     tensors = {name: tensor(name) for name in sorted(hf_names(arch))}
+    if size == "toy, experts":
+        _route_by_token(tensors, made.num_experts, made.num_experts_per_tok)
     save_file(tensors, folder / "model.partial", metadata={"format": "pt"})
     (folder / "model.partial").rename(folder / "model.safetensors")  # never half written, even if a part is stopped
     return folder
+
+
+def _route_by_token(tensors: dict[str, torch.Tensor], experts: int, chosen: int) -> None:
+    """Let each token choose its experts by a wide margin: a route that rounding flips would look like a wrong gradient.
+
+    The first channels of a token's embedding mark its experts. No layer writes to them, and routers read little else.
+    """
+    embedding = tensors["model.embed_tokens.weight"]
+    places = torch.rand(len(embedding), experts, generator=torch.Generator().manual_seed(0)).argsort()
+    embedding[:, :experts] = torch.where(places < chosen, 0.25, -0.25)
+    routers = 0
+    for name, tensor in tensors.items():
+        if name.endswith(("o_proj.weight", "down_proj.weight")):
+            tensor[:experts] = 0
+        elif name.endswith("mlp.gate.weight"):
+            tensor *= 0.1
+            tensor[:, :experts] = 2 * torch.eye(experts).roll(routers, 0)
+            routers += 1
 
 
 def make_config(folder: Path, precision: str, prompt: int, response: int, **sections: dict[str, Any]) -> Any:
@@ -77,9 +121,11 @@ def mesh() -> Mesh:
     return Mesh(make_config(Path("none"), "fp32", 1, 1).learner)
 
 
-def make_learner(config: Any, recipe: str = "reinforce", shard_optimizer: bool = True) -> Learner:
-    hf_config, temperature = read_hf_config(config.model.path), config.rollout.temperature
-    return Learner(config, RECIPES[recipe], hf_config, mesh(), temperature=temperature, shard_optimizer=shard_optimizer)
+def make_learner(
+    config: Any, recipe: str = "reinforce", shard_optimizer: bool = True, on: Mesh | None = None
+) -> Learner:
+    hf_config, temperature, on = read_hf_config(config.model.path), config.rollout.temperature, on or mesh()
+    return Learner(config, RECIPES[recipe], hf_config, on, temperature=temperature, shard_optimizer=shard_optimizer)
 
 
 def layers_of(learner: Learner) -> str:
@@ -87,9 +133,9 @@ def layers_of(learner: Learner) -> str:
     return type(learner.policy.module.layers[0].self_attention.linear_qkv).__name__
 
 
-def make_batch(lengths: list[int], prompt: int, vocabulary: int, group: int = 4) -> Batch:
+def make_batch(lengths: list[int], prompt: int, vocabulary: int, group: int = 4, seed: int = 1) -> Batch:
     """Return sequences of these lengths; each `group` of them shares a prompt, their first `prompt` tokens."""
-    generator = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(seed)
     sizes = torch.tensor(lengths)
     cu_seqlens = torch.cat([torch.zeros(1, dtype=torch.int64), sizes.cumsum(0)])
     total = int(cu_seqlens[-1])
@@ -109,16 +155,18 @@ def make_batch(lengths: list[int], prompt: int, vocabulary: int, group: int = 4)
     )
 
 
-def in_order(deal: Deal, values: torch.Tensor) -> torch.Tensor:
-    """Put values of this rank's tokens into the order of the batch that was dealt. This rank is the only one."""
-    parts = values.split(deal.batch.lengths.tolist())
-    return torch.cat([parts[i] for i in deal.plan.numbers(0).argsort().tolist()])
+def in_order(deal: Deal, values: torch.Tensor, mesh: Mesh) -> torch.Tensor:
+    """Gather the values of all ranks' tokens, in the order of the batch that was dealt. Collective."""
+    numbered = zip(deal.plan.numbers(deal.rank).tolist(), values.split(deal.batch.lengths.tolist()), strict=True)
+    own = {number: part.clone() for number, part in numbered} if mesh.reports else {}
+    parts = {number: part for of_rank in mesh.gather(own) for number, part in of_rank.items()}
+    return torch.cat([parts[number] for number in sorted(parts)])
 
 
 def score(learner: Learner, batch: Batch) -> torch.Tensor:
     """Log-probs f32[T] of the batch."""
     deal = learner.deal(batch)
-    return in_order(deal, learner.score(deal.whole())[0])
+    return in_order(deal, learner.score(deal.whole())[0], learner.mesh)
 
 
 def only_update(learner: Learner, batch: Batch) -> Share:

@@ -30,14 +30,13 @@ MODELS = {"toy": True, "toy, tied": False}  # -> whether sequences are packed
 DRY = ("reinforce", "grpo", "ppo", "iterative_dpo")
 
 
-def reference(folder: Path, dry_run: bool) -> dict[Any, dict[str, Any]]:
+def reference(folder: Path, toy: bool) -> dict[Any, dict[str, Any]]:
     """Return (model, recipe) -> the batch and the CPU's float32 results for it, from a process that sees no GPU."""
-    file = folder / f"reference{'_dry' if dry_run else ''}.pt"
+    file = folder / f"reference{'_dry' if toy else ''}.pt"
     if not file.exists():
-        names = DRY if dry_run else [*RECIPES]
+        names = DRY if toy else [*RECIPES]
         command = [sys.executable, "-m", "gpu.parity", str(folder), str(file), *names]
-        paths = os.pathsep.join([str(Path(__file__).resolve().parents[1]), os.environ.get("PYTHONPATH", "")])
-        subprocess.run(command, check=True, env={**os.environ, "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": paths})
+        subprocess.run(command, check=True, env={**os.environ, "CUDA_VISIBLE_DEVICES": ""})
     return torch.load(file, weights_only=False)
 
 
@@ -48,7 +47,7 @@ def compare(report: Report, precision: str, limits: tuple[float, float], multipl
     They hold for the median over the recipes. Any one may reach twice as much: a token may fall on the other side of a
     clip.
     """
-    expected = reference(report.folder, report.dry_run)
+    expected = reference(report.folder, report.toy)
     for model, packing in MODELS.items():
         what = f"{precision} {'packed' if packing else 'padded'}"
         with report.attempt(what):
@@ -108,7 +107,7 @@ def _compute(learner: Any, critic: Any, name: str, batch: Batch | None = None) -
     if learner.critic:
         learner.backward_critic(share)
         gradients |= _gradients(learner, critic, "critic")
-    logprobs = in_order(learner.deal(batch), logprobs)
+    logprobs = in_order(learner.deal(batch), logprobs, learner.mesh)
     return {"batch": batch, "logprobs": logprobs, "loss": loss, "gradients": gradients}
 
 

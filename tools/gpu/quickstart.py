@@ -19,6 +19,7 @@ from megarl.learner.agreement import LIMITS
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs/quickstart.yaml"
 STEPS, NEEDED = 30, 100
+ONE_DEVICE = ("learner.world_size=1", "learner.tensor_model_parallel_size=1", "rollout.enforce_eager=true")
 TOY = (
     "run.steps=2",
     "data.eval=null",
@@ -29,46 +30,48 @@ TOY = (
 
 
 def run(report: Report) -> None:
-    for precision in ("bf16",) if report.dry_run else ("bf16", "fp32"):
+    for precision in ("bf16",) if report.toy else ("bf16", "fp32"):
         if precision == "fp32" and report.seconds_left < NEEDED:
             report.skipped(precision, f"needs {NEEDED} s")
-            continue
-        with report.attempt(precision):
-            ended, rows = _train(report, precision)
-            ended = ended and rows[-1]["step"] == (2 if report.dry_run else STEPS)
-            report.holds(f"{precision}: it ran to its end", ended, f"step {rows[-1]['step']}")
-            steps = [row for row in rows if "time/step" in row]
-            mismatch = max(row["mismatch/mean"] for row in steps if "mismatch/mean" in row)
-            report.at_most(f"{precision}: engine against learner", mismatch, LIMITS[precision], "nats")
-            late = steps[3:] or steps
-            for name in (key for key in late[-1] if key.startswith("time/")):
-                report.number(f"{precision}: {name}", median(row[name] for row in late if name in row), "s")
-            _memory(report, precision, late)
-            if ended and not report.dry_run:
-                before, after = (
-                    next(row[key] for key in row if key.startswith("eval/avg")) for row in (rows[0], rows[-1])
-                )
-                report.holds(f"{precision}: it learns", after > before + 0.05, f"{before:.3f} -> {after:.3f}")
+        else:
+            check_run(report, precision, precision, ONE_DEVICE)
 
 
-def _memory(report: Report, precision: str, rows: list[dict[str, Any]]) -> None:
+def check_run(report: Report, what: str, precision: str, layout: tuple[str, ...]) -> None:
+    """Train the quick start with the overrides `layout`, and report what its metrics show."""
+    with report.attempt(what):
+        ended, rows = _train(report, what, precision, layout)
+        ended = ended and rows[-1]["step"] == (2 if report.toy else STEPS)
+        report.holds(f"{what}: it ran to its end", ended, f"step {rows[-1]['step']}")
+        steps = [row for row in rows if "time/step" in row]
+        mismatch = max(row["mismatch/mean"] for row in steps if "mismatch/mean" in row)
+        report.at_most(f"{what}: engine against learner", mismatch, LIMITS[precision], "nats")
+        late = steps[3:] or steps
+        for name in (key for key in late[-1] if key.startswith("time/")):
+            report.timing(f"{what}: {name}", median(row[name] for row in late if name in row), "s")
+        _memory(report, what, precision, late)
+        if ended and not report.toy:
+            before, after = (next(row[key] for key in row if key.startswith("eval/avg")) for row in (rows[0], rows[-1]))
+            report.holds(f"{what}: it learns", after > before + 0.05, f"{before:.3f} -> {after:.3f}")
+
+
+def _memory(report: Report, what: str, precision: str, rows: list[dict[str, Any]]) -> None:
     """Report device memory by phase, and whether engine and learner free memory for each other."""
     for name in (key for key in rows[-1] if key.startswith("memory/gpu_")):
-        report.number(f"{precision}: {name}", median(row[name] for row in rows if name in row), "GiB")
+        report.number(f"{what}: {name}", median(row[name] for row in rows if name in row), "GiB")
     lent = rows[-1]["memory/lent"]
-    report.holds(f"{precision}: the learner lends its memory", (lent > 0) == (precision == "bf16"), f"{lent:.3f} GiB")
+    report.holds(f"{what}: the learner lends its memory", (lent > 0) == (precision == "bf16"), f"{lent:.3f} GiB")
     if "memory/gpu_rollout" in rows[-1]:
         generating, updating = (rows[-1][f"memory/gpu_{phase}"] for phase in ("rollout", "update"))
-        report.holds(f"{precision}: the engine sleeps during updates", updating < generating / 2)
+        report.holds(f"{what}: the engine sleeps during updates", updating < generating / 2)
 
 
-def _train(report: Report, precision: str) -> tuple[bool, list[dict[str, Any]]]:
+def _train(report: Report, what: str, precision: str, layout: tuple[str, ...]) -> tuple[bool, list[dict[str, Any]]]:
     """Train; return whether the run succeeded in the time that is left, and the metrics that it wrote."""
-    folder = report.folder / f"quickstart_{precision}"
+    folder = report.folder / f"quickstart_{what.replace(' ', '_')}"
     shutil.rmtree(folder, ignore_errors=True)
-    one = ("learner.world_size=1", "learner.tensor_model_parallel_size=1", "rollout.enforce_eager=true")
-    size = TOY if report.dry_run else (f"run.steps={STEPS}",)
-    command = [sys.executable, "-m", "megarl.cli", "train", str(CONFIG), *one, *size]
+    size = TOY if report.toy else (f"run.steps={STEPS}",)
+    command = [sys.executable, "-m", "megarl.cli", "train", str(CONFIG), *layout, *size]
     lends = "all" if precision == "bf16" else "none"
     command += [f"run.dir={folder}", f"model.precision={precision}", f"learner.offload={lends}"]
     ended = False

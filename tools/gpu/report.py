@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import json
+import math
+import os
 import time
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 
 class Report:
-    """Writes a part's results. `folder` is for files that parts need; the part should end within `seconds`."""
+    """Writes a part's results. `folder` is for files that parts need; the part should end within `seconds`.
 
-    def __init__(self, file: Path, folder: Path, dry_run: bool, seconds: float) -> None:
-        self.file, self.folder, self.dry_run = file, folder, dry_run
-        self._ends = time.monotonic() + seconds
+    `toy`: use tiny models, as a dry run does too. Ranks other than 0 write only failures and warnings.
+    """
+
+    def __init__(
+        self, file: Path, folder: Path, dry_run: bool, seconds: float, toy: bool = False, ranks_per_node: int = 1
+    ) -> None:
+        self.file, self.folder, self.dry_run, self.toy = file, folder, dry_run, toy or dry_run
+        self.ranks_per_node = ranks_per_node
+        self.errors = 0  # exceptions in attempts
+        self._rank, self._ends = int(os.environ.get("RANK", 0)), time.monotonic() + seconds
 
     @property
     def seconds_left(self) -> float:
@@ -24,11 +34,20 @@ class Report:
     def number(self, name: str, value: float | str, unit: str = "") -> None:
         self._write(name=name, value=value, unit=unit, limit=None, holds=None)
 
-    def at_most(self, name: str, value: float, limit: float, unit: str = "") -> None:
-        self._write(name=name, value=value, unit=unit, limit=limit, holds=bool(value <= limit))
+    def timing(self, name: str, value: float, unit: str) -> None:
+        """Report a time or a rate. At toy size it says nothing about a GPU, and is left out unless the run is dry."""
+        if self.dry_run or not self.toy:
+            self.number(name, value, unit)
 
-    def holds(self, name: str, holds: bool, value: float | str = "") -> None:
-        self._write(name=name, value=value or ("yes" if holds else "no"), unit="", limit=None, holds=bool(holds))
+    def at_most(self, name: str, value: float, limit: float, unit: str = "", **more: str) -> None:
+        self._write(name=name, value=value, unit=unit, limit=limit, holds=bool(value <= limit), **more)
+
+    def holds(self, name: str, holds: bool, value: float | str = "", **more: str) -> None:
+        value = value or ("yes" if holds else "no")
+        self._write(name=name, value=value, unit="", limit=None, holds=bool(holds), **more)
+
+    def warning(self, name: str, text: str) -> None:
+        self._write(name=name, value=text, unit="", limit=None, holds=None, warning=True)
 
     def skipped(self, name: str, reason: str) -> None:
         self._write(name=name, skipped=reason, holds=None)
@@ -40,8 +59,16 @@ class Report:
             yield
         except Exception as error:
             traceback.print_exc()
-            self.holds(name, False, f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:150]}")
+            self.errors += 1
+            said = f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:150]}"
+            self.holds(name, False, said, traceback=traceback.format_exc())
 
-    def _write(self, **result: object) -> None:
+    def _write(self, **result: Any) -> None:
+        if self._rank:
+            if result["holds"] is not False and "warning" not in result:
+                return
+            result["rank"] = self._rank
+        if isinstance(value := result.get("value"), float) and not math.isfinite(value):
+            result["value"] = str(value)  # JSON has no NaN
         with self.file.open("a") as file:
             file.write(json.dumps(result) + "\n")

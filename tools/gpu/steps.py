@@ -5,62 +5,80 @@ from __future__ import annotations
 import gc
 import math
 import time
+from collections.abc import Callable
 from statistics import median
 from typing import Any
 
 import torch
 
-from gpu.models import GPU, layers_of, make_batch, make_config, make_learner, only_update, random_model
+from gpu.models import GPU, layers_of, make_batch, make_config, make_learner, mesh, only_update, random_model
 from gpu.report import Report
-from megarl.speed import update_flop
+from megarl.learner.mesh import Mesh
+from megarl.speed import GPUS, gpu_named, update_flop
 
-PEAK = {"fp32": 67e12, "bf16": 989e12, "fp8": 1979e12}  # of an H100, dense, FLOP/s
-SEQUENCES, LENGTH, PROMPT = 32, 1025, 256
+SEQUENCES, LENGTH, PROMPT = 32, 1025, 256  # for each data-parallel rank
 
 
 def measure(report: Report, size: str, precision: str, seconds: float, multiple: int | None = None) -> None:
-    """Time repeated optimizer updates on 32 sequences of 1025 tokens, a quarter of them prompt.
+    """Run `measure_on` in this process, the only rank."""
+    with report.attempt(what := f"{size} {precision}"):
+        measure_on(mesh(), report, what, size, precision, seconds, {}, multiple)
 
-    MFU is relative to the peak of an H100 in this precision.
+
+def measure_on(
+    mesh: Mesh,
+    report: Report,
+    what: str,
+    size: str,
+    precision: str,
+    seconds: float,
+    keys: dict[str, Any],
+    multiple: int | None = None,
+) -> None:
+    """Time repeated optimizer updates on sequences of 1025 tokens, a quarter of them prompt. Collective.
+
+    `keys` are those of `learner`. MFU is relative to the GPU's dense bf16 peak, in FP8 too, as in a run's speed/mfu.
     """
-    what = f"{size} {precision}"
-    sequences, length, prompt = (4, 33, 8) if report.dry_run else (SEQUENCES, LENGTH, PROMPT)
-    with report.attempt(what):
-        began = time.monotonic()
-        learner = make_learner(make_config(random_model(size, report.folder), precision, prompt + 1, length))
-        learner.token_multiple = multiple or learner.token_multiple
-        batch = make_batch([length] * sequences, prompt, learner.arch.vocab_size)
-        report.number(f"{what}: layers", layers_of(learner))
-        report.number(f"{what}: ready", time.monotonic() - began, "s")
-        if GPU:
-            torch.cuda.reset_peak_memory_stats()
-        deal, share = learner.deal(batch), only_update(learner, batch)
-        first, losses = _seconds(lambda: learner.update(share, 0).loss)
-        taken: dict[str, list[float]] = {"score": [], "backward": [], "update": []}
-        ends, all_losses = time.monotonic() + seconds, [losses]
-        while len(taken["update"]) < 2 or time.monotonic() < ends:
-            taken["score"].append(_seconds(lambda: learner.score(deal.whole()))[0])
-            taken["backward"].append(_seconds(lambda: learner.backward(share))[0])
-            update, loss = _seconds(lambda: learner.update(share, 0).loss)
-            taken["update"].append(update)
-            all_losses.append(loss)
-        report.holds(f"{what}: losses are finite", all(map(math.isfinite, all_losses)))
-        update = median(taken["update"])
-        report.number(f"{what}: update", sequences * (length - 1) / update, "tokens/s")
-        report.number(f"{what}: MFU", 100 * update_flop(learner.arch, share) / update / PEAK[precision], "%")
-        report.number(f"{what}: first update", first, "s")
-        for name, values in taken.items():
-            report.number(f"{what}: seconds of {name}", median(values), "s")
-        if GPU:
-            report.number(f"{what}: peak memory", torch.cuda.max_memory_allocated() / 2**30, "GiB")
-    learner = None
     gc.collect()
     torch.cuda.empty_cache()
+    sequences, length, prompt = (4, 33, 8) if report.toy else (SEQUENCES, LENGTH, PROMPT)
+    sequences, began = sequences * mesh.dp_size, time.monotonic()
+    model = mesh.broadcast(random_model(size, report.folder) if mesh.rank == 0 else None)
+    learner = make_learner(make_config(model, precision, prompt + 1, length, learner=keys), on=mesh)
+    learner.token_multiple = multiple or learner.token_multiple
+    batch = make_batch([length] * sequences, prompt, learner.arch.vocab_size)
+    report.number(f"{what}: layers", layers_of(learner))
+    report.timing(f"{what}: ready", time.monotonic() - began, "s")
+    torch.cuda.reset_peak_memory_stats()
+    deal, share = learner.deal(batch), only_update(learner, batch)
+    first, loss = _seconds(mesh, lambda: learner.update(share, 0).loss)
+    taken: dict[str, list[float]] = {"score": [], "backward": [], "update": []}
+    ends, losses = time.monotonic() + seconds, [loss]
+    while len(taken["update"]) < 2 or mesh.broadcast(time.monotonic() < ends):
+        taken["score"].append(_seconds(mesh, lambda: learner.score(deal.whole()))[0])
+        taken["backward"].append(_seconds(mesh, lambda: learner.backward(share))[0])
+        update, loss = _seconds(mesh, lambda: learner.update(share, 0).loss)
+        taken["update"].append(update)
+        losses.append(loss)
+    report.holds(f"{what}: losses are finite", all(map(math.isfinite, losses)))
+    update = median(taken["update"])
+    flops = sum(mesh.gather(update_flop(learner.arch, share) if mesh.reports else 0.0)) / mesh.world_size / update
+    report.timing(f"{what}: update", sequences * (length - 1) / update, "tokens/s")
+    report.timing(f"{what}: each rank", flops / 1e12, "TFLOP/s")
+    if gpu := gpu_named(torch.cuda.get_device_name()) if GPU else GPUS["h100"]:
+        report.timing(f"{what}: MFU", 100 * flops / gpu.flops, "%")
+    report.timing(f"{what}: first update", first, "s")
+    for name, values in taken.items():
+        report.timing(f"{what}: seconds of {name}", median(values), "s")
+    if GPU:
+        report.number(f"{what}: peak memory", max(mesh.gather(torch.cuda.max_memory_allocated())) / 2**30, "GiB")
 
 
-def _seconds(function: Any) -> tuple[float, Any]:
+def _seconds(mesh: Mesh, function: Callable[[], Any]) -> tuple[float, Any]:
+    """Return the seconds that the slowest rank takes, and this rank's result."""
     torch.cuda.synchronize()
+    mesh.barrier()
     began = time.monotonic()
     result = function()
     torch.cuda.synchronize()
-    return time.monotonic() - began, result
+    return max(mesh.gather(time.monotonic() - began)), result

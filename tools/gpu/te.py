@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-from gpu.models import GPU
 from gpu.report import Report
 from gpu.steps import measure
 from megarl.ops.implementation import uses_transformer_engine
@@ -17,8 +16,8 @@ def run(report: Report) -> None:
                 _attention(report, packed)
     else:
         report.skipped("attention", "needs Transformer Engine and a GPU; the layers below are the local ones")
-    for size in ("0.5B", "1.5B") if GPU else ("toy", "toy, tied"):
-        measure(report, size, "bf16", 0.0 if report.dry_run else min(15.0, report.seconds_left / 4))
+    for size in ("toy", "toy, tied") if report.toy else ("0.5B", "1.5B"):
+        measure(report, size, "bf16", 0.0 if report.toy else min(15.0, report.seconds_left / 4))
 
 
 def _attention(report: Report, packed: bool) -> None:
