@@ -23,7 +23,8 @@ def prepare(optimizer: Any) -> None:
         _create_state(part)
         if isinstance(part, DistributedOptimizer):
             _index_as_stored(part)
-            part.optimizer.state_dict = partial(_plain_state_dict, part.optimizer)
+            # Megatron saves only the settings from it; Transformer Engine's own would copy all state to float32.
+            part.optimizer.state_dict = partial(torch.optim.Optimizer.state_dict, part.optimizer)
             if not _has_parameters(part):
                 part.state_dict = _with_the_step_of(next(filter(_has_parameters, parts)), part)
         if isinstance(part.optimizer, torch.optim.AdamW):
@@ -34,14 +35,6 @@ def prepare(optimizer: Any) -> None:
 def parts_of(optimizer: Any) -> list[Any]:
     """Return the optimizer's parts, one for each kind of parameter."""
     return getattr(optimizer, "chained_optimizers", [optimizer])
-
-
-def _plain_state_dict(adam: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the state dict from which Megatron saves the settings. Transformer Engine's own would copy all state to
-    float32, and the CPU-offloaded optimizer's settings name classes, which a checkpoint must not hold."""
-    state = torch.optim.Optimizer.state_dict(adam)
-    groups = [{key: x for key, x in group.items() if not isinstance(x, type)} for group in state["param_groups"]]
-    return state | {"param_groups": groups}
 
 
 def _has_parameters(part: Any) -> bool:
