@@ -35,6 +35,7 @@ class State:
     """The mode of the device, and what it has counted."""
 
     values: bool = True
+    alone: bool = False  # no other rank is real; may be set until the first process group is made
     skew: float = 1.0  # shapes only: the first experts get this many times their share of the tokens
     flop: int = 0  # of GEMMs and attention
     kernels: Counter = field(default_factory=Counter)  # name -> launches

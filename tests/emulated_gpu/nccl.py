@@ -34,7 +34,7 @@ class Work(dist.Work):
         return True
 
 
-def _method(name, original, alone):
+def _method(name, original):
     def call(group, *args, **kwargs):
         given, is_nccl = tensors(args), group in _nccl_groups
         if is_nccl:
@@ -50,7 +50,7 @@ def _method(name, original, alone):
         sized = [given[0].new_empty(()).expand(2**30)] if uneven or name == "all_to_all_single" else given
         if is_nccl and not state.values and any(map(is_skipped, sized)):
             return Work()
-        if uneven and not alone:
+        if uneven and not state.alone:
             return _one_by_one(name, group, *host(args[:2]))
         work = original(group, *host(args), **kwargs)
         if group in _coalescing:
@@ -92,14 +92,15 @@ def _record(name, group, is_nccl, args):
 
 
 def install(alone):
-    if alone:
-        import torch.testing._internal.distributed.fake_pg  # noqa: F401  registers the backend
+    import torch.testing._internal.distributed.fake_pg  # noqa: F401  registers the backend
 
+    state.alone = alone
     make_group, batch_isend_irecv = c10d._new_process_group_helper, dist.batch_isend_irecv
 
     def new_group(size, rank, ranks, backend, *args, **kwargs):
         kwargs |= {"backend_options": None, "device_id": None}
-        group, store = make_group(size, rank, ranks, dist.Backend("fake" if alone else "gloo"), *args, **kwargs)
+        carrier = dist.Backend("fake" if state.alone else "gloo")
+        group, store = make_group(size, rank, ranks, carrier, *args, **kwargs)
         if isinstance(group, dist.ProcessGroup):
             c10d._world.pg_map[group] = backend, store
             if backend == "nccl":
@@ -118,4 +119,4 @@ def install(alone):
     dist.ProcessGroup._start_coalescing = lambda group, _: _coalescing.setdefault(group, Work())
     dist.ProcessGroup._end_coalescing = lambda group, _: _coalescing.pop(group)
     for name in METHODS.split():
-        setattr(dist.ProcessGroup, name, _method(name, getattr(dist.ProcessGroup, name), alone))
+        setattr(dist.ProcessGroup, name, _method(name, getattr(dist.ProcessGroup, name)))

@@ -1,0 +1,78 @@
+"""What a shapes-only run replaces besides the device: weight files, compiled kernels, and ranks that aren't there."""
+
+import torch
+from emulated_gpu.device import launch
+from megatron.core.fusions import fused_bias_swiglu
+from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
+
+from megarl.learner import learner
+from megarl.learner.mesh import Mesh
+
+
+def without_weight_files():
+    """Build models from config.json alone."""
+    learner.load_hf_weights = lambda *_: None
+
+
+def with_fused_swiglu():
+    """Megatron fuses SwiGLU with torch.compile, which is off here: allocate only what the fused kernels return."""
+
+    def forward(y, *_):
+        launch("swiglu", [y])
+        return y.new_empty(*y.shape[:-1], y.size(-1) // 2)
+
+    def backward(grad, y, *probs):
+        launch("swiglu", [grad, y])
+        return (torch.empty_like(y), torch.empty_like(*probs)) if probs else torch.empty_like(y)
+
+    fused_bias_swiglu.swiglu = fused_bias_swiglu.weighted_swiglu = forward
+    fused_bias_swiglu.swiglu_back = fused_bias_swiglu.weighted_swiglu_back = backward
+
+
+def with_fused_rms_norm():
+    """torch's RMSNorm, which adapters use, is one kernel on a GPU; on a CPU it would keep float32 temporaries."""
+
+    class RMSNorm(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            ctx.save_for_backward(x)
+            return torch.empty_like(x)
+
+        @staticmethod
+        def backward(ctx, grad):
+            return torch.empty_like(*ctx.saved_tensors)
+
+    torch.nn.functional.rms_norm = lambda x, *_: RMSNorm.apply(x)
+
+
+def without_other_ranks():
+    """Answer for absent ranks, whose micro-batches are like this rank's. The weight stream can't run without them."""
+    real_pass, real_deal, real_exchange = learner.run_pass, learner.Learner.deal, P2PCommunicator._communicate_shapes
+
+    def gather(mesh, value):
+        ranks = range(mesh.world_size)
+        if isinstance(value, str):  # the GPUs' ids
+            return [*map(str, ranks)]
+        if isinstance(value, int):  # the data-parallel ranks
+            return [rank // mesh.tp_size % mesh.copies // mesh.cp_size for rank in ranks]
+        return [value]
+
+    def exchange_shapes(shape, *args):
+        real_exchange(*args)
+        return shape, shape
+
+    def run_pass(mesh, chunks, micros, *args, **kwargs):
+        (rows, tokens), config = micros[0].inputs.shape, chunks[0].config
+        tokens //= mesh.cp_size * (mesh.tp_size if config.sequence_parallel else 1)
+        shape = [tokens, rows, config.hidden_size]
+        P2PCommunicator._communicate_shapes = lambda *args: exchange_shapes(shape, *args)
+        return real_pass(mesh, chunks, micros, *args, **kwargs)
+
+    def deal_as_rank_0(self, batch):
+        rank, self.mesh.rank = self.mesh.rank, 0
+        deal, self.mesh.rank = real_deal(self, batch), rank
+        return deal
+
+    Mesh.gather, Mesh.broadcast = gather, lambda mesh, value: value
+    Mesh.scatter = lambda mesh, parts: [*parts][mesh.dp_rank]
+    learner.run_pass, learner.Learner.deal = run_pass, deal_as_rank_0
