@@ -26,6 +26,7 @@ from megarl.rollout.probe import sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.transfer import Bucket, DamagedWeights, Message, SharedMemory, Tensors, WeightTransferError
+from megarl.rollout.wake_check import WakeCheck
 from megarl.runlog import RunLog
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 
@@ -70,6 +71,7 @@ class RolloutSource:
         self._steps: dict[int, _Asked] = {}  # requested and not learned from yet
         self._probe: _Asked | None = None
         self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
+        self._wake_check = WakeCheck(ranks.rank, ranks.device)
         self._packers = sharing_memory(ranks)
         self._buckets = [Bucket(weights_dtype(config)) for _ in range(2)]
         hosts = first_ranks(ranks)[: config.rollout.engines] if config.rollout.placement != "ray" else []
@@ -90,6 +92,9 @@ class RolloutSource:
         if self.ranks.device.type == "cuda":
             if self.sampler:
                 self.sampler.pool.wait_ready()
+            self.ranks.barrier()
+            self._wake_check.before_sleep()
+            self.ranks.barrier()
             self._sleep()
             self.ranks.barrier()
 
@@ -104,6 +109,7 @@ class RolloutSource:
         again = version == self._version
         self._version = version
         if self.config.engines_sleep:  # they wake for the update, once every rank has lent its GPU
+            self._wake_check.before_wake()
             self.ranks.barrier()
         for attempt in range(RESENT + 1):
             error = self.ranks.broadcast(self._send(weights, version, again))
@@ -200,6 +206,7 @@ class RolloutSource:
     def _wake(self) -> None:
         """Wake the engines before they generate, once every rank has lent its GPU."""
         if self.config.engines_sleep:
+            self._wake_check.before_wake()
             self.ranks.barrier()
             if self.sampler:
                 self.sampler.pool.wake()
@@ -212,6 +219,7 @@ class RolloutSource:
             elif self.sampler:
                 self.sampler.pool.sleep()
             self.ranks.barrier()
+            self._wake_check.after_sleep()
 
     def _ask_ahead(self, sampler: Sampler, version: int) -> None:
         """Request the samples of all steps that may use these weights and aren't requested yet. The probe goes first
