@@ -1,25 +1,33 @@
 """GPU memory that learner and engines take, by plain arithmetic.
 
-`check_budget` refuses what can't work, counting only weights, gradients and moments; `megarl plan` adds activations.
+`check_budget` refuses what can't work, counting only weights, gradients and moments. `of_update` and `of_rollout` add
+estimates of activations and of NCCL's buffers, for `megarl plan` and for warnings.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
+from megarl.activations import TILE as TILE
+from megarl.activations import activation_numbers as activation_numbers
+from megarl.activations import activations as activations
+from megarl.activations import critical_stages, has_local_layers, stage_layers
 from megarl.config import Config
 from megarl.memory import GIB
 from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
 from megarl.models.weights import hf_names, hf_shape, weight_table
-from megarl.ops.tuning import TILES
 from megarl.types import UserError
 
-TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
+NODE = 8  # GPUs per node
 PROCESS_GIB = 0.5  # GPU memory that CUDA takes for each process; a lower bound
 SLEEPING_GIB = 1.5  # GPU memory that an engine keeps while the learner works
 RESERVE = 0.06  # share of a GPU that allocators lose
+SPARE_GIB = 2.0  # left free while engines generate, when the learner's allocator has returned its cache
+COMMUNICATOR_GIB = 1.0  # of each NCCL communicator; reports from A100s and H100s range from 0.5 to 1.6
+PAIR_GIB = 0.05  # of a communicator that only sends from one rank to another; assumed
+CUBLAS_GIB = 1 / 32  # a workspace of Transformer Engine's; grouped GEMMs have one more for each of four streams
 KEPT = {"none": 3, "optimizer": 1, "all": 0}  # learner.offload -> how many of (weights, gradients, moments) stay
 
 
@@ -36,16 +44,19 @@ class Budget:
     engines: int  # number of engines on this GPU
     longest: float = 0.0  # the KV cache of one sequence of full length, without which vLLM doesn't start
     activations: float = 0.0  # of an update, including the tiles of the output layer
-    fp8: float = 0.0  # further copies of the learner's weights, which Transformer Engine keeps for its products
+    fp8: float = 0.0  # FP8 copies of the layers' weights and of their transposes, freed while the learner rests
+    workspace: float = 0.0  # Transformer Engine's: for cuBLAS, and a placeholder gradient for each shape of weight
+    nccl: float = 0.0  # buffers of the learner's communicators, outside of torch's allocator
+    host_optimizer: float = 0.0  # not on the GPU: what learner.optimizer_cpu_offload keeps in host memory
 
     @property
     def learner(self) -> float:
         """What the learner takes, without activations."""
-        return self.weights + self.gradients + self.moments + self.fp8
+        return self.weights + self.gradients + self.moments + self.fp8 + self.workspace
 
     def resting(self, offload: str) -> float:
         """Return what the learner keeps on the GPU while it lends out the parts that `offload` names."""
-        return sum((self.weights, self.gradients, self.moments)[: KEPT[offload]]) + self.fp8
+        return sum((self.weights, self.gradients, self.moments)[: KEPT[offload]]) + self.workspace
 
 
 @dataclass(frozen=True)
@@ -66,54 +77,119 @@ def parameters(arch: Architecture) -> Parameters:
     return Parameters(total, experts, total - idle - looked_up)
 
 
-@cache
-def of_fullest_stage(arch: Architecture, stages: int) -> Parameters:
-    """Count the parameters of the largest pipeline stage. Besides its layers, the first stage has the embedding and the
-    last the output layer, which is as large."""
+def of_stage(arch: Architecture, layers: list[int], stage: int) -> Parameters:
+    """Count the parameters of one of the pipeline stages that have so many layers. The first also has the embedding and
+    the last the output layer, which is as large."""
     count = parameters(arch)
-    if stages == 1:
+    if len(layers) == 1:
         return count
-    outside = arch.vocab_size * arch.hidden_size
+    share, outside = layers[stage] / arch.num_layers, arch.vocab_size * arch.hidden_size
+    own = share * _in_layers(arch) + outside * (stage in (0, len(layers) - 1))
+    return Parameters(own, share * count.experts, count.active)
+
+
+def of_fullest_stage(arch: Architecture, stages: int) -> Parameters:
+    """Count the parameters of the largest pipeline stage."""
     layers = layers_of_stages(arch.num_layers, stages)
-    inside = (count.all - outside * (1 if arch.tied_embeddings else 2)) / arch.num_layers
-    stage = max(range(stages), key=lambda i: layers[i] * inside + outside * (i in (0, stages - 1)))
-    experts = count.experts * layers[stage] / arch.num_layers
-    return Parameters(layers[stage] * inside + outside * (stage in (0, stages - 1)), experts, count.active)
+    return max((of_stage(arch, layers, stage) for stage in range(stages)), key=lambda count: count.all)
+
+
+def _in_layers(arch: Architecture) -> float:
+    return parameters(arch).all - arch.vocab_size * arch.hidden_size * (1 if arch.tied_embeddings else 2)
 
 
 def budget(config: Config, arch: Architecture, ranks: int, gpus: int, total: float, own_layers: bool = False) -> Budget:
     """Return the budget of the fullest of `gpus` GPUs of `total` GiB, which `ranks` ranks and the engines share.
-    `own_layers`: the learner uses megarl's layers instead of Transformer Engine's."""
+    `own_layers`: the learner uses megarl's layers instead of Transformer Engine's.
+
+    It is that of the stage with the largest state, with as many activations as make it the highest peak of any stage.
+    """
+    stages = _stage_budgets(config, arch, ranks, gpus, total, own_layers)
+    largest = max(stages, key=lambda of: of.learner)
+    return replace(largest, activations=max(of.learner - largest.learner + of.activations for of in stages))
+
+
+def _stage_budgets(
+    config: Config, arch: Architecture, ranks: int, gpus: int, total: float, own_layers: bool = False
+) -> list[Budget]:
+    """Return the budget of a GPU of each pipeline stage that may need most."""
     learner, rollout, recipe = config.learner, config.rollout, config.recipe
-    count, stages = parameters(arch), learner.pipeline_model_parallel_size
-
-    def of_rank(arch: Architecture) -> float:
-        stage = of_fullest_stage(arch, stages)
-        experts = stage.experts / (learner.expert_model_parallel_size if arch.experts else 1)
-        return (stage.all - stage.experts + experts) / learner.tensor_model_parallel_size / GIB
-
-    own = of_rank(arch)
-    width = 4 if config.model.precision == "fp32" else 2
+    count, tp = parameters(arch), learner.tensor_model_parallel_size
+    width, layers = 4 if config.model.precision == "fp32" else 2, stage_layers(config, arch)
     models = 2 if recipe.needs_critic else 1
-    reference = own if (recipe.needs_reference or config.run.track_kl) and not learner.lora else 0.0
-    if config.model.reference:
-        reference = of_rank(architecture(read_hf_config(config.model.reference)))
     trained = float(models)
     if lora := learner.lora:
         trained *= adapter_parameters(arch, lora.rank, tuple(lora.targets)) / count.all
-    moments = (8 if width == 4 else 12) / (ranks // learner.model_parallel_size)  # sharded over ranks with these layers
-    return Budget(
-        total=total,
-        weights=width * (models * own + reference),
-        gradients=4 * own * trained,
-        moments=of_fullest_stage(arch, stages).all / learner.tensor_model_parallel_size / GIB * moments * trained,
-        engine=config.engine_share * total,
-        engine_weights=count.all * width / rollout.tensor_parallel_size / GIB,
-        engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
-        longest=cached_per_token(config, arch) * config.max_sequence_tokens / GIB,
-        activations=activations(config, arch, own_layers=own_layers) / GIB,
-        fp8=2 * (models * own + reference) * (config.model.precision == "fp8"),  # and the transposed copy
-    )
+    reference = arch if (recipe.needs_reference or config.run.track_kl) and not lora else None
+    if config.model.reference:
+        reference = architecture(read_hf_config(config.model.reference))
+    workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)
+    nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # one carries weights to other nodes
+    nccl += PAIR_GIB * _remote_senders(config, ranks)
+
+    def of_rank(of_ranks: Parameters) -> float:
+        experts = of_ranks.experts / learner.expert_model_parallel_size / learner.expert_tp_size
+        return ((of_ranks.all - of_ranks.experts) / tp + experts) / GIB
+
+    def budget_of(stage: int) -> Budget:
+        own, share = of_stage(arch, layers, stage), layers[stage] / arch.num_layers
+        frozen = of_rank(of_stage(reference, stage_layers(config, reference), stage)) if reference else 0.0
+        shard = trained * own.all / (ranks // len(layers)) / GIB  # the optimizer is sharded over the stage's ranks
+        cast = of_rank(replace(own, all=share * _in_layers(arch))) * (config.model.precision == "fp8")
+        return Budget(
+            total=total,
+            weights=width * (models * of_rank(own) + frozen),
+            gradients=4 * of_rank(own) * trained,
+            moments=shard * _optimizer_bytes(config) * (not learner.optimizer_cpu_offload),
+            engine=config.engine_share * total,
+            engine_weights=count.all * width / rollout.tensor_parallel_size / GIB,
+            engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
+            longest=cached_per_token(config, arch) * config.max_sequence_tokens / GIB,
+            activations=activations(config, arch, own_layers=own_layers, stage=stage) / GIB,
+            fp8=2 * models * cast,  # a reference's copies are freed before the update, and have no transposes
+            workspace=workspace,
+            nccl=nccl,
+            host_optimizer=shard * 16 * learner.optimizer_cpu_offload,  # master weights, moments and gradients
+        )
+
+    return [budget_of(stage) for stage in critical_stages(config, arch)]
+
+
+def _optimizer_bytes(config: Config) -> int:
+    """Return the bytes of optimizer state per parameter: two moments and, in lower precision, the master weight."""
+    if config.model.precision == "fp32":
+        return 8
+    if not config.learner.precision_aware_optimizer:
+        return 12
+    dtypes = [str(config.learner.megatron_optimizer.get(f"{moment}_dtype")) for moment in ("exp_avg", "exp_avg_sq")]
+    return 2 + sum(2 if dtype.endswith("16") else 4 for dtype in dtypes)
+
+
+def _workspace(config: Config, arch: Architecture) -> float:
+    """Return the GiB that Transformer Engine never frees. Its placeholder gradients are one layer in bf16."""
+    layer = (_in_layers(arch) - parameters(arch).experts) / arch.num_layers / config.learner.tensor_model_parallel_size
+    return CUBLAS_GIB * (5 if arch.experts else 1) + 2 * layer / GIB * (config.learner.lora is None)
+
+
+def communicators(config: Config, arch: Architecture, ranks: int) -> int:
+    """Count the NCCL groups of more than one rank that a rank uses in a step; each has buffers of its own."""
+    learner = config.learner
+    tp, pp = learner.tensor_model_parallel_size, learner.pipeline_model_parallel_size
+    sizes = [ranks, ranks]  # all ranks; the gradient's norm
+    sizes += [tp, pp, pp * arch.tied_embeddings, learner.context_parallel_size, ranks // (tp * pp)]
+    if arch.experts:
+        ep, etp = learner.expert_model_parallel_size, learner.expert_tp_size
+        sizes += [ep, etp, ep * etp, ranks // (ep * etp * pp)]
+    return sum(size > 1 for size in sizes)
+
+
+def _remote_senders(config: Config, ranks: int) -> int:
+    """Count the ranks that send rank 0, in a weight sync, parts of the model of which its node has no copy."""
+    learner = config.learner
+    stages, ep = learner.pipeline_model_parallel_size, learner.expert_model_parallel_size
+    near_stages = min(math.ceil(NODE / (ranks // stages)), stages)
+    dense = learner.expert_tp_size != learner.tensor_model_parallel_size  # then other groups hold the dense layers
+    return stages * (ep + dense) - near_stages * (min(math.ceil(NODE / learner.expert_tp_size), ep) + dense)
 
 
 def cached_per_token(config: Config, arch: Architecture) -> float:
@@ -121,49 +197,6 @@ def cached_per_token(config: Config, arch: Architecture) -> float:
     heads = max(arch.num_query_groups / config.rollout.tensor_parallel_size, 1)
     width = 4 if config.model.precision == "fp32" else 2
     return 2 * (arch.num_layers - sum(arch.windowed)) * heads * arch.head_dim * width
-
-
-def activations(config: Config, arch: Architecture, tile: int = TILE, own_layers: bool = False) -> float:
-    """Return the bytes that the fullest rank keeps for an update's backward pass; `tile`: logits per output-layer tile.
-
-    That rank is in the first pipeline stage, which has as many micro-batches in flight as there are stages, or with
-    virtual stages more chunks of them.
-    """
-    learner = config.learner
-    width = 4 if config.model.precision == "fp32" else 2
-    tokens = learner.micro_batch_tokens / learner.context_parallel_size
-    stages, chunks = learner.pipeline_model_parallel_size, learner.virtual_pipeline_model_parallel_size
-    of_attention, of_mlp = activation_numbers(arch, own_layers or width == 4 or not arch.fits_transformer_engine)
-    under_way = stages if chunks == 1 else 2 * (stages - 1) + (chunks - 1) * stages + 1
-    layers = math.ceil(arch.num_layers / stages / chunks) * under_way
-    numbers = {  # values kept of all layers, and of the one layer that is being recomputed
-        "none": layers * (of_attention + of_mlp),
-        "selective": layers * of_attention + of_mlp,
-        "full": layers * arch.hidden_size + of_attention + of_mlp,
-    }[learner.recompute]
-    head = tile * (4 + width) + tokens * arch.hidden_size * (width + 4)
-    return numbers * tokens * width / learner.tensor_model_parallel_size + head
-
-
-def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, int]:
-    """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
-
-    Attention: inputs and outputs of both norms, queries, keys, values, the attention output, and the inputs of the
-    query and key norms. MLP: gate, up, and what is computed from them. Tensor-parallel ranks split these values.
-
-    `local`: for megarl's own layers (float32 and CPUs) instead of Transformer Engine's. They also keep the values that
-    a norm scales, the attention output as the next product takes it, and one more of the MLP's steps.
-    """
-    queries, keys = arch.num_attention_heads * arch.head_dim, arch.num_query_groups * arch.head_dim
-    of_features, more = (5, 1) if local else (4, 0)
-    if arch.experts is None:
-        mlp = 5 * arch.ffn_hidden_size  # both kinds of layers use Megatron's own steps between the products
-    else:  # experts get copies of the tokens
-        mlp = arch.experts.per_token * (of_features * arch.experts.ffn_hidden_size + 2 * arch.hidden_size)
-        mlp += of_features * arch.experts.shared_ffn_hidden_size
-    norms = 2 if arch.gemma else 1  # norms at attention, and as many at the MLP
-    attention = norms * (4 + 2 * more) * arch.hidden_size + (2 + more) * queries + 2 * keys
-    return attention + (1 + more) * (queries + keys) * arch.qk_norm, mlp
 
 
 @cache
@@ -178,9 +211,19 @@ def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) 
 
 
 def of_update(config: Config, of: Budget) -> float:
-    """Return the GiB of a GPU that an update takes, with estimated activations."""
+    """Return the GiB of a GPU that an update takes, with estimated activations and NCCL buffers."""
     beside = SLEEPING_GIB if config.engines_sleep else of.engine
-    return of.learner + of.activations + beside + 2 * PROCESS_GIB
+    return of.learner + of.activations + of.nccl + beside + 2 * PROCESS_GIB
+
+
+def of_rollout(config: Config, of: Budget) -> float:
+    """Return the GiB of a GPU that are taken while engines generate, with estimated NCCL buffers.
+
+    Engines size their KV cache before the learner exists, and its communicators appear during the first step: if this
+    is too much, the engines fail to wake after that step.
+    """
+    resting = of.resting(config.learner.offload) if config.engines_sleep else of.learner
+    return resting + of.nccl + of.engine * of.engines + PROCESS_GIB * (1 + of.engines)
 
 
 def check_budget(config: Config, of: Budget) -> None:
@@ -195,7 +238,7 @@ def check_budget(config: Config, of: Budget) -> None:
             f"the KV cache of the longest response {of.longest:.1f}; raise it, or rollout.tensor_parallel_size"
         )
     weights = of.engine_weights * of.engines  # stay on the GPU once updated, unless the learner needs its memory back
-    if max(of.learner, (of.weights + of.fp8 if config.lends_memory else of.learner) + weights) + processes > of.total:
+    if max(of.learner, (of.weights if config.lends_memory else resting) + weights) + processes > of.total:
         lends = config.engines_sleep and not config.lends_memory and of.learner + processes < of.total
         more = ", or use learner.offload=optimizer" * lends
         more += ", or train adapters (learner.lora.rank=32 optim.lr=1e-4)" * (config.learner.lora is None)

@@ -1,7 +1,6 @@
 """megarl plan: which layouts of a training run fit the given GPUs, and how long a step takes, by arithmetic alone.
 
-Memory is computed by megarl/gpu_budget.py. Times assume the shares of a GPU's peak below, and that nothing overlaps;
-they serve to compare layouts, not to predict durations.
+Memory comes from megarl/gpu_budget.py and host_budget.py, times from megarl/step_time.py.
 """
 
 from __future__ import annotations
@@ -20,33 +19,21 @@ from rich.console import Console
 from rich.table import Table
 
 from megarl.config import Config
+from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
-from megarl.gpu_budget import (
-    KEPT,
-    PROCESS_GIB,
-    RESERVE,
-    Budget,
-    budget,
-    cached_per_token,
-    check_budget,
-    of_update,
-    parameters,
-)
+from megarl.gpu_budget import KEPT, NODE, RESERVE, SPARE_GIB, Budget, budget, check_budget, of_rollout, of_update
+from megarl.host_budget import describe, host_gib
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.speed import GPUS, Gpu
+from megarl.step_time import ENGINE_GIB, RANGE
+from megarl.step_time import read_of as read_of
+from megarl.step_time import step_seconds as step_seconds
 from megarl.types import UserError
 
-NODE = 8  # GPUs per node
-MATH, MEMORY = 0.4, 0.6  # shares reached: of a GPU's bf16 peak in training, of its bandwidth in decoding
-NETWORK = 50e9  # bytes per second and GPU, between nodes
-HOST = 10e9  # bytes per second of weights on their way to an engine, through the host's memory
-COPIED = 5e9  # bytes per second from there to the memory of every other node, in parallel
-EXPERT = 30e-6  # seconds to launch the products of one more expert on a rank
-ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
-CACHED = 1.25  # an engine needs this many times its weights' memory, to hold a few responses too
+CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
 PIECE = 4096  # least tokens of the longest sequence for each context-parallel rank
 SHOWN = 5
-AGAIN = {"none": 0.0, "selective": 0.6, "full": 1.0}  # learner.recompute -> share of a forward pass that is repeated
+RECOMPUTED = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}  # in a layout's name
 
 
 @dataclass(frozen=True)
@@ -63,6 +50,18 @@ class Layout:
         return sum(self.seconds.values())
 
     @property
+    def step_range(self) -> tuple[float, float]:
+        """The seconds between which a step is expected."""
+        return RANGE[0] * self.step, RANGE[1] * self.step
+
+    def host(self, arch: Architecture) -> dict[str, float]:
+        """Return the GiB of a node's memory; with a per-rank checkpoint unless the config forces gathering."""
+        ranks, format = self.config.learner.world_size or 1, self.config.run.checkpoint_format
+        return host_gib(
+            self.config, arch, self.memory, ranks, min(ranks, NODE), PER_RANK if format == "auto" else format
+        )
+
+    @property
     def name(self) -> str:
         learner = self.config.learner
         sizes = {
@@ -74,8 +73,9 @@ class Layout:
             "DP": learner.data_parallel_size(learner.world_size or 1),
         }
         words = [f"{name}={size}" for name, size in sizes.items() if size > 1]
-        recomputed = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}[learner.recompute]
-        return " ".join(words + recomputed) or "one GPU"
+        if learner.expert_tp_size != learner.tensor_model_parallel_size:
+            words.append(f"ETP={learner.expert_tp_size}")
+        return " ".join(words + RECOMPUTED[learner.recompute]) or "one GPU"
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -83,6 +83,7 @@ class Layout:
         learner, rollout = self.config.learner, self.config.rollout
         names = [name for name in type(learner).model_fields if name.endswith("_parallel_size")]
         found = {f"learner.{name}": getattr(learner, name) for name in ["world_size", *names]}
+        found["learner.expert_tensor_parallel_size"] = learner.expert_tp_size
         found |= {f"learner.{name}": getattr(learner, name) for name in ("micro_batch_tokens", "recompute", "offload")}
         names = ["engines", "tensor_parallel_size", "gpu_memory_utilization"]
         return found | {f"rollout.{name}": getattr(rollout, name) for name in names}
@@ -108,7 +109,8 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         )
     if options.json:
         shown = [
-            {"settings": one.settings, "gib": asdict(one.memory), "seconds": one.seconds, "step_seconds": one.step}
+            {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
+            | {"step_seconds": one.step, "step_seconds_range": one.step_range}
             for one in fitting[:SHOWN]
         ]
         print(json.dumps(shown, indent=2))
@@ -118,9 +120,12 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     console.print("The first of them:\n")
     console.print(" ".join(f"{name}={value}" for name, value in fitting[0].settings.items()), soft_wrap=True)
     responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
+    of = fitting[0].memory
     console.print(
-        f"\nassuming {responses:,} responses a step of {config.rollout.max_response_tokens // 2:,} tokens on average, "
-        f"{MATH:.0%} of the GPU's arithmetic and {MEMORY:.0%} of its bandwidth"
+        f"\nIt also takes about {of.nccl:.0f} GiB of a GPU for NCCL, and of a node's memory "
+        f"{describe(fitting[0].host(arch))}.\n\nTimes assume {responses:,} responses a step of "
+        f"{config.rollout.max_response_tokens // 2:,} tokens on average. They are calibrated on NeMo-RL's published "
+        "runs on H100s, not measured with megarl (docs/scaling.md)."
     )
 
 
@@ -147,12 +152,14 @@ def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator
     """Yield every legal layout whose sizes are powers of two, with tensor parallelism within a node."""
     sizes = [2**i for i in range(11) if 2**i <= gpus]
     experts = [ep for ep in sizes if arch.experts and arch.experts.count % ep == 0] or [1]
-    for tp, pp, chunks, cp, ep, recompute in itertools.product(sizes, sizes, (1, 2), sizes, experts, AGAIN):
+    tensor = [(tp, etp) for tp in sizes if tp <= NODE for etp in sorted({tp, 1} if arch.experts else {tp})]
+    for (tp, etp), pp, chunks, cp, ep, recompute in itertools.product(
+        tensor, sizes, (1, 2), sizes, experts, RECOMPUTED
+    ):
         if (
             (chunks > 1 and pp < 3)
-            or tp > NODE
             or cp > max(config.max_sequence_tokens // PIECE, 1)
-            or gpus % (tp * pp * math.lcm(cp, ep))
+            or gpus % (pp * math.lcm(tp * cp, etp * ep))
         ):
             continue
         try:
@@ -166,6 +173,7 @@ def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator
             "virtual_pipeline_model_parallel_size": chunks,
             "context_parallel_size": cp,
             "expert_model_parallel_size": ep,
+            "expert_tensor_parallel_size": etp,
             "recompute": recompute,
             "offload": "none",
         }
@@ -193,9 +201,11 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
                 config, learner={"offload": offload}, rollout={"tensor_parallel_size": size, "engines": gpus // size}
             )
             of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers)
-            resting = of.resting(offload) + PROCESS_GIB * 2
-            resting += 0 if config.engines_sleep else of.activations
-            share = math.floor(min(1 - RESERVE - resting / gpu.gib, 0.9) * 20) / 20
+            idle = replace(of, engine=0.0)
+            room = gpu.gib - SPARE_GIB - of_rollout(spread, idle)
+            if not config.engines_sleep:
+                room = gpu.gib * (1 - RESERVE) - of_update(spread, idle)
+            share = math.floor(min(room / gpu.gib, 0.9) * 20) / 20
             spread = _changed(spread, rollout={"gpu_memory_utilization": max(share, 0.05)})
             of = replace(of, engine=spread.engine_share * gpu.gib)
             refusal = refusal_of(spread, of)
@@ -205,74 +215,18 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
 
 
 def refusal_of(config: Config, of: Budget) -> str | None:
-    """Return why this layout doesn't fit a GPU, activations included; None if it fits."""
+    """Return why this layout doesn't fit a GPU, activations and NCCL included; None if it fits."""
     if (updating := of_update(config, of)) > (usable := of.total * (1 - RESERVE)):
         return f"an update takes {updating:.0f} GiB, {usable:.0f} of a GPU's {of.total:.0f} can be used"
-    if of.engine < CACHED * of.engine_weights:
+    if of.engine < of.engine_weights + ENGINE_GIB + CACHED_SEQUENCES * of.longest:
         return f"{of.engine:.0f} GiB are left to an engine, whose weights take {of.engine_weights:.0f}"
     try:
         check_budget(config, of)
     except UserError as error:
         return str(error)
+    if (generating := of_rollout(config, of)) > of.total - SPARE_GIB:
+        return f"engines, the resting learner and NCCL take {generating:.0f} GiB of a GPU's {of.total:.0f}"
     return None
-
-
-def step_seconds(config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu) -> dict[str, float]:
-    """Return the seconds of each part of a step in which prompts and responses use half of the allowed tokens."""
-    learner, recipe = config.learner, config.recipe
-    tp, pp, cp = learner.tensor_model_parallel_size, learner.pipeline_model_parallel_size, learner.context_parallel_size
-    width = 4 if config.model.precision == "fp32" else 2
-    responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
-    response, prompt = config.rollout.max_response_tokens / 2, config.data.max_prompt_tokens / 2
-    tokens = responses * (response + prompt)
-    active = parameters(arch).active
-
-    attention = 2 * arch.num_layers * arch.num_attention_heads * arch.head_dim * (response + prompt)
-    forward = tokens * (2 * active + attention) / (gpus * gpu.flops * MATH)
-    # Tensor-parallel ranks gather and scatter every layer's tokens twice each way; context-parallel ones their heads.
-    moved = tokens / (gpus / tp / pp) * arch.num_layers / pp * arch.hidden_size * width
-    forward += moved * (4 * (tp - 1) / tp / gpu.link + 4 * (cp - 1) / cp / (gpu.link if tp * cp <= NODE else NETWORK))
-    updates = config.updates_per_step
-    micro_batches = max(tokens / updates * tp * pp * cp / gpus / learner.micro_batch_tokens, 1)
-    if arch.experts:
-        ep = learner.expert_model_parallel_size
-        forward += updates * micro_batches * arch.num_layers / pp * arch.experts.count / ep * EXPERT
-        if ep > 1:
-            link = gpu.link if tp * ep <= NODE else NETWORK
-            forward += moved / tp * 2 * arch.experts.per_token / link
-    bubble = 1 + (pp - 1) / micro_batches / learner.virtual_pipeline_model_parallel_size
-    teacher = config.model.reference
-    compared = parameters(architecture(read_hf_config(teacher))).active / active if teacher else 1.0
-    compared *= recipe.needs_reference or config.run.track_kl
-    scored = recipe.needs_old_logprobs(updates) + recipe.needs_critic + compared
-    backward = 1 if learner.lora else 2  # frozen weights need no gradient
-    trained = (1 + backward + AGAIN[learner.recompute]) * (1 + recipe.needs_critic) * config.schedule.epochs
-    reduced = updates * (of.gradients + of.weights) * 2**30 / (gpu.link if gpus <= NODE else NETWORK)
-
-    per_engine = config.rollout.tensor_parallel_size
-    cache = cached_per_token(config, arch) * (prompt + response / 2)
-    room = max(of.engine - of.engine_weights, 0.1) * 2**30
-    share = responses / (gpus / per_engine)
-    at_once = max(min(share, config.rollout.max_sequences, room / cache), 1)
-    weights = read_of(arch, at_once) * width / per_engine
-    together = 2 * arch.num_layers * ALL_REDUCE * (per_engine > 1)
-    decoded = math.ceil(share / at_once) * response * ((weights + at_once * cache) / (gpu.memory * MEMORY) + together)
-    prefilled = 2 * active * prompt * config.schedule.prompts_per_step / (gpus * gpu.flops * MATH)
-    return {
-        "generation": decoded + prefilled,
-        "scoring": forward * scored * bubble,
-        "update": forward * trained * bubble + reduced,
-        "weights": parameters(arch).all * width * (1 / HOST + (gpus > NODE) / COPIED),
-    }
-
-
-def read_of(arch: Architecture, tokens: float) -> float:
-    """Count the parameters that a product with so many tokens reads; of the experts, only those that get a token."""
-    count = parameters(arch)
-    if not arch.experts:
-        return count.active
-    one = arch.experts.per_token / arch.experts.count
-    return count.active + count.experts * (1 - (1 - one) ** tokens - one)
 
 
 def _table(best: list[Layout], title: str) -> Table:
@@ -287,6 +241,7 @@ def _table(best: list[Layout], title: str) -> Table:
             layout.name,
             f"{rollout.engines}x{rollout.tensor_parallel_size}",
             f"{of.learner + of.activations:.0f}",
-            *(f"{seconds:,.0f}" for seconds in (layout.step, *list(layout.seconds.values())[:3])),
+            "-".join(f"{seconds:.0f}" for seconds in layout.step_range),
+            *(f"{seconds:,.0f}" for seconds in list(layout.seconds.values())[:3]),
         )
     return table

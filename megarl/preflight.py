@@ -106,15 +106,14 @@ def idle_gpus(rollout: RolloutConfig, gpus: int, nodes: int = 1) -> str | None:
 
 
 def check_precision(config: Config) -> None:
-    """Refuse fp8 without the hardware, and shared prompts if the precision's attention can't do them. bf16 runs
-    anywhere, but on a CPU without bf16 instructions it is no faster than fp32."""
+    """Refuse fp8 without the hardware. bf16 runs anywhere, but on a CPU without bf16 instructions it is no faster than
+    fp32."""
     import torch
 
-    if config.model.precision == "fp8" or config.learner.share_prompts is True:  # only then: this imports Megatron
-        from megarl.learner.model import can_share_prompts, check_precision
+    if config.model.precision == "fp8":  # only then: this imports Megatron
+        from megarl.learner.model import check_precision
 
         check_precision(config.model.precision)
-        can_share_prompts(config.learner, config.model.precision)
     if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):
         print(
             "megarl: warning: model.precision=bf16: this CPU has no bf16 products (AMX or AVX-512) and computes them "
@@ -229,12 +228,15 @@ def check_reference(config: Config) -> None:
 
 
 def check_gpu_memory(config: Config, command: str) -> None:
-    """Check that colocated engines fit beside the learner, if this machine has GPUs."""
+    """Check that colocated engines fit beside the learner, if this machine has GPUs. Estimates only warn."""
     import torch
 
-    from megarl.gpu_budget import RESERVE, budget, check_budget, of_update
+    from megarl.config.checkpoint_format import choose_format
+    from megarl.gpu_budget import RESERVE, budget, check_budget, of_rollout, of_update
+    from megarl.host_budget import describe, host_gib
     from megarl.memory import GIB
     from megarl.ops.implementation import uses_transformer_engine
+    from megarl.processes import memory_limit
     from megarl.rollout.engine import ranks_here
 
     if command != "train" or config.rollout.placement != "colocated" or not torch.cuda.is_available():
@@ -260,6 +262,20 @@ def check_gpu_memory(config: Config, command: str) -> None:
         print(
             f"megarl: warning: an update may take {updating:.0f} GiB of a GPU's {total:.0f}: lower "
             "learner.micro_batch_tokens, use learner.recompute=selective or full, or another layout (megarl plan)",
+            file=sys.stderr,
+        )
+    if config.engines_sleep and (generating := of_rollout(config, of)) > total:
+        print(
+            f"megarl: warning: engines may fail to wake after the first step: with about {of.nccl:.0f} GiB for NCCL, "
+            f"they and the learner take {generating:.0f} GiB of a GPU's {total:.0f}; lower "
+            f"rollout.gpu_memory_utilization={config.engine_share:g}",
+            file=sys.stderr,
+        )
+    host = host_gib(config, arch, of, ranks, here, choose_format(config, arch, ranks, here, memory_limit()))
+    if sum(host.values()) > memory_limit() / GIB:
+        print(
+            f"megarl: warning: this node has {memory_limit() / GIB:,.0f} GiB of memory, and the run may take "
+            f"{describe(host)}; ask for more memory, or use more nodes",
             file=sys.stderr,
         )
 

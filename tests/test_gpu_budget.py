@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from published_models import MODELS
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import load_config, parse_config
-from megarl.gpu_budget import Budget, budget, check_budget
+from megarl.gpu_budget import Budget, budget, check_budget, of_rollout
+from megarl.host_budget import host_gib
 from megarl.memory import GIB
 from megarl.models.family import architecture, read_hf_config
 from megarl.preflight import check_gpu_memory, check_machine, check_model, check_own_gpus, idle_gpus
@@ -71,12 +73,39 @@ def test_a_dense_reference_is_whole_on_every_expert_parallel_rank(qwen2_1_5b, tm
     assert beside.weights - alone.weights == pytest.approx(2 * 1_543_714_304 / GIB)
 
 
-def test_fp8_keeps_the_weights_twice(qwen2_1_5b):
+def test_fp8_keeps_the_layers_weights_twice_but_not_at_rest(qwen2_1_5b):
     bf16, fp8 = (
         budget(config_of("raft", model={"path": "model", "precision": precision}), qwen2_1_5b, 1, 1, 80)
         for precision in ("bf16", "fp8")
     )
-    assert bf16.fp8 == 0 and fp8.fp8 == fp8.weights == bf16.weights and fp8.learner - bf16.learner == fp8.fp8
+    assert bf16.fp8 == 0 and fp8.fp8 == pytest.approx(fp8.weights - 2 * 151936 * 1536 / GIB)
+    assert fp8.learner - bf16.learner == pytest.approx(fp8.fp8) and fp8.resting("none") == bf16.resting("none")
+
+
+@pytest.mark.parametrize(
+    ("learner", "on_gpu", "on_host"),
+    [
+        ({"offload": "optimizer"}, 12, {"offloaded learner": 16}),
+        ({"offload": "all"}, 12, {"offloaded learner": 16 + 4 * 2 * 4 / 3}),
+        ({"precision_aware_optimizer": True}, 10, {}),
+        ({"precision_aware_optimizer": True, "megatron_optimizer": {"exp_avg_dtype": "bf16"}}, 8, {}),
+        ({"optimizer_cpu_offload": True, "offload": "optimizer"}, 0, {"CPU optimizer": 16}),
+    ],
+)
+def test_optimizer_state_is_counted_where_it_is(learner, on_gpu, on_host, qwen2_1_5b):
+    """In bytes per parameter, on all four GPUs and on their node."""
+    billions, config = 1_543_714_304 / GIB, config_of("raft", learner=learner, rollout={"engines": 4})
+    of = budget(config, qwen2_1_5b, 4, 4, 80)
+    assert 4 * of.moments == pytest.approx(on_gpu * billions)
+    host = {use: gib / billions for use, gib in host_gib(config, qwen2_1_5b, of, 4, 4, "dp_reshardable").items() if gib}
+    assert host == pytest.approx(on_host | {"sleeping engines": 4 * 2 * 4 / 3, "checkpoint": 14}, rel=1e-3)
+
+
+def test_nccl_takes_memory_from_engines_and_more_across_nodes(qwen2_1_5b):
+    config = config_of("raft", learner={"tensor_model_parallel_size": 2})
+    alone, node, nodes = (budget(config_of("raft") if n == 1 else config, qwen2_1_5b, n, n, 80) for n in (1, 8, 16))
+    assert (alone.nccl, node.nccl, nodes.nccl) == (0, 4, 5)  # all ranks, gradient norm, TP, DP; weights to other nodes
+    assert of_rollout(config, node) == pytest.approx(node.learner + 4 + 32 + 1)
 
 
 def test_adapters_alone_have_gradients_and_moments(qwen2_1_5b):
@@ -116,7 +145,8 @@ OF = Budget(total=80, weights=8, gradients=16, moments=20, engine=32, engine_wei
             {"moments": 60},
             r"pipeline_model_parallel_size, or train adapters \(learner.lora.rank=32 optim.lr=1e-4\)$",
         ),
-        ({"learner": {"offload": "all"}}, {"fp8": 8, "engine": 72}, "learner's 8.0"),
+        ({"learner": {"offload": "all"}}, {"fp8": 8, "engine": 72}, None),
+        ({"learner": {"offload": "all"}}, {"fp8": 36}, r"fp8 copies of the weights \(36.0\)"),
         ({}, {"engine_weights": 40}, "gives an engine 32.0 GiB of a GPU, but its weights take 40.0"),
         ({}, {"longest": 30}, "weights take 8.0 and the KV cache of the longest response 30.0; raise it"),
         ({"schedule": {"max_staleness": 1}}, {"moments": 30}, "or use more ranks to spread"),
@@ -157,6 +187,28 @@ def test_a_run_is_checked_against_the_gpus_that_it_finds(monkeypatch, qwen2, env
     else:
         with pytest.raises(UserError, match="GPU of"):
             check_gpu_memory(config, "train")
+
+
+@pytest.mark.parametrize(
+    ("share", "host", "warning"),
+    [
+        (0.4, 1024, None),
+        (0.45, 1024, "engines may fail to wake after the first step: with about 4 GiB for NCCL"),
+        (0.4, 200, "this node has 200 GiB of memory, and the run may take 251 GiB (sleeping engines 151, checkpoint"),
+    ],
+)
+def test_estimates_of_nccl_and_host_memory_warn(share, host, warning, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda gpu: SimpleNamespace(total_memory=79.1 * GIB))
+    monkeypatch.setattr("megarl.ops.implementation.uses_transformer_engine", lambda dtype: True)
+    monkeypatch.setattr("megarl.processes.memory_limit", lambda: host * GIB)
+    monkeypatch.delenv("RANK", raising=False)
+    (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen2_5_math_7b"][1]))
+    config = load_config("qwen2_5_math_7b", [f"model.path={tmp_path}", f"rollout.gpu_memory_utilization={share}"])
+    check_gpu_memory(config, "train")
+    said = capsys.readouterr().err
+    assert warning in said if warning else not said
 
 
 def test_engines_are_not_put_on_one_gpu_because_srun_hides_the_others(monkeypatch, qwen2):

@@ -46,6 +46,8 @@ def test_every_layout_that_is_named_can_be_pasted_and_passes_the_checks_of_a_run
         )
         check_budget(config, budget(config, arch, gpus, gpus, GPUS[gpu].gib))
         assert layout["step_seconds"] == pytest.approx(sum(layout["seconds"].values()))
+        assert layout["step_seconds_range"][0] < layout["step_seconds"] < layout["step_seconds_range"][1]
+        assert layout["host_gib"]["checkpoint"] > 0
 
 
 def test_more_gpus_are_faster_and_too_few_are_refused_with_the_sum(tmp_path, capsys):

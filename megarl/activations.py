@@ -1,0 +1,111 @@
+"""The GPU memory that an update takes besides weights, gradients and moments, by plain arithmetic.
+
+For Transformer Engine's layers the formulas are checked against the emulated GPU (docs/results/emulated_gpu.md).
+"""
+
+from __future__ import annotations
+
+import math
+
+from megarl.config import Config
+from megarl.models.family import Architecture, layers_of_stages
+from megarl.ops.tuning import TILES
+
+TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
+FP8_BYTES = {"tensorwise": 1.0, "blockwise": 1 + 4 / 128}  # of an activation, with its share of a float32 scale
+ROUTER_BYTES = 10  # per token and expert: float32 scores, the routing map, and the permutation's row map
+
+
+def has_local_layers(config: Config, arch: Architecture, own_layers: bool) -> bool:
+    """Return whether the learner has megarl's layers; `own_layers`: the GPU can't run Transformer Engine's."""
+    return own_layers or config.model.precision == "fp32" or not arch.fits_transformer_engine
+
+
+def activations(
+    config: Config, arch: Architecture, tile: int = TILE, own_layers: bool = False, stage: int = 0
+) -> float:
+    """Return the most bytes of activations on a rank of this pipeline stage; `tile`: logits per output-layer tile.
+
+    A stage has a micro-batch in flight for itself and each stage behind it, or with virtual stages more chunks of them.
+    """
+    learner, local = config.learner, has_local_layers(config, arch, own_layers)
+    width = 4 if config.model.precision == "fp32" else 2
+    stages, chunks = learner.pipeline_model_parallel_size, learner.virtual_pipeline_model_parallel_size
+    behind = stages - stage - 1
+    in_flight = 1 + (behind if chunks == 1 else 2 * behind + (chunks - 1) * stages)
+    layers = stage_layers(config, arch)[stage] / chunks * in_flight
+    if local:
+        attention, mlp = (width * numbers for numbers in activation_numbers(arch, local))
+        transient = 0.0
+    else:
+        attention, mlp, transient = _bytes_per_token(config, arch)
+    residual = arch.hidden_size * width
+    kept, recomputed = {  # of each layer, and of the one that is in its backward pass
+        "none": (attention + mlp, 0.0),
+        "selective": (attention - residual * (not local and not arch.experts), mlp),  # a dense MLP has its norm fused
+        "full": (residual, attention + mlp),
+    }[learner.recompute]
+    tokens = learner.micro_batch_tokens / learner.context_parallel_size
+    own_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
+    head = (tile * (4 + width) + tokens * arch.hidden_size * (width + 4)) * (behind == 0)
+    in_a_layer = (recomputed + transient) * own_tokens
+    return layers * kept * own_tokens + (in_a_layer + head if local else max(in_a_layer, head))
+
+
+def stage_layers(config: Config, arch: Architecture) -> list[int]:
+    """Return the number of layers of each pipeline stage, in all of its virtual stages."""
+    stages, chunks = config.learner.pipeline_model_parallel_size, config.learner.virtual_pipeline_model_parallel_size
+    layers = layers_of_stages(arch.num_layers, stages * chunks)
+    return [sum(layers[stage::stages]) for stage in range(stages)]
+
+
+def critical_stages(config: Config, arch: Architecture) -> list[int]:
+    """Return the stages that may need most memory: the last, and the first with each number of layers."""
+    layers = stage_layers(config, arch)
+    return sorted({len(layers) - 1, *(layers.index(count) for count in set(layers))})
+
+
+def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, int]:
+    """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
+
+    Attention: inputs and outputs of both norms, queries, keys, values, the attention output, and the inputs of the
+    query and key norms. MLP: gate, up, and the fused SwiGLU's output. Tensor-parallel ranks split these values.
+
+    `local`: for megarl's own layers (float32 and CPUs) instead of Transformer Engine's. They also keep the values that
+    a norm scales, the attention output as the next product takes it, and the steps of an unfused SwiGLU.
+    """
+    queries, keys = arch.num_attention_heads * arch.head_dim, arch.num_query_groups * arch.head_dim
+    of_features, more = (5, 1) if local else (3, 0)
+    mlp = of_features * _mlp_features(arch)
+    if arch.experts:  # they get copies of the tokens
+        mlp += (1 + more) * arch.experts.per_token * arch.hidden_size
+    norms = 2 if arch.gemma else 1  # norms at attention, and as many at the MLP
+    attention = norms * (4 + 2 * more) * arch.hidden_size + (2 + more) * queries + 2 * keys
+    return attention + (1 + more) * (queries + keys) * arch.qk_norm, mlp
+
+
+def _mlp_features(arch: Architecture) -> int:
+    """Count the features of the MLP, or of all experts, that a token goes through."""
+    if experts := arch.experts:
+        return experts.per_token * experts.ffn_hidden_size + experts.shared_ffn_hidden_size
+    return arch.ffn_hidden_size
+
+
+def _bytes_per_token(config: Config, arch: Architecture) -> tuple[float, float, float]:
+    """Return what one of Transformer Engine's layers keeps for attention and for the MLP, and what it holds briefly."""
+    learner, hidden, features = config.learner, arch.hidden_size, _mlp_features(arch)
+    fp8 = config.model.precision == "fp8"
+    attention, mlp = (2.0 * numbers for numbers in activation_numbers(arch))
+    if learner.megatron.get("bias_activation_fusion") is False:
+        mlp += 2 * 2 * features
+    transient = 2.0 * 2 * features  # gradients around the SwiGLU
+    attention_inputs, mlp_inputs = 2 * hidden, features  # kept only for their GEMMs' weight gradients
+    if arch.experts:
+        routed = arch.experts.per_token * hidden * learner.expert_tp_size  # each shard of an expert gets its tokens
+        mlp += 2 * (routed - arch.experts.per_token * hidden) + ROUTER_BYTES * arch.experts.count
+        transient = 2 * routed * (3.75 + fp8 + 2 * (learner.expert_tp_size > 1))  # copies on the way there and back
+        attention_inputs, mlp_inputs = hidden, features + routed  # the router keeps the second norm's output
+    if learner.lora:  # adapters keep their inputs in bf16; experts have none
+        return attention, mlp - 2 * mlp_inputs * bool(arch.experts), transient
+    saved = (2 - FP8_BYTES[learner.fp8_recipe]) * fp8
+    return attention - saved * attention_inputs, mlp - saved * mlp_inputs, transient
