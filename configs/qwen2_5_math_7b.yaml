@@ -17,6 +17,7 @@ learner:
   world_size: 8
   tensor_model_parallel_size: 2
   micro_batch_tokens: 8192
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
-  gpu_memory_utilization: 0.45
+  gpu_memory_utilization: 0.4

@@ -22,14 +22,17 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 128
+  tensor_model_parallel_size: 2
   pipeline_model_parallel_size: 8
   virtual_pipeline_model_parallel_size: 2
   expert_model_parallel_size: 8
+  expert_tensor_parallel_size: 1
   micro_batch_tokens: 9216
   recompute: full
   offload: all
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 16
   tensor_parallel_size: 8
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.9
+  gpu_memory_utilization: 0.8

@@ -1,5 +1,6 @@
 # Qwen3-30B-A3B, a mixture of 128 experts, on 2 nodes of 8 GPUs of 80 GB.
 #   sbatch --nodes=2 --gpus-per-node=8 launch/slurm.sbatch train qwen3_30b_a3b model.path=DIR data.train=FILE
+# On 4 nodes add learner.world_size=32 rollout.engines=16.
 run:
   dir: runs/qwen3_30b_a3b
   steps: 400
@@ -23,12 +24,15 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 16
+  tensor_model_parallel_size: 2
+  pipeline_model_parallel_size: 2 # a stage on each node: experts' gradients don't cross the network
   expert_model_parallel_size: 8
+  expert_tensor_parallel_size: 1
   micro_batch_tokens: 9216
-  recompute: full
   offload: optimizer
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   tensor_parallel_size: 2
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.8
+  gpu_memory_utilization: 0.7

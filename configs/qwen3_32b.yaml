@@ -22,12 +22,12 @@ optim:
   lr: 1.0e-6
 learner:
   world_size: 32
-  tensor_model_parallel_size: 8
-  pipeline_model_parallel_size: 2
+  tensor_model_parallel_size: 4
+  pipeline_model_parallel_size: 4
   micro_batch_tokens: 9216
-  recompute: full
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.6
+  gpu_memory_utilization: 0.55

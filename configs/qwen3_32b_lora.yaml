@@ -21,12 +21,12 @@ optim:
   lr: 1.0e-4
 learner:
   world_size: 8
-  tensor_model_parallel_size: 8
+  tensor_model_parallel_size: 4
   micro_batch_tokens: 9216
-  recompute: full
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
   lora: {rank: 32, alpha: 32}
 rollout:
   engines: 2
   tensor_parallel_size: 4
   max_response_tokens: 8192
-  gpu_memory_utilization: 0.7
+  gpu_memory_utilization: 0.65

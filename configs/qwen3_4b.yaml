@@ -24,8 +24,8 @@ learner:
   world_size: 8
   tensor_model_parallel_size: 2
   micro_batch_tokens: 20480
-  recompute: full
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   max_response_tokens: 16384
-  gpu_memory_utilization: 0.5
+  gpu_memory_utilization: 0.65

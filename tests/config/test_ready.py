@@ -20,11 +20,12 @@ TESTS = Path(__file__).resolve().parents[1]
 MOST_RANKS = 16
 
 
+@pytest.mark.parametrize("precision", ["bf16", "fp8"])
 @pytest.mark.parametrize("name", MODELS)
-def test_a_ready_config_fits_its_model_and_its_gpus(name, tmp_path):
+def test_a_ready_config_fits_its_model_and_its_gpus(name, precision, tmp_path):
     billions, published = MODELS[name]
     (tmp_path / "config.json").write_text(json.dumps(published))
-    config = load_config(name, [f"model.path={tmp_path}"])
+    config = load_config(name, [f"model.path={tmp_path}", f"model.precision={precision}"])
     arch, learner = architecture(read_hf_config(tmp_path)), config.learner
     assert sum(math.prod(hf_shape(n, arch)) for n in hf_names(arch)) / 1e9 == pytest.approx(billions, rel=5e-3)
     arch.check_layout(
@@ -52,8 +53,8 @@ def test_a_ready_config_learns_under_its_own_layout_on_a_small_model(name, run_r
     layers = max(4, learner.pipeline_model_parallel_size * learner.virtual_pipeline_model_parallel_size)
     shrink = [sys.executable, TESTS.parent / "tools/shrink_model.py", tmp_path / "published", tmp_path / "small"]
     subprocess.run([*shrink, f"--layers={layers}"], check=True)
-    experts = min(learner.expert_model_parallel_size, MOST_RANKS // learner.model_parallel_size)
-    ranks = learner.model_parallel_size * learner.context_parallel_size * experts
+    experts = min(learner.expert_model_parallel_size, MOST_RANKS // learner.pipeline_model_parallel_size)
+    ranks = learner.model_copy(update={"expert_model_parallel_size": experts}).fewest_ranks
     changes = [f"learner.expert_model_parallel_size={experts}", f"learner.world_size={ranks}"]
     program = Path(__file__).with_name("ready_ranks.py")
     run_ranks(program, ranks, tmp_path / "out.json", name, tmp_path / "small", *changes)
