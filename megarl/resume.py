@@ -98,7 +98,8 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     has_records = any((folder / name).exists() for name in ("inputs.json", "versions.json"))
     if not has_records and config_file(folder).name != config_name(folder):  # the user's config, beside their results
         raise UserError(f"run.dir={folder} has results that megarl has no record of writing; name another folder")
-    if changed := differing(config, before, CHANGEABLE):
+    unused = () if config.model.precision == "fp8" else ("learner.fp8_recipe",)
+    if changed := differing(config, before, CHANGEABLE + unused):
         key, now, old = changed[0]
         raise UserError(f"{key}={now!r}, but the run to resume has {old!r}; keep it, or start another run")
     schedule = config.optim.lr_schedule

@@ -109,6 +109,15 @@ def test_every_key_but_the_few_that_may_change_is_refused_by_name(project):
     assert set(CHANGEABLE) <= known
 
 
+def test_the_fp8_recipe_may_change_in_a_run_that_does_not_use_it(project):
+    begin(project)
+    check_run_folder(load(project, "learner.fp8_recipe=blockwise"), "train", resume=True)
+    begin(project, "model.precision=fp8", "run.dir=fp8")
+    changed = load(project, "model.precision=fp8", "run.dir=fp8", "learner.fp8_recipe=blockwise")
+    with pytest.raises(UserError, match="learner.fp8_recipe"):
+        check_run_folder(changed, "train", resume=True)
+
+
 @pytest.mark.parametrize(
     "change",
     ["reward.cpu_seconds=9.0", "reward.memory_mib=4096", "learner.fp32_logits=false", "run.track_kl=true", "run.seed=7"]
