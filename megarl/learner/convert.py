@@ -139,6 +139,8 @@ def convert(
     except UserError as error:
         raise UserError(str(error).replace("model.path=", "")) from None  # this command has no such setting
     except Exception as error:  # safetensors and torch have their own types for a full disk
+        if isinstance(error, OSError) and ".megarl-" in str(error.filename):
+            error.filename = str(out)  # the scratch file is gone, and means nothing to the user
         if words := refusal(error, out):
             raise NotWritten(words) from None
         raise
