@@ -199,6 +199,8 @@ def test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling(cluster
     options = [*LIMITS, "--array=1-2", f"--chdir={tmp_path}"]
     array = cluster.submit(*options, "launch/slurm.sbatch", "train", "quickstart", *QUICKSTART[1:], ranks=2, nodes=1)
     sibling, last = f"{array}_1", f"{array}_2"  # the last has the array's own job id
+    cluster.wait_for(lambda: "start 1," in cluster.log(sibling), 400)
+    cluster.ask("scontrol", "update", f"JobId={sibling}", "TimeLimit=600")  # however slow this machine is
     cluster.reach_limit(last)
     for task in (sibling, last):
         cluster.finish(task)
