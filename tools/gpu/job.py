@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -19,6 +20,7 @@ from megarl.types import UserError
 
 MEETING_SECONDS = 300  # that a node waits for the others
 LOG_CHARACTERS = 4000  # of the end of a failed process's log, kept with the results
+PORTS = range(20000, 29000)  # below Linux's ephemeral ports, one of which any socket may take while the ranks start
 Result = dict[str, Any]
 
 
@@ -80,9 +82,7 @@ class Job:
 
     def rank_variables(self, part: str, ranks: int) -> list[dict[str, str]]:
         """Return torchrun's variables for each of this node's `ranks`. Every node calls this."""
-        with socket.create_server(("", 0)) as server:
-            free = server.getsockname()[1]
-        port = self.gather(f"{part}/port", free)[0]
+        port = self.gather(f"{part}/port", _free_port())[0]
         common = {"MASTER_ADDR": self.address, "MASTER_PORT": port, "WORLD_SIZE": self.nodes * ranks}
         own = [{"RANK": self.node * ranks + i, "LOCAL_RANK": i, "LOCAL_WORLD_SIZE": ranks} for i in range(ranks)]
         return [{name: str(value) for name, value in (common | variables).items()} for variables in own]
@@ -157,6 +157,13 @@ def _started(command: list[str], environment: dict[str, str], log: Path) -> Iter
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # with whatever it left running
         process.wait()
+
+
+def _free_port() -> int:
+    for port in random.sample(PORTS, len(PORTS)):
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            return port
+    raise UserError(f"no port from {PORTS[0]} to {PORTS[-1]} is free on this node")
 
 
 def _fault(what: str, log: Path) -> dict[str, str]:
