@@ -35,7 +35,7 @@ def activations(
     in_flight = 1 + (behind if chunks == 1 else 2 * behind + (chunks - 1) * stages)
     layers = stage_layers(config, arch)[stage] / chunks * in_flight
     if local:
-        attention, mlp = (width * numbers for numbers in activation_numbers(arch, local))
+        attention, mlp = (float(width * numbers) for numbers in activation_numbers(arch, local))
         transient = 0.0
     else:
         attention, mlp, transient = _bytes_per_token(config, arch)

@@ -31,7 +31,6 @@ from megarl.memory import GIB
 from megarl.models.family import read_hf_config
 
 NODE = 8  # so many ranks run side by side; more are recorded one after the other
-SHORT = 512  # tokens of a micro-batch that serves to check collectives, not memory
 
 
 @dataclass
@@ -200,7 +199,7 @@ def _full_batch(config, learner):
     length = tokens // each // multiple * multiple + 1  # the last token is no input
     prompt = min(config.data.max_prompt_tokens, length // 2)
     # The peak comes in the first forward pass after a backward pass; virtual stages take multiples of pp_size.
-    micro_batches = mesh.pp_size + 1 if len(learner.policy.chunks) == 1 else mesh.pp_size * (1 + (tokens > SHORT))
+    micro_batches = mesh.pp_size + 1 if len(learner.policy.chunks) == 1 else 2 * mesh.pp_size
     count = each * mesh.dp_size * micro_batches
     batch = build_demonstration_batch([([0] * prompt, [0] * (length - prompt))] * count)
     batch.prompt_index = batch.prompt_index * min(config.schedule.minibatch_prompts or count, count) // count

@@ -1,0 +1,102 @@
+"""Count the shipped GPU configs on the emulated GPU, and write docs/results/emulated_gpu.json and the table beside it.
+
+    PYTHONPATH=tests python tests/gpu_lane/full_size_table.py [CONFIG ...]
+
+Without names, all configs are counted again. The planner's columns are always computed anew.
+"""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import full_size
+from published_models import MODELS
+
+from megarl.activations import critical_stages
+from megarl.gpu_budget import budget
+from megarl.models.family import architecture, read_hf_config
+from megarl.plan import Layout
+from megarl.speed import GPUS
+
+PAGE = Path(__file__).resolve().parents[2] / "docs/results/emulated_gpu.md"
+RECORD = PAGE.with_suffix(".json")
+PRECISIONS = ("bf16", "fp8")
+TOTAL = GPUS["h100"].gib
+SHORT = [
+    "learner.micro_batch_tokens=512",
+    "data.max_prompt_tokens=256",
+    "rollout.max_response_tokens=256",
+]
+MOST_RANKS = 32  # a larger layout is checked with one pipeline and EP=2
+HEADER = """| config | layout | precision | peak | planned | at rest | planned | free | syncs | collectives |
+|---|---|---|--:|--:|--:|--:|--:|--:|--:|
+"""
+
+
+def count_memory(name, precision):
+    """Count one rank of each pipeline stage that may need most, at full size; return the highest counts."""
+    with full_size.published_config(name, [f"model.precision={precision}"]) as config:
+        stages = critical_stages(config, architecture(read_hf_config(config.model.path)))
+        per_stage = config.learner.world_size // config.learner.pipeline_model_parallel_size
+        counts = [full_size.count_rank(config, stage * per_stage) for stage in stages]
+    return {key: round(max(getattr(one, key) for one in counts), 2) for key in ("peak", "resting", "own_syncs")} | {
+        "communicators": max(one.communicators for one in counts)
+    }
+
+
+def count_collectives(name, precision):
+    """Check all ranks of the config's layout, on a model of few layers, experts and tokens."""
+    with full_size.published_config(name) as config:
+        learner = config.learner
+    chunks = learner.pipeline_model_parallel_size * learner.virtual_pipeline_model_parallel_size
+    small = {"num_hidden_layers": max(chunks, 2), "vocab_size": 8192}
+    if "num_experts" in MODELS[name][1]:
+        small["num_experts"] = 2 * learner.expert_model_parallel_size
+    overrides = [f"model.precision={precision}", *SHORT]
+    if learner.world_size > MOST_RANKS:
+        overrides += [f"learner.world_size={learner.model_parallel_size}", "learner.expert_model_parallel_size=2"]
+    with full_size.published_config(name, overrides, **small) as config:
+        calls, fault = full_size.check_collectives(config)
+    return {"calls": calls, "fault": fault}
+
+
+def planned(name, precision):
+    """Return the shipped config, and the planner's budget for it."""
+    with full_size.published_config(name, [f"model.precision={precision}"]) as config:
+        ranks = config.learner.world_size
+        return config, budget(config, architecture(read_hf_config(config.model.path)), ranks, ranks, TOTAL)
+
+
+def free_gib(of, counts):
+    """Return what the learner and the engines leave of a GPU, in an update or during rollout, whichever is less."""
+    return TOTAL - max(counts["peak"], counts["resting"] + of.engine * of.engines)
+
+
+def table(record):
+    rows = []
+    for name, of_precisions in record.items():
+        for precision, counts in of_precisions.items():
+            config, of = planned(name, precision)
+            memory = counts["peak"], of.learner + of.activations, counts["resting"], of.resting(config.learner.offload)
+            cells = [f"`{name}`", Layout(config, of, {}, None).name, precision]
+            cells += [f"{gib:.1f}" for gib in (*memory, free_gib(of, counts))]
+            cells += [str(counts["own_syncs"]), counts["fault"] or f"{counts['calls']:,} match"]
+            rows.append(f"| {' | '.join(cells)} |\n")
+    return HEADER + "".join(rows)
+
+
+def main(names):
+    if unknown := set(names) - set(MODELS):
+        sys.exit(f"{', '.join(unknown)}: expected some of {', '.join(MODELS)}")
+    full_size.install()
+    record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
+    for name in names or MODELS:
+        record[name] = {of: count_memory(name, of) | count_collectives(name, of) for of in PRECISIONS}
+        print(name, record[name], flush=True)
+        RECORD.write_text(json.dumps(dict(sorted(record.items())), indent=1) + "\n")
+    PAGE.write_text(re.sub(r"\| config \| layout .*\n(\|.*\n)*", table(dict(sorted(record.items()))), PAGE.read_text()))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,109 @@
+"""The shipped GPU configs at full size on the emulated GPU, and the planner against these counts."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from full_size import published_config
+from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, table
+from published_models import MODELS
+
+from megarl.gpu_budget import budget, communicators
+from megarl.models.family import architecture, read_hf_config
+from megarl.step_time import Lengths, executed_flop
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+RECORDED = json.loads(RECORD.read_text())
+SHIPPED = [(name, precision) for name in MODELS for precision in PRECISIONS]
+MOE = "qwen3_30b_a3b learner.pipeline_model_parallel_size=1"
+OPTIONS = [  # what no shipped config has
+    "qwen2_5_math_7b model.precision=fp8 learner.fp8_recipe=tensorwise",
+    "qwen2_5_math_7b learner.precision_aware_optimizer=true learner.recompute=full learner.offload=all",
+    "qwen3_4b learner.recompute=selective learner.context_parallel_size=2 recipe=ppo",
+    f"{MOE} learner.expert_tensor_parallel_size=2 learner.recompute=selective",
+]
+
+
+def close(gib):
+    return pytest.approx(gib, rel=0.03, abs=1)
+
+
+def evaluated(emulated, expression):
+    """Return the value of an expression in a process that has the emulated GPU in its shapes-only mode."""
+    program = f"from full_size import *; import full_size_table; install(); print(json.dumps({expression}))"
+    paths = os.pathsep.join([str(HERE), str(ROOT / "tools"), emulated["PYTHONPATH"]])
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=emulated | {"PYTHONPATH": paths}, stdout=subprocess.PIPE, check=True
+    )
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def assert_planned(emulated, case, layers):
+    """Count rank 0 of a layout without pipeline stages, and compare memory, communicators and operations."""
+    counts = evaluated(emulated, f"run_case('{case} layers={layers}')")
+    name, *overrides = case.split()
+    with published_config(name, overrides, num_hidden_layers=layers) as config:
+        arch, ranks = architecture(read_hf_config(config.model.path)), config.learner.world_size
+    of, learner = budget(config, arch, ranks, ranks, TOTAL), config.learner
+    assert of.learner + of.activations == close(counts["peak"])
+    assert of.resting(learner.offload) == close(counts["resting"])
+    assert communicators(config, arch, ranks) == counts["communicators"]
+    assert not [site for site in counts["syncs"] if site.startswith("megarl")]
+    if not config.recipe.needs_critic:
+        length = learner.micro_batch_tokens / -(-learner.micro_batch_tokens // config.max_sequence_tokens)
+        prompt = config.data.max_prompt_tokens
+        flop = executed_flop(config, arch, Lengths(prompt, length - prompt), update=True)
+        tokens = counts["micro_batches"] * learner.micro_batch_tokens * learner.data_parallel_size(ranks) / ranks
+        assert (flop.dense + flop.experts) * tokens == pytest.approx(counts["gemm_flop"], rel=0.02)
+
+
+@pytest.mark.processes
+def test_a_shortened_moe_in_fp8_takes_what_is_planned(emulated):
+    assert_planned(emulated, f"{MOE} model.precision=fp8", layers=8)
+
+
+@pytest.mark.parametrize(("name", "precision"), SHIPPED)
+def test_the_planner_agrees_with_the_recorded_counts_and_the_config_fits(name, precision):
+    """After a change to a config or to the learner's memory, record them again with full_size_table.py."""
+    (config, of), counts = planned(name, precision), RECORDED[name][precision]
+    assert of.learner + of.activations == close(counts["peak"])
+    assert of.resting(config.learner.offload) == close(counts["resting"])
+    assert of.nccl >= counts["communicators"] and free_gib(of, counts) >= 8
+    assert counts["own_syncs"] == 0 and counts["fault"] is None
+
+
+def test_the_page_shows_the_recorded_counts():
+    assert table(RECORDED) in PAGE.read_text()
+    assert RECORDED["qwen2_5_math_7b"]["bf16"]["peak"] <= 57
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(("name", "precision"), SHIPPED)
+def test_the_recorded_counts_are_still_true(name, precision, emulated):
+    given = f"{name!r}, {precision!r}"
+    counts = evaluated(emulated, f"full_size_table.count_memory({given}) | full_size_table.count_collectives({given})")
+    recorded = RECORDED[name][precision]
+    assert counts["fault"] is None and counts["calls"] > 0 and counts["own_syncs"] == 0
+    assert (counts["peak"], counts["resting"]) == pytest.approx((recorded["peak"], recorded["resting"]), abs=0.1)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("case", OPTIONS)
+def test_other_options_take_what_is_planned(case, emulated):
+    assert_planned(emulated, case, layers=12)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(emulated):
+    runs = [(size, precision) for size in ("0.5B", "1.5B") for precision in PRECISIONS]
+    peaks = evaluated(emulated, f"[forked(repeat_h100_run, *run) for run in {runs}]")
+    parts = json.loads((ROOT / "docs/results/gpu/checks.json").read_text())["parts"]
+    measured = {row["name"]: row.get("value") for rows in parts.values() for row in rows}
+    assert peaks == pytest.approx([measured[f"{size} {of}: peak memory"] for size, of in runs], rel=0.02)
