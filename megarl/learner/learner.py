@@ -419,6 +419,8 @@ class Learner:
     def _run(self, chunks: list[Any], share: Share, head: Head, width: int, **more: Any) -> tuple[Tensor, float]:
         """Lay the share out as micro-batches, and call `run_pass` on them."""
         mesh, turns = self.mesh, self.mesh.pp_size if len(chunks) > 1 else 1  # interleaving needs multiples of pp_size
+        if turns > 1:  # in a single round, Megatron's exchanges of shapes complete only if NCCL buffers the sends
+            share = replace(share, micro_batches=share.micro_batches + [[]] * (2 * turns - len(share.micro_batches)))
         micros = list(lay_out(share, self.config.learner.packing, self.token_multiple, mesh.cp_size > 1, turns))
         return run_pass(mesh, chunks, micros, share.batch, head, width, **more)
 
