@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from megarl.config import parse_config
 from megarl.data import arithmetic
@@ -25,7 +26,7 @@ WORKER = Path(__file__).with_name("damaging_worker.py")
 class Alone:
     """The only rank."""
 
-    rank, device = 0, None
+    rank, device = 0, torch.device("cpu")
 
     def broadcast(self, value):
         return value
