@@ -16,8 +16,8 @@ from layout_ranks import LAYOUTS, config_for, gradients_of, make_batch
 from megatron.core.distributed import finalize_model_grads
 
 from megarl.algorithms.recipes import RECIPES
-from megarl.learner import layers, passes
 from megarl.learner import model as model_module
+from megarl.learner import packed, passes
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.family import read_hf_config
@@ -62,7 +62,7 @@ def cut_in_halves(cu_seqlens: torch.Tensor, ranks: int) -> torch.Tensor:
     return torch.arange(int(cu_seqlens[-1])).view(ranks, -1)
 
 
-positions, before = layers.segment_positions, layers.before
+positions, before = packed.segment_positions, packed.before
 FAULTS: dict[str, tuple[str, Any, Callable[[Learner, pytest.MonkeyPatch], None]]] = {
     "each rank's norms learn from its own tokens": ("qwen3", SEQUENCE_PARALLEL, norms_keep_to_their_tokens),
     "the gather before the head sums gradients": ("qwen3", SEQUENCE_PARALLEL, partial(sums_gradients, model_module)),
@@ -87,12 +87,12 @@ FAULTS: dict[str, tuple[str, Any, Callable[[Learner, pytest.MonkeyPatch], None]]
     "responses begin at position 0 behind a shared prompt": (
         "qwen3",
         TWO["DP=2"],
-        partial(replaced, layers, "segment_positions", lambda cu_seqlens, prefix: positions(cu_seqlens, None)),
+        partial(replaced, packed, "segment_positions", lambda cu_seqlens, prefix: positions(cu_seqlens, None)),
     ),
     "responses don't see their shared prompt": (
         "qwen3",
         TWO["DP=2"],
-        partial(replaced, layers, "before", lambda lengths, prefix: before(lengths, torch.full_like(prefix, -1))),
+        partial(replaced, packed, "before", lambda lengths, prefix: before(lengths, torch.full_like(prefix, -1))),
     ),
 }
 

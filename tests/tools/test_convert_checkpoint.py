@@ -225,7 +225,10 @@ def test_a_mistake_is_one_line_and_leaves_nothing_behind(qwen2, tmp_path):
     (tmp_path / "out").mkdir()
     done = run_tool("to-megatron", source, tmp_path / "out" / "checkpoint")
     assert done.returncode == 2
-    assert done.stderr == f"megarl convert: error: {source} has unknown tensors: model.extra.weight\n"
+    assert done.stderr == (
+        f"megarl convert: error: {source} does not fit its config.json (correct that, or save the model again with "
+        "transformers); it has unknown tensors: model.extra.weight\n"
+    )
     assert list((tmp_path / "out").iterdir()) == []
 
 
