@@ -64,7 +64,7 @@ test-faults: env
 test-gpu-emulated: env
 	@rm -rf build/lane && mkdir -p build/lane
 	@CI=true LANE_COVERAGE=$(CURDIR)/build/lane $(VENV)/bin/python -m pytest -n $(WORKERS) tests/gpu_lane $(ARGS)
-	@PYTHONPATH=tests $(VENV)/bin/python tests/gpu_lane/gpu_coverage.py build/lane
+	@PYTHONPATH=tests:tests/support $(VENV)/bin/python tests/gpu_lane/gpu_coverage.py build/lane
 
 lint: env
 	@$(VENV)/bin/ruff check . && $(VENV)/bin/ruff format --check . && $(VENV)/bin/mypy

@@ -70,13 +70,13 @@ else
     rendezvous=(--node-rank="$NODE_RANK" --master-addr="$MASTER_ADDR" --master-port="$MASTER_PORT")
 fi
 read -r gpus cores < <("$python" -c '
-from megarl.machine import usable_gpus
-from megarl.processes import cores
+from megarl.runtime.machine import usable_gpus
+from megarl.runtime.processes import cores
 print(usable_gpus(), cores())')
 NPROC_PER_NODE=${NPROC_PER_NODE:-$((gpus > 0 ? gpus : 1))}
 check_number NPROC_PER_NODE 1 1000
 
 threads=$((cores / NPROC_PER_NODE)) # without GPUs, more than one thread per rank would compete for cores
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((gpus > 0 && threads > 1 ? threads : 1))}
-exec "$python" -m megarl.torchrun --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --max-restarts=0 \
+exec "$python" -m megarl.run.torchrun --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --max-restarts=0 \
     "${rendezvous[@]}" -m megarl.cli "$@"

@@ -19,7 +19,7 @@ def main() -> None:
     except (ImportError, OSError) as error:  # OSError: a shared library that torch needs
         if sys.argv[1:2] != ["doctor"]:
             sys.exit(f"megarl: error: {error}; `megarl doctor` says what is wrong here")
-        from megarl.doctor import doctor
+        from megarl.commands.doctor import doctor
 
         sys.exit(not doctor(None, [], "--json" in sys.argv))
     command_line()

@@ -14,15 +14,17 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
 from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
-from megarl.files import path, refusal
-from megarl.help import HelpFormatter
-from megarl.launcher import found_by_launch, launch
-from megarl.machine import raise_file_limit
 from megarl.preflight import check_run
-from megarl.rank import (
+from megarl.run.launcher import found_by_launch, launch
+from megarl.run.resume import run_folder
+from megarl.run.stopping import Stopped, got_sigterm
+from megarl.runtime.files import path, refusal
+from megarl.runtime.machine import raise_file_limit
+from megarl.runtime.rank import (
     LOST_A_RANK,
     USER_ERROR,
     is_loss_of_a_rank,
@@ -31,8 +33,6 @@ from megarl.rank import (
     leave_launcher,
     say_last_words,
 )
-from megarl.resume import run_folder
-from megarl.stopping import Stopped, got_sigterm
 from megarl.types import UserError
 
 
@@ -123,7 +123,7 @@ def _eval(config: Config, resume: bool, problems: Splits) -> None:
 
 
 def _plan(options: argparse.Namespace) -> None:
-    from megarl.plan import plan
+    from megarl.planner.search import plan
 
     plan(options, load_config(options.config, options.overrides))
 
@@ -146,7 +146,7 @@ def _init(options: argparse.Namespace) -> None:
         command = next((command for command in ("study", "eval", "sft") if command in options.name), "train")
         print(f"{copy} is here; edit it, then megarl {command} {copy}")
         return
-    from megarl.new_config import write_config
+    from megarl.commands.init import write_config
 
     print(write_config(options.name, options.data, options.out or Path("mine.yaml"), options.gpus, options.subset))
 
@@ -169,7 +169,7 @@ def _recipes(options: argparse.Namespace) -> None:
 
 
 def _doctor(options: argparse.Namespace) -> None:
-    from megarl.doctor import doctor
+    from megarl.commands.doctor import doctor
 
     sys.exit(not doctor(options.config, options.overrides, options.json))
 
@@ -194,11 +194,11 @@ COMMANDS: dict[str, Callable[[argparse.Namespace], None]] = {
     "status": _status,
 }
 TOOLS = {  # modules that parse their own arguments
-    "prepare-data": "megarl.tools.prepare_data",
-    "convert": "megarl.tools.convert_checkpoint",
-    "diff": "megarl.tools.diff",
-    "prove-resume": "megarl.tools.prove_resume",
-    "report": "megarl.report.command",
+    "prepare-data": "megarl.commands.prepare_data",
+    "convert": "megarl.commands.convert",
+    "diff": "megarl.commands.diff",
+    "prove-resume": "megarl.commands.prove_resume",
+    "report": "megarl.commands.report",
 }
 
 

@@ -9,19 +9,19 @@ from collections import Counter
 
 import numpy as np
 
-from megarl.algorithms.own import check_own
+from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.config.sections import RolloutConfig
 from megarl.data.problems import Problem
 from megarl.data.prompts import Splits, load_splits
-from megarl.launcher import rank_count
-from megarl.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
 from megarl.models.family import architecture, config_corrections, read_hf_config
-from megarl.resume import check_inputs, check_run_folder
+from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards.pool import RewardPool
+from megarl.run.launcher import rank_count
+from megarl.run.resume import check_inputs, check_run_folder
+from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
+from megarl.runtime.versions import package_versions
 from megarl.types import Prompt, UserError
-from megarl.user_function import gives_scores, terms
-from megarl.versions import package_versions
 
 
 def check_run(config: Config, command: str, resume: bool) -> Splits:
@@ -50,7 +50,7 @@ def check_machine(config: Config, generates: bool = True) -> None:
     """Check ranks and engines against the GPUs of this machine; without GPUs, only the CPU's limits apply."""
     import torch
 
-    from megarl.rollout.engine import engine_gpus, ranks_here
+    from megarl.rollout.engines.engine import engine_gpus, ranks_here
 
     check_shared_memory()
     gpus = usable_gpus()
@@ -126,8 +126,8 @@ def check_model(config: Config, command: str) -> None:
     import torch
 
     from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
-    from megarl.gpu_budget import adapter_parameters
     from megarl.models.hugging_face import HuggingFaceFiles, model_files
+    from megarl.planner.memory import adapter_parameters
 
     path, learner = config.model.path, config.learner
     hf_config = read_hf_config(path)
@@ -232,12 +232,12 @@ def check_gpu_memory(config: Config, command: str) -> None:
     import torch
 
     from megarl.config.checkpoint_format import choose_format
-    from megarl.gpu_budget import RESERVE, budget, check_budget, of_rollout, of_update
-    from megarl.host_budget import describe, host_gib
-    from megarl.memory import GIB
     from megarl.ops.implementation import uses_transformer_engine
-    from megarl.processes import memory_limit
-    from megarl.rollout.engine import ranks_here
+    from megarl.planner.host_memory import describe, host_gib
+    from megarl.planner.memory import RESERVE, budget, check_budget, of_rollout, of_update
+    from megarl.rollout.engines.engine import ranks_here
+    from megarl.runtime.memory import GIB
+    from megarl.runtime.processes import memory_limit
 
     if command != "train" or config.rollout.placement != "colocated" or not torch.cuda.is_available():
         return
@@ -296,9 +296,9 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
 
     Warnings go to standard error.
     """
-    from megarl.data import faithful
+    from megarl.data import prompt_checks as faithful
     from megarl.data.tokenizer import load_tokenizer
-    from megarl.rollout.reading import Reader
+    from megarl.rollout.decoding import Reader
 
     tokenizer = load_tokenizer(config.model.path)
     vocabulary = read_hf_config(config.model.path).vocab_size

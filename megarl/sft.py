@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from megarl.alarms import Alarms
 from megarl.algorithms.recipes import SFT
 from megarl.batch import build_demonstration_batch
 from megarl.config import Config
@@ -19,14 +18,15 @@ from megarl.data.token_counts import TokenCounter
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.nodes import join_run
-from megarl.memory import memory_of_ranks
-from megarl.metrics import update_metrics
 from megarl.models.family import read_hf_config
 from megarl.models.find_checkpoint import step_of
-from megarl.profiling import Profiler
-from megarl.runlog import RunLog
-from megarl.speed import speed_metrics
-from megarl.stopping import Stop
+from megarl.monitoring.alarms import Alarms
+from megarl.monitoring.logger import RunLog
+from megarl.monitoring.metrics import update_metrics
+from megarl.monitoring.profiling import Profiler
+from megarl.planner.flops import speed_metrics
+from megarl.run.stopping import Stop
+from megarl.runtime.memory import memory_of_ranks
 
 
 def _without_reference(config: Config) -> Config:

@@ -7,30 +7,30 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megarl.alarms import Alarms
 from megarl.algorithms.credit import credit_groups
 from megarl.batch import Kept
-from megarl.by_token import record_tokens
 from megarl.config import Config
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
-from megarl.files import read_json
 from megarl.learner.agreement import probe_agreement, probe_policy, step_agreement
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.nodes import join_run
-from megarl.memory import memory_of_ranks
-from megarl.metrics import evaluation_metrics, sample_metrics, update_metrics
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.find_checkpoint import step_of
 from megarl.models.weights import manifest
-from megarl.profiling import Profiler
+from megarl.monitoring.alarms import Alarms
+from megarl.monitoring.logger import RunLog, summary
+from megarl.monitoring.metrics import evaluation_metrics, sample_metrics, update_metrics
+from megarl.monitoring.profiling import Profiler
+from megarl.monitoring.token_trace import record_tokens
+from megarl.planner.flops import speed_metrics
 from megarl.rollout.source import RolloutSource
-from megarl.runlog import RunLog, summary
-from megarl.speed import speed_metrics
-from megarl.stopping import Stop
+from megarl.run.stopping import Stop
+from megarl.runtime.files import read_json
+from megarl.runtime.memory import memory_of_ranks
 from megarl.types import Metrics
 
 

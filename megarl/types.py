@@ -71,7 +71,7 @@ class Sample:
     score: float | None = None  # by the verifier; None: 1 if correct, else 0
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a reward that is a sum
     sampled: np.ndarray | None = None  # bool[R], whether the policy sampled the token, not an environment; None: all
-    by_token: dict[str, list[Any]] | None = None  # recorded by megarl.by_token
+    by_token: dict[str, list[Any]] | None = None  # recorded by megarl.monitoring.token_trace
 
     @property
     def own_tokens(self) -> int:

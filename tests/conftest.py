@@ -81,7 +81,7 @@ def run_ranks():
     """run_ranks(program, ranks, *arguments): a Python file as so many ranks; fails with its output, or by its time."""
 
     def run(program: Path, ranks: int, *arguments: object, seconds: float = 600) -> str:
-        command = [sys.executable, Path(__file__).with_name("fork_ranks.py"), ranks, program, *arguments]
+        command = [sys.executable, Path(__file__).parent / "support/fork_ranks.py", ranks, program, *arguments]
         done = subprocess.run([str(part) for part in command], capture_output=True, text=True, timeout=seconds)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-6000:]
         return done.stdout

@@ -25,47 +25,47 @@ FAULTS = [
     Fault(
         "a rank is killed or fails",
         "the others end within seconds, and the first cause is said",
-        "tests/test_ends.py::test_a_rank_that_dies_or_fails_ends_the_others_and_is_named",
+        "tests/e2e/test_ends.py::test_a_rank_that_dies_or_fails_ends_the_others_and_is_named",
     ),
     Fault(
         "a rank stands still",
         "the run ends after `run.stall_minutes`, names it, and leaves the stacks of the others",
-        "tests/test_watchdog.py::test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks",
+        "tests/runtime/test_watchdog.py::test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks",
     ),
     Fault(
         "the command that started a run is killed",
         "nothing of it is left: no rank, engine or grader",
-        "tests/test_ends.py::test_nothing_outlives_the_command_that_started_it",
+        "tests/e2e/test_ends.py::test_nothing_outlives_the_command_that_started_it",
     ),
     Fault(
         "the terminal of a run under nohup is closed",
         "it goes on",
-        "tests/test_ends.py::test_nothing_outlives_the_command_that_started_it",
+        "tests/e2e/test_ends.py::test_nothing_outlives_the_command_that_started_it",
     ),
     Fault(
         "a run is killed in mid-step",
         "`--resume` ends with the metrics and weights of a run left alone, on CPUs bit for bit",
-        "tests/test_train.py::test_a_killed_run_resumes_to_the_uninterrupted_one",
+        "tests/e2e/test_train.py::test_a_killed_run_resumes_to_the_uninterrupted_one",
     ),
     Fault(
         "a run is killed while it generates",
         "responses that had arrived aren't generated again",
-        "tests/rollout/test_kept.py::test_finished_groups_are_there_again_and_the_rest_is_asked_for",
+        "tests/rollout/test_journal.py::test_finished_groups_are_there_again_and_the_rest_is_asked_for",
     ),
     Fault(
         "a run that generates ahead is killed, and an engine too",
         "no prompt is lost or learned twice",
-        "tests/test_asynchronous.py::test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample",
+        "tests/e2e/test_asynchronous.py::test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample",
     ),
     Fault(
         "somebody, or a batch script, wants it to stop",
         "`touch RUN/STOP`: the step is finished and saved",
-        "tests/test_train.py::test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends",
+        "tests/e2e/test_train.py::test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends",
     ),
     Fault(
         "SIGTERM: preemption or eviction",
         "saved without waiting for a rollout or an evaluation, and the same metrics and weights in the end",
-        "tests/test_train.py::test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_one",
+        "tests/e2e/test_train.py::test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_one",
     ),
     Fault(
         "a rank is killed under `torchrun --max-restarts`",
@@ -122,7 +122,7 @@ FAULTS = [
     Fault(
         "two jobs in one run folder",
         "the second is refused, and the first named; a dead one holds nothing",
-        "tests/test_resume.py::test_one_command_at_a_time_is_in_a_folder_and_the_other_is_named",
+        "tests/run/test_resume.py::test_one_command_at_a_time_is_in_a_folder_and_the_other_is_named",
     ),
     Fault(
         "a gradient that is no number, on any rank",
@@ -133,27 +133,27 @@ FAULTS = [
     Fault(
         "a loss, KL, gradient norm or mismatch jumps",
         "said with its usual range; `run.on_spike` can pass over the update, or end the run by its last checkpoint",
-        "tests/test_alarms.py::test_an_update_whose_gradient_jumps_moves_nothing_or_ends_the_run_on_all_ranks",
+        "tests/monitoring/test_alarms.py::test_an_update_whose_gradient_jumps_moves_nothing_or_ends_the_run_on_all_ranks",
     ),
     Fault(
         "a rank is much slower than the others",
         "named with its node, once in a while",
-        "tests/test_alarms.py::test_a_slow_rank_is_named_and_equal_ones_are_not",
+        "tests/monitoring/test_alarms.py::test_a_slow_rank_is_named_and_equal_ones_are_not",
     ),
     Fault(
         "memory leaks",
         "said once, with how many steps the rest of it lasts",
-        "tests/test_alarms.py::test_memory_that_only_grows_is_said_once_with_how_long_it_lasts",
+        "tests/monitoring/test_alarms.py::test_memory_that_only_grows_is_said_once_with_how_long_it_lasts",
     ),
     Fault(
         "an engine dies, is stopped or stands still",
         "started again with verified weights; its responses are generated again from the same seeds",
-        "tests/rollout/test_engines.py::test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers",
+        "tests/rollout/engines/test_engines.py::test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers",
     ),
     Fault(
         "no engine can be started any more",
         "the run ends with each cause, instead of waiting",
-        "tests/rollout/test_engines.py::test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes",
+        "tests/rollout/engines/test_engines.py::test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes",
     ),
     Fault(
         "samples of weights that are too old",
@@ -163,13 +163,13 @@ FAULTS = [
     Fault(
         "weights arrive damaged",
         "refused by their checksum; nothing is served until an update is complete",
-        "tests/rollout/test_engines.py::"
+        "tests/rollout/engines/test_engines.py::"
         "test_a_corrupted_bucket_is_refused_and_nothing_is_served_until_a_complete_update",
     ),
     Fault(
         "weights are lost, repeated, late or old",
         "refused by name",
-        "tests/rollout/test_engines.py::test_a_bucket_that_is_lost_or_repeated_or_late_or_old_is_refused_by_name",
+        "tests/rollout/engines/test_engines.py::test_a_bucket_that_is_lost_or_repeated_or_late_or_old_is_refused_by_name",
     ),
     Fault(
         "an answer hangs the grader, or eats its memory",

@@ -15,8 +15,8 @@ from megarl.cli import COMMANDS, RUNS, TOOLS, _parse, main
 from megarl.config import dump_config, load_config
 from megarl.config.overrides import apply_overrides
 from megarl.config.shipped import CONFIGS
-from megarl.files import locked
 from megarl.preflight import check_run
+from megarl.runtime.files import locked
 from megarl.types import UserError
 
 CONFIG = """\

@@ -15,37 +15,20 @@ import megarl
 ROOT = Path(megarl.__file__).parent
 IMPORTED = re.compile(r"^ *from (megarl[\w.]*) import (?:\(([^)]*)\)|(.+))$", re.MULTILINE)
 LAYERS = [  # of parts, the lowest first; parts of one layer don't know each other
-    {"types", "memfd"},
-    {
-        "batch",
-        "estimates",
-        "machine",
-        "files",
-        "help",
-        "memory",
-        "phases",
-        "rank",
-        "rdma",
-        "stream",
-        "sums",
-        "user_files",
-        "user_function",
-        "versions",
-    },
-    {"bars", "environments", "ops", "processes", "rendezvous", "watchdog"},
-    {"algorithms", "models"},
-    {"config", "rewards", "stopping"},
-    {"activations", "torchrun"},
-    {"data", "gpu_budget", "launcher"},
-    {"host_budget", "inputs", "speed"},
-    {"step_time"},
-    {"learner", "metrics", "plan", "profiling", "prometheus"},
-    {"resume"},
-    {"evaluation_folder", "runlog"},
-    {"alarms", "by_token", "rollout"},
-    {"preflight"},
-    {"doctor", "evaluate", "new_config", "sft", "study", "tools", "train"},
+    {"_compat", "ops", "types"},
+    {"batch", "runtime"},
+    {"models", "plugins"},
+    {"algorithms", "environments", "rewards"},
+    {"config"},
+    {"data"},
+    {"planner", "run"},
+    {"learner"},
+    {"monitoring"},
+    {"rollout", "sft"},
+    {"preflight", "train"},
+    {"evaluate", "study"},
     {"report"},
+    {"commands"},
     {"cli"},
     {"__main__"},
 ]
@@ -54,14 +37,14 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "algorithms": [],
     "rewards": [],
     "data": ["rewards.extraction"],
-    "learner": ["algorithms", "data.packing", "data.plan"],
+    "learner": ["algorithms", "data.packing", "data.batching"],
     "rollout": ["algorithms.credit", "algorithms.recipe", "data.prompts", "data.templates", "rewards"],
 }
 ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
     "transformer_engine": ["learner/"],
-    "vllm": ["rollout/worker.py", "rollout/transfer.py", "rollout/vllm_transfer.py"],
-    "ray": ["rollout/ray.py"],
+    "vllm": ["rollout/engines/worker.py", "rollout/weight_sync/transfer.py", "rollout/weight_sync/vllm_transfer.py"],
+    "ray": ["rollout/engines/ray.py"],
     "triton": ["ops/kernels.py"],
     "math_verify": ["rewards/"],
     "sympy": ["rewards/"],
@@ -105,6 +88,10 @@ def test_a_file_imports_from_below(file):
 def test_every_part_has_its_layer():
     parts = {file.relative_to(ROOT).parts[0].removesuffix(".py") for file in FILES} - {"__init__"}
     assert parts == LEVEL.keys()
+
+
+def test_few_modules_lie_at_the_top_of_the_package():
+    assert len([file for file in ROOT.glob("*.py") if not file.name.startswith("__")]) <= 8
 
 
 def test_what_scripts_import_of_megarl_is_there():

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from megarl.algorithms.listing import legal, markdown_table, value_text
 from megarl.config.sections import Config, LoraConfig
-from megarl.resume import CHANGEABLE
+from megarl.run.resume import CHANGEABLE
 
 HEADINGS = ["key", "values", "default", "meaning"]
 INTRODUCTION = """\

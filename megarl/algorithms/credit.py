@@ -7,7 +7,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from megarl.algorithms.own import own_advantages
+from megarl.algorithms.custom import own_advantages
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Credit
 from megarl.types import Sample, SampleGroup, UserError

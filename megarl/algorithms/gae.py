@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.recipe import Recipe
-from megarl.sums import Ranks, Sums
+from megarl.algorithms.reductions import Ranks, Sums
 
 
 def gae(recipe: Recipe, rewards: Tensor, values: Tensor, mask: Tensor, sequence: Tensor) -> tuple[Tensor, Tensor]:

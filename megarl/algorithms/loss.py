@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from megarl.algorithms.custom import own_objective
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
-from megarl.algorithms.own import own_objective
 from megarl.algorithms.pairwise import dpo_loss
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages

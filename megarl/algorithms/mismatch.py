@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.recipe import Recipe
+from megarl.algorithms.reductions import Sums
 from megarl.ops.rules import LOG_RATIO_LIMIT
-from megarl.sums import Sums
 from megarl.types import Metrics
 
 

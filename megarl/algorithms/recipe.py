@@ -15,9 +15,9 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from megarl.algorithms.contradictions import ACTS, CENTRED, CLIP_BOUNDS, contradictions
+from megarl.algorithms.validation import ACTS, CENTRED, CLIP_BOUNDS, contradictions
+from megarl.plugins.loader import FUNCTION
 from megarl.types import UserError
-from megarl.user_function import FUNCTION
 
 _GROUP_BASELINES = (*CENTRED, "pool_mean")
 _GROUP_SCALES = ("group_std", "group_mean")

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from megarl.algorithms.gae import whiten
 from megarl.algorithms.recipe import Recipe
-from megarl.sums import Ranks, Sums
+from megarl.algorithms.reductions import Ranks, Sums
 
 
 def token_advantages(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from megarl.user_function import gives_scores, terms
+from megarl.plugins.loader import gives_scores, terms
 
 if TYPE_CHECKING:
     from megarl.algorithms.recipe import Recipe

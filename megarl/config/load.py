@@ -23,7 +23,7 @@ from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config
 from megarl.config.shipped import find_config
-from megarl.files.records import recorded_in
+from megarl.runtime.records import recorded_in
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)

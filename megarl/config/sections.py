@@ -27,8 +27,8 @@ from megarl.config.learner import LearnerConfig as LearnerConfig
 from megarl.config.learner import LoraConfig as LoraConfig
 from megarl.config.section import Section as Section
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
+from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.types import UserError
-from megarl.user_function import FUNCTION, gives_scores, terms
 
 DEFAULT_RECIPE = "raft_pp"
 ALONE = 0.9  # share of a GPU for an engine that has it alone

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.plan import Share
+from megarl.data.batching import Share
 
 
 @dataclass(frozen=True)

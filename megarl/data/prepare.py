@@ -33,14 +33,14 @@ from pydantic import ValidationError
 from megarl.config import DataConfig
 from megarl.data.benchmarks import ProblemSet, UnusableRow
 from megarl.data.columns import value_of
-from megarl.data.overlap import NGRAM, EvaluationProblems, Instructions, canonical, digest
+from megarl.data.decontamination import NGRAM, EvaluationProblems, Instructions, canonical, digest
 from megarl.data.prompts import encode_prompts, load_problems, stable_hash
 from megarl.data.sources import Rows, files_of, is_file_name
 from megarl.data.tokenizer import load_tokenizer
-from megarl.files import sha256, writing
-from megarl.files.outputs import parents
+from megarl.runtime.files import sha256, writing
+from megarl.runtime.outputs import parents
+from megarl.runtime.versions import package_versions
 from megarl.types import UserError
-from megarl.versions import package_versions
 
 ELSEWHERE = "or name another --out"
 SOME = 10_000  # rows that are searched for instructions that many of them share

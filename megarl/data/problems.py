@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, overload
 
 from megarl.data.columns import Turn
-from megarl.files import writing
+from megarl.runtime.files import writing
 from megarl.types import Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.data.columns import Row
-from megarl.files import refuse_broken_links, refuse_pointer
+from megarl.runtime.files import refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 
 FILES = (".jsonl", ".parquet")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from megarl.files import read_json, refuse_broken_links, refuse_pointer
+from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 
 OF_IMAGES = "<image_soft_token>"  # in Gemma 3's tokenizers, but without a row in its text models' embedding

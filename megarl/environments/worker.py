@@ -19,10 +19,10 @@ from typing import Any
 
 from megarl.environments.episode import Episode
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Ready, Refused, Said
-from megarl.rank import end_with_parent
-from megarl.stream import Stream
-from megarl.user_files import import_as_they_were
-from megarl.user_function import Unusable, first_line, load_function, number_of
+from megarl.plugins.loader import Unusable, first_line, load_function, number_of
+from megarl.plugins.snapshot import import_as_they_were
+from megarl.runtime.ipc import Stream
+from megarl.runtime.rank import end_with_parent
 
 MAX_ERROR = 300  # characters
 THREADS = 4096  # most threads of asyncio.to_thread, for episodes whose code awaits nothing

@@ -8,11 +8,11 @@ import torch
 
 from megarl.algorithms.loss import kl_estimate
 from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
+from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batch import Credit, Kept
 from megarl.config import Config
-from megarl.data.plan import Deal, Update
+from megarl.data.batching import Deal, Update
 from megarl.learner.learner import Learner
-from megarl.sums import Ranks, Sums
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
 
 PROBE_GROUPS = 64

@@ -7,7 +7,7 @@ from pathlib import Path
 from megarl.config import LoraConfig
 from megarl.config.load import read_yaml
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
-from megarl.files import fingerprint, read_json
+from megarl.runtime.files import fingerprint, read_json
 from megarl.types import UserError
 
 

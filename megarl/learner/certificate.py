@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from megarl.config import Precision
-from megarl.files import sha256
 from megarl.learner.agreement import LIMITS
 from megarl.learner.compare import first_parted, read_by_megarl, read_by_transformers
 from megarl.learner.lora import merged
@@ -18,9 +17,10 @@ from megarl.learner.model import params_dtype
 from megarl.learner.weights import WeightStream
 from megarl.models.family import Architecture
 from megarl.models.hugging_face import HuggingFaceFiles
-from megarl.processes import memory_left
+from megarl.runtime.files import sha256
+from megarl.runtime.processes import memory_left
+from megarl.runtime.versions import package_versions
 from megarl.types import UserError
-from megarl.versions import package_versions
 
 PROBE_TOKENS = 64
 SIGNATURE = r'\{\s*"precision": "\w+",\s*"(source|tensors_equal_bit_for_bit)"'  # how a certificate begins

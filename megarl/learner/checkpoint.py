@@ -26,8 +26,6 @@ from typing import Any, TypeVar
 import torch
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK, Format
-from megarl.files import NotWritten, write_whole
-from megarl.files.outputs import move_into, remove_own
 from megarl.learner import optimizer_checkpoint
 from megarl.learner.integrity import digest, find_damage, record, recorded
 from megarl.learner.lora import trained_state
@@ -47,8 +45,10 @@ from megarl.models.find_checkpoint import (
     step_of,
 )
 from megarl.models.hugging_face import copy_model_files, model_files
-from megarl.phases import phase
-from megarl.processes import memory_left
+from megarl.runtime.files import NotWritten, write_whole
+from megarl.runtime.outputs import move_into, remove_own
+from megarl.runtime.phases import phase
+from megarl.runtime.processes import memory_left
 from megarl.types import UserError
 
 T = TypeVar("T")

@@ -14,8 +14,6 @@ import torch
 from torch import Tensor
 
 from megarl.config import LearnerConfig, Precision
-from megarl.files import NotWritten, refusal, write_whole
-from megarl.files.outputs import check_new_folder, check_own, new_folder, reserve, scratch
 from megarl.learner.base_model import base_of
 from megarl.learner.certificate import SIGNATURE, certificate
 from megarl.learner.checkpoint import fill_model, has_adapters, load_model, open_verified, save_model, stored_dtypes
@@ -28,6 +26,8 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.find_checkpoint import find_checkpoint
 from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import hf_names, to_store
+from megarl.runtime.files import NotWritten, refusal, write_whole
+from megarl.runtime.outputs import check_new_folder, check_own, new_folder, reserve, scratch
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch.utils._device import _device_constructors
 
-from megarl.machine import has_bf16_products
+from megarl.runtime.machine import has_bf16_products
 
 CPU = torch.device("cpu")
 # Tensor factories that Megatron calls with device=torch.cuda.current_device().

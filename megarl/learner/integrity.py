@@ -13,7 +13,7 @@ import xxhash
 
 from megarl.learner.mesh import Mesh
 from megarl.learner.shards import Shards, Unreadable
-from megarl.phases import get_on
+from megarl.runtime.phases import get_on
 
 FILES = "files.json"
 READ_BYTES = 2**24  # bytes at a time

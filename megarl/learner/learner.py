@@ -22,8 +22,8 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
 from megarl.batch import Batch, Sequences
 from megarl.config import Config
+from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out
-from megarl.data.plan import Deal, Rules, Share, Update, make_plan
 from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.lora import add_adapters, merged, save_adapters, without_adapters
 from megarl.learner.mesh import Mesh

@@ -15,14 +15,14 @@ import xxhash
 
 from megarl.config import Config, dump_config
 from megarl.config.checkpoint_format import GATHERED, checkpoint_bytes, choose_format
-from megarl.inputs import inputs
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
 from megarl.models.family import architecture, read_hf_config
-from megarl.processes import memory_limit
+from megarl.run.fingerprints import inputs
+from megarl.runtime.processes import memory_limit
+from megarl.runtime.versions import package_versions
 from megarl.types import UserError
-from megarl.versions import package_versions
 
 SHARED_SECONDS = 15.0  # for a file of one node to be seen on another
 FIXES = {

@@ -16,7 +16,7 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.packed import PackedSequences
 from megarl.learner.routing import Routes, of_micro_batch, weigh_balance
 from megarl.ops.transfer import upload
-from megarl.phases import get_on
+from megarl.runtime.phases import get_on
 
 Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch
 Head = Callable[[Tensor, MicroBatch], Outputs]  # the model's output of a micro-batch -> Outputs

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
 from megarl.config.checkpoint_format import GATHERED, Format
-from megarl.files import NotWritten, refusal
+from megarl.runtime.files import NotWritten, refusal
 
 # Threads of this process write: Megatron's own writer processes would outlive a killed rank, and hold its run folder.
 filesystem_async._results_queue = queue.Queue()

@@ -26,7 +26,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from megarl.learner.saving import first_cause, quiet
 from megarl.models.restricted_pickle import RefusedPickle, restricted_loads
-from megarl.phases import get_on
+from megarl.runtime.phases import get_on
 
 Sharded: TypeAlias = ShardedTensor | ShardedTensorFactory
 OF_METADATA = [

@@ -12,7 +12,7 @@ from pathlib import Path
 from safetensors.torch import save_file
 from torch import Tensor
 
-from megarl.files.outputs import is_own, keep_beside, move_into, scratch_for
+from megarl.runtime.outputs import is_own, keep_beside, move_into, scratch_for
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
 LOADED = (".safetensors", ".json", ".jinja", ".model", "merges.txt", "vocab.txt")  # files that define a model

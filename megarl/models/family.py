@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from megarl.files import read_json, refuse_broken_links
 from megarl.models import gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
 from megarl.models.keys import Experts, check_keys, check_rope, check_sizes, check_values
 from megarl.models.weight_files import has_own_head
+from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError
 
 MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from megarl.files import outputs
 from megarl.models.find_checkpoint import find_checkpoint
-from megarl.processes import python_command, python_path
+from megarl.runtime import outputs
+from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
 
 

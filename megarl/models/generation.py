@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from megarl.files import read_json
+from megarl.runtime.files import read_json
 
 
 def generation_settings(folder: str | Path) -> dict[str, Any]:

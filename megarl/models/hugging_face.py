@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from megarl.files import read_json
 from megarl.models.buckets import bucketfuls
 from megarl.models.export import exporting, remove_weights, save_tensors
 from megarl.models.family import Architecture, config_corrections
@@ -30,7 +29,8 @@ from megarl.models.weight_files import (
     weight_files,
 )
 from megarl.models.weights import hf_names, stored_as, stored_shapes
-from megarl.phases import get_on
+from megarl.runtime.files import read_json
+from megarl.runtime.phases import get_on
 from megarl.types import UserError
 
 SHARD_BYTES = 5 * 10**9  # size limit of a file

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from safetensors import safe_open
 
-from megarl.files import read_json, refuse_pointer
+from megarl.runtime.files import read_json, refuse_pointer
 from megarl.types import UserError
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from megarl.estimates import Estimate, estimate, mean_estimate
+from megarl.monitoring.pass_at_k import Estimate, estimate, mean_estimate
 from megarl.report.runs import Run, read_lines
 from megarl.study.statistics import Interval, difference
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config.load import read_yaml
-from megarl.files import read_json
-from megarl.files.records import config_file
-from megarl.resume import HELD, held_by
+from megarl.run.resume import HELD, held_by
+from megarl.runtime.files import read_json
+from megarl.runtime.records import config_file
+from megarl.runtime.versions import package_versions
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
-from megarl.versions import package_versions
 
 PHASES = ("rollout", "scatter", "annotate", "update", "weight_sync", "evaluate", "checkpoint")
 

@@ -10,15 +10,15 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import mean
 
-from megarl.bars import RECENT, span
-from megarl.files import holder
-from megarl.files.records import config_file
 from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.monitoring.logger import SHOWN, in_short
+from megarl.monitoring.progress import RECENT, span
 from megarl.report.alarms import alarms
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
-from megarl.resume import HELD, held_by
-from megarl.runlog import SHOWN, in_short
+from megarl.run.resume import HELD, held_by
+from megarl.runtime.files import holder
+from megarl.runtime.records import config_file
 from megarl.types import Metrics, UserError
 
 

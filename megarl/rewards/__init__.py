@@ -10,11 +10,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from megarl.rewards import countdown, extraction, guards, math, user
+from megarl.plugins.loader import terms
+from megarl.rewards import countdown, extraction, math, user
 from megarl.rewards.format import EXAMPLE, has_layout
-from megarl.rewards.restated import restates
+from megarl.rewards.math import guards
+from megarl.rewards.math.restated import restates
 from megarl.types import Prompt, UserError
-from megarl.user_function import terms
 
 
 @dataclass(frozen=True)

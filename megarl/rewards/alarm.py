@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 
+from megarl.plugins.loader import gives_scores
 from megarl.rewards.format import EXAMPLE
 from megarl.rewards.pool import Verdict
 from megarl.types import RewardStatus
-from megarl.user_function import gives_scores
 
 ALARM_SHARE = 0.01  # share of verdicts that are timeout or error
 EXAMPLE_CHARACTERS = 80

@@ -13,11 +13,11 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from megarl.plugins.loader import terms
+from megarl.plugins.snapshot import Snapshot
 from megarl.rewards import reward_named
 from megarl.rewards.process import Question, WorkerLost, WorkerProcess
 from megarl.types import Prompt, RewardStatus, UserError
-from megarl.user_files import Snapshot
-from megarl.user_function import terms
 
 POLL_SECONDS = 0.02
 STARTS = 3  # failed starts in a row after which the installation is at fault

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 
-from megarl.processes import describe_exit, python_command, python_path
 from megarl.rewards.worker import READY, STARTUP_SECONDS
+from megarl.runtime.processes import describe_exit, python_command, python_path
 from megarl.types import UserError
 
 Question = tuple[str, str]  # extracted answer, reference answer

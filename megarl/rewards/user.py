@@ -17,8 +17,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from megarl.plugins.loader import Unusable, load_function, number_of
 from megarl.types import Prompt
-from megarl.user_function import Unusable, load_function, number_of
 
 MAX_CHARACTERS = 1 << 20  # of a response
 OF_TRAINER = ("completion_ids", "trainer_state", "log_extra", "log_metric")  # only TRL's trainer can pass these

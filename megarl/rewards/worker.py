@@ -15,9 +15,9 @@ import sys
 import time
 from typing import TextIO
 
+from megarl.plugins.loader import Unusable, own_line
+from megarl.plugins.snapshot import import_as_they_were
 from megarl.rewards import reward_named
-from megarl.user_files import import_as_they_were
-from megarl.user_function import Unusable, own_line
 
 READY = b"ready\n"
 STARTUP_SECONDS = 120.0

@@ -26,13 +26,13 @@ from megarl.config import ENVIRONMENTS, Config
 from megarl.data.prompts import stable_hash
 from megarl.data.templates import Unwritable, chat_of, messages_behind
 from megarl.environments.messages import Begin, Begun, End, Failed, Generate, Over, Ping, Pong, Refused, Said, Say, Turn
-from megarl.processes import describe_exit, start_child, without_proxy
-from megarl.rollout.messages import Request, Response, Sampling
-from megarl.rollout.pool import RolloutPool
-from megarl.rollout.reading import Reader
-from megarl.stream import Stream
+from megarl.plugins.snapshot import Snapshot
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.runtime.ipc import Stream
+from megarl.runtime.processes import describe_exit, start_child, without_proxy
 from megarl.types import Prompt, UserError
-from megarl.user_files import Snapshot
 
 START_SECONDS = 120.0  # for a process to import the environment
 STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more

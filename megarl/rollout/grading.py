@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 
-from megarl.phases import phase
 from megarl.rewards.pool import RewardPool, Verdict
-from megarl.rollout.messages import Response
-from megarl.rollout.reading import Reader
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Response
+from megarl.runtime.phases import phase
 from megarl.types import Prompt, RewardStatus
 
 

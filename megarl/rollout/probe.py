@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from megarl.data.prompts import PromptSet, stable_hash
-from megarl.rollout.messages import Request
+from megarl.rollout.engines.messages import Request
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.types import Sample, SampleGroup
 

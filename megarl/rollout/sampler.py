@@ -13,17 +13,17 @@ from typing import Any, Protocol
 from megarl.config import Config, RewardConfig
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
-from megarl.processes import cores
 from megarl.rewards.alarm import Alarm, nothing_to_reward
 from megarl.rewards.pool import RewardPool, worker_count
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.hosts import Nodes
+from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.episodes import Episodes
 from megarl.rollout.grading import Grading
-from megarl.rollout.hosts import Nodes
-from megarl.rollout.kept import KeptResponses
-from megarl.rollout.messages import FIRST, Request, Response, Sampling
-from megarl.rollout.pool import RolloutPool
-from megarl.rollout.reading import Reader
-from megarl.stopping import got_sigterm
+from megarl.rollout.journal import KeptResponses
+from megarl.run.stopping import got_sigterm
+from megarl.runtime.processes import cores
 from megarl.types import Prompt, Sample, SampleGroup
 
 

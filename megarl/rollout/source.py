@@ -17,17 +17,24 @@ import torch
 from megarl.config import Config
 from megarl.data.prompts import PromptSet, Splits, load_prompts
 from megarl.models.weights import Manifest
-from megarl.rollout import copies
-from megarl.rollout.clock import Clock
-from megarl.rollout.connection import Invitation
-from megarl.rollout.engine import weights_dtype
-from megarl.rollout.hosts import Host, Nodes
+from megarl.monitoring.logger import RunLog
+from megarl.rollout.engines.connection import Invitation
+from megarl.rollout.engines.engine import weights_dtype
+from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.wake_check import WakeCheck
 from megarl.rollout.probe import sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler
-from megarl.rollout.transfer import Bucket, DamagedWeights, Message, SharedMemory, Tensors, WeightTransferError
-from megarl.rollout.wake_check import WakeCheck
-from megarl.runlog import RunLog
+from megarl.rollout.weight_sync import broadcast as copies
+from megarl.rollout.weight_sync.clock import Clock
+from megarl.rollout.weight_sync.transfer import (
+    Bucket,
+    DamagedWeights,
+    Message,
+    SharedMemory,
+    Tensors,
+    WeightTransferError,
+)
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 
 # (size, packers) -> the learner's weights, in rounds of about `size` bytes for each rank that packs; collective.

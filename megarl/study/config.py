@@ -20,7 +20,7 @@ from megarl.config import Config, Section, parse_config
 from megarl.config.load import read_yaml, validated
 from megarl.config.overrides import apply_overrides
 from megarl.config.sections import PathText
-from megarl.resume import CHANGEABLE, HELD, differing, held_by, recorded_config
+from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, recorded_config
 from megarl.types import UserError
 
 Settings = dict[str, Any]  # "section.key" -> value

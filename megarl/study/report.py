@@ -10,18 +10,18 @@ from typing import Any
 import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
-from megarl.files import write_whole
-from megarl.files.records import check_records
-from megarl.gpu_budget import parameters
 from megarl.models.family import architecture, read_hf_config
+from megarl.planner.memory import parameters
+from megarl.plugins.loader import gives_scores
+from megarl.runtime.files import write_whole
+from megarl.runtime.records import check_records
+from megarl.runtime.versions import package_versions
 from megarl.study.claims import A_THIRD, CLAIMS, TIE_MARGIN, Claim, Judgement, judge
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.plots import PLOTS, write_plots
 from megarl.study.results import QUANTITIES, Results
 from megarl.study.statistics import Interval, difference, interval
 from megarl.types import UserError
-from megarl.user_function import gives_scores
-from megarl.versions import package_versions
 
 RELATIONS = {"greater": ">", "less": "<", "tie": "=", "no_gain": "≤"}
 

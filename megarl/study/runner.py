@@ -18,13 +18,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from megarl.bars import span
 from megarl.config import dump_config
-from megarl.files import locked, write_whole
+from megarl.monitoring.progress import span
 from megarl.preflight import check_run
-from megarl.processes import python_command, python_path
-from megarl.resume import check_inputs, check_unclaimed
-from megarl.stopping import (
+from megarl.run.resume import check_inputs, check_unclaimed
+from megarl.run.stopping import (
     EXIT_SECONDS,
     STOP_FILES,
     TERMINATED,
@@ -33,6 +31,8 @@ from megarl.stopping import (
     job_end,
     stop_files,
 )
+from megarl.runtime.files import locked, write_whole
+from megarl.runtime.processes import python_command, python_path
 from megarl.study.config import Row, Study
 from megarl.types import UserError
 

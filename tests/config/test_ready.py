@@ -11,10 +11,10 @@ import pytest
 from published_models import MODELS
 
 from megarl.config import load_config
-from megarl.gpu_budget import budget, check_budget
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import hf_names, hf_shape
-from megarl.plan import refusal_of
+from megarl.planner.memory import budget, check_budget
+from megarl.planner.search import refusal_of
 
 TESTS = Path(__file__).resolve().parents[1]
 MOST_RANKS = 16
@@ -45,7 +45,7 @@ def test_a_ready_config_fits_its_model_and_its_gpus(name, precision, tmp_path):
 @pytest.mark.parametrize("name", MODELS)
 def test_a_ready_config_learns_under_its_own_layout_on_a_small_model(name, run_ranks, monkeypatch, tmp_path):
     """Of expert-parallel ranks as many as this machine can start."""
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(str(TESTS / folder) for folder in ("", "learner")))
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(str(TESTS / folder) for folder in ("support", "learner")))
     (tmp_path / "published").mkdir()
     published = MODELS[name][1] | {"vocab_size": 320}
     (tmp_path / "published/config.json").write_text(json.dumps(published))

@@ -26,7 +26,12 @@ def emulated() -> dict[str, str]:
     """The environment for a process that imports emulated_gpu. Where that can't work, CI fails, and others skip."""
     if reason := emulated_gpu.missing():
         (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
-    paths = [HERE.parent, HERE.parent / "learner", *filter(None, [os.environ.get("PYTHONPATH")])]
+    paths = [
+        HERE.parent,
+        HERE.parent / "support",
+        HERE.parent / "learner",
+        *filter(None, [os.environ.get("PYTHONPATH")]),
+    ]
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 

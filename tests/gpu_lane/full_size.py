@@ -4,7 +4,7 @@
 
 A case is a config's name and overrides. `rank=K` chooses the rank, which runs alone; `layers=N` shortens the model.
 `rank=all` runs every rank and checks that their collectives match. Prints one line of JSON a case. Needs
-PYTHONPATH=tests.
+PYTHONPATH=tests:tests/support.
 """
 
 import gc
@@ -27,8 +27,8 @@ from published_models import MODELS
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
-from megarl.memory import GIB
 from megarl.models.family import read_hf_config
+from megarl.runtime.memory import GIB
 
 NODE = 8  # so many ranks run side by side; more are recorded one after the other
 

@@ -1,6 +1,6 @@
 """Count the shipped GPU configs on the emulated GPU, and write docs/results/emulated_gpu.json and the table beside it.
 
-    PYTHONPATH=tests python tests/gpu_lane/full_size_table.py [CONFIG ...]
+    PYTHONPATH=tests:tests/support python tests/gpu_lane/full_size_table.py [CONFIG ...]
 
 Without names, all configs are counted again. The planner's columns are always computed anew.
 """
@@ -13,11 +13,11 @@ from pathlib import Path
 import full_size
 from published_models import MODELS
 
-from megarl.activations import critical_stages
-from megarl.gpu_budget import budget
 from megarl.models.family import architecture, read_hf_config
-from megarl.plan import Layout
-from megarl.speed import GPUS
+from megarl.planner.activations import critical_stages
+from megarl.planner.flops import GPUS
+from megarl.planner.memory import budget
+from megarl.planner.search import Layout
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/results/emulated_gpu.md"
 RECORD = PAGE.with_suffix(".json")

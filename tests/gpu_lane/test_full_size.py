@@ -11,9 +11,9 @@ from full_size import published_config
 from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, table
 from published_models import MODELS
 
-from megarl.gpu_budget import budget, communicators
 from megarl.models.family import architecture, read_hf_config
-from megarl.step_time import Lengths, executed_flop
+from megarl.planner.memory import budget, communicators
+from megarl.planner.step_time import Lengths, executed_flop
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import torch
 
 from megarl.__main__ import main
-from megarl.rollout import engine
+from megarl.rollout.engines import engine
 
 
 class TorchWithoutGpu:

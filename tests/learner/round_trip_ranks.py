@@ -21,7 +21,7 @@ from megarl.learner import nodes
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.family import read_hf_config
-from megarl.resume import run_folder
+from megarl.run.resume import run_folder
 from megarl.sft import sft
 
 ENDS = [7]  # a further end of turn, as a chat template may have

@@ -9,9 +9,10 @@ from dealing import learn, score
 
 from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.recipes import RECIPES
+from megarl.algorithms.reductions import Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import OptimConfig, parse_config
-from megarl.data.plan import Deal, Plan, Share, Update
+from megarl.data.batching import Deal, Plan, Share, Update
 from megarl.learner.agreement import (
     LIMITS,
     PROBE_GROUPS,
@@ -24,7 +25,6 @@ from megarl.learner.agreement import (
 from megarl.learner.learner import Learner
 from megarl.learner.trainable import learning_rate
 from megarl.models.family import read_hf_config
-from megarl.sums import Sums
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
 

@@ -15,13 +15,13 @@ from tiny_models import make_model
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.files import NotWritten
 from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.convert import convert
 from megarl.learner.learner import Learner
 from megarl.learner.saving import Saving
 from megarl.models.family import read_hf_config
 from megarl.models.find_checkpoint import step_folders
+from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes  # Megatron's checkpoint writer forks

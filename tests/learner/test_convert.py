@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from megarl.files import NotWritten
 from megarl.learner.convert import convert
+from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 
 

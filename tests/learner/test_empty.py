@@ -10,7 +10,7 @@ from megarl.algorithms.credit import credit_groups
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Credit, Kept
-from megarl.data.plan import Rules, make_plan
+from megarl.data.batching import Rules, make_plan
 from megarl.learner.learner import Learner
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup

@@ -12,8 +12,8 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.agreement import MismatchError, step_agreement
 from megarl.learner.learner import Learner
-from megarl.metrics import update_metrics
 from megarl.models.family import read_hf_config
+from megarl.monitoring.metrics import update_metrics
 
 LAYOUT = (1, 1, 2000, True, "none", True)
 PROMPTS = 9

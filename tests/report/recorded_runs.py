@@ -3,8 +3,8 @@
 import numpy as np
 
 from megarl.config import parse_config
-from megarl.metrics import evaluation_metrics
-from megarl.runlog import RunLog
+from megarl.monitoring.logger import RunLog
+from megarl.monitoring.metrics import evaluation_metrics
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 K = 4

@@ -9,8 +9,9 @@ import pytest
 from recorded_runs import STEP, K, record
 
 from megarl.cli import main
-from megarl.estimates import estimate
-from megarl.report import command, samples
+from megarl.commands import report as command
+from megarl.monitoring.pass_at_k import estimate
+from megarl.report import samples
 from megarl.report.alarms import RULES, alarms
 from megarl.report.charts import charts
 from megarl.report.held_out import add_intervals

@@ -7,10 +7,10 @@ import pytest
 from recorded_runs import make_group
 
 from megarl.config import load_config
-from megarl.files import locked
-from megarl.metrics import evaluation_metrics
+from megarl.monitoring.logger import RunLog
+from megarl.monitoring.metrics import evaluation_metrics
 from megarl.report.status import read_status, show_status
-from megarl.runlog import RunLog
+from megarl.runtime.files import locked
 from megarl.types import UserError
 
 STEPS = 6

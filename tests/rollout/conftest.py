@@ -4,8 +4,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from megarl.rollout.pool import RolloutPool
-from megarl.rollout.transfer import Bucket
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.weight_sync.transfer import Bucket
 
 
 @pytest.fixture

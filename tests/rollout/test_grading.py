@@ -12,9 +12,9 @@ import pytest
 from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.rewards.pool import RewardPool
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Response
 from megarl.rollout.grading import Grading
-from megarl.rollout.messages import Response
-from megarl.rollout.reading import Reader
 from megarl.types import Prompt, RewardStatus
 
 

@@ -14,8 +14,8 @@ import pytest
 from folders import finish, write_config
 from rich.console import Console
 
-from megarl.resume import run_folder
-from megarl.stopping import Stopped
+from megarl.run.resume import run_folder
+from megarl.run.stopping import Stopped
 from megarl.study.config import load_study
 from megarl.study.runner import Progress, is_finished, last_step, read_outcome, run_study
 from megarl.types import UserError

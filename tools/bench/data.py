@@ -102,7 +102,7 @@ def checks(config: Config, command: str, found: Path) -> dict[str, Any]:
 def rank_0(config: Config, command: str, found: Path) -> dict[str, Any]:
     from megarl.data.prompts import load_prompts
     from megarl.data.tokenizer import load_tokenizer
-    from megarl.resume import run_folder
+    from megarl.run.resume import run_folder
     from megarl.sft import Demonstrations
 
     tokenizer = load_tokenizer(config.model.path)

@@ -33,7 +33,7 @@ from typing import Any
 import psutil
 
 from megarl.rewards.pool import RewardPool, Verdict
-from megarl.versions import package_versions
+from megarl.runtime.versions import package_versions
 
 WORKERS = 2
 Item = tuple[str, str]  # response, reference
@@ -47,9 +47,9 @@ def sample(options: argparse.Namespace) -> None:
     from megarl.models.family import architecture, read_hf_config
     from megarl.models.hugging_face import HuggingFaceFiles
     from megarl.models.weights import manifest
-    from megarl.rollout.messages import Request, Sampling
-    from megarl.rollout.pool import RolloutPool
-    from megarl.rollout.reading import Reader
+    from megarl.rollout.decoding import Reader
+    from megarl.rollout.engines.messages import Request, Sampling
+    from megarl.rollout.engines.pool import RolloutPool
 
     problems = read(options.problems)[: options.limit]
     config = parse_config(

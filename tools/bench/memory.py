@@ -75,12 +75,12 @@ def measure(case: int, model: str) -> None:
 
     from megarl.batch import build_demonstration_batch
     from megarl.config import parse_config
-    from megarl.gpu_budget import activations, budget
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh
-    from megarl.memory import GIB
     from megarl.models.family import architecture, read_hf_config
     from megarl.ops.tuning import TILES
+    from megarl.planner.memory import activations, budget
+    from megarl.runtime.memory import GIB
 
     size, ranks, learner = CASES[case]
     config = parse_config(

@@ -21,10 +21,10 @@ import torch
 
 from megarl.batch import Credit, Kept
 from megarl.config import parse_config
-from megarl.data.plan import Deal, Rules, Update, make_plan
+from megarl.data.batching import Deal, Rules, Update, make_plan
 from megarl.learner.agreement import step_agreement
 from megarl.learner.mesh import Mesh
-from megarl.metrics import update_metrics
+from megarl.monitoring.metrics import update_metrics
 from megarl.types import Prompt, Sample, SampleGroup
 
 MICRO_BATCH = 32_768

@@ -55,7 +55,7 @@ def main() -> None:
             options.model = str(random_llama(Path(folder) / "model"))
         arguments = [f"--{name}={getattr(options, name)}" for name in ("precision", "tp", "pp", "ranks", "repeats")]
         arguments += [f"--out={options.out}"] if options.out else []
-        fork = ROOT / "tests/fork_ranks.py"
+        fork = ROOT / "tests/support/fork_ranks.py"
         command = [sys.executable, fork, options.ranks, Path(__file__), options.model, *arguments, *overrides]
         subprocess.run([str(part) for part in command], check=True)
 
@@ -136,7 +136,7 @@ class Log:
 
 
 def is_engine(process: psutil.Process) -> bool:
-    return "megarl.rollout.worker" in process.cmdline()
+    return "megarl.rollout.engines.worker" in process.cmdline()
 
 
 def reset_peak(process: psutil.Process) -> int:

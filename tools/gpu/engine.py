@@ -15,8 +15,8 @@ from megarl.batch import build_demonstration_batch
 from megarl.learner.agreement import LIMITS
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
-from megarl.rollout.messages import Request, Sampling
-from megarl.rollout.pool import RolloutPool
+from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.pool import RolloutPool
 
 
 def run(report: Report) -> None:

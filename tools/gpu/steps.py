@@ -14,7 +14,7 @@ import torch
 from gpu.models import GPU, layers_of, make_batch, make_config, make_learner, mesh, only_update, random_model
 from gpu.report import Report
 from megarl.learner.mesh import Mesh
-from megarl.speed import GPUS, gpu_named, update_flop
+from megarl.planner.flops import GPUS, gpu_named, update_flop
 
 SEQUENCES, LENGTH, PROMPT = 32, 1025, 256  # for each data-parallel rank
 

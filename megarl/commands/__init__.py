@@ -1,0 +1,1 @@
+"""One module per command other than train, sft and eval."""

@@ -1,0 +1,72 @@
+"""Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, in one process."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+
+import torch
+
+from megarl.commands.help import HelpFormatter
+from megarl.config import LearnerConfig
+from megarl.learner.convert import PRECISIONS, certificate_of, convert
+from megarl.learner.mesh import Mesh
+from megarl.runtime.files import NotWritten, path
+from megarl.runtime.processes import python_command, python_path
+from megarl.types import UserError
+
+EXAMPLES = """\
+A Megatron checkpoint loads at any tensor- and pipeline-parallel size. Its folder hf/ holds the configuration and the
+tokenizer, as in a run's checkpoints, so it converts back by itself. Checkpoints of other Megatron frameworks come in
+through the Hugging Face export of that framework.
+
+A damaged checkpoint is refused. The output is read back: every tensor must equal the source's, rounded only by --dtype,
+and the log-probs of a probe must be those of transformers. OUT.certificate.json records what was compared.
+
+examples:
+  megarl convert to-megatron models/qwen2.5-0.5b checkpoints/qwen2.5-0.5b
+  megarl convert to-hf runs/x exported         # the run's latest checkpoint
+"""
+
+
+def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -> None:
+    """Run the command. Its error messages begin with `name`."""
+    parser = argparse.ArgumentParser(
+        prog=name,
+        description=__doc__,
+        epilog=EXAMPLES,
+        formatter_class=HelpFormatter,
+    )
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    for direction, source, text in (
+        ("to-megatron", "HF_FOLDER", "write HF_FOLDER, a Hugging Face model, as a Megatron distributed checkpoint"),
+        ("to-hf", "CHECKPOINT", "write CHECKPOINT, or the latest one of a run folder, as a Hugging Face model"),
+    ):
+        command = commands.add_parser(
+            direction,
+            help=text,
+            description=text,
+            epilog=EXAMPLES,
+            formatter_class=HelpFormatter,
+        )
+        command.add_argument("source", type=path, metavar=source)
+        command.add_argument("out", type=path, metavar="OUT", help="folder to write; complete or absent")
+        command.add_argument("--dtype", choices=PRECISIONS.values(), help="precision to write (default: as stored)")
+        if direction == "to-hf":
+            text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"
+            command.add_argument("--base-model", type=path, metavar="FOLDER", help=text)
+    parser.set_defaults(base_model=None)
+    options = parser.parse_args(arguments)
+    if torch.cuda.is_available():  # the model may be larger than a GPU
+        again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
+        os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
+    try:
+        mesh = Mesh(LearnerConfig(world_size=1))
+        print(convert(options.command, options.source, options.out, options.dtype, mesh, True, options.base_model))
+        print(f"read back and compared with the original: {certificate_of(options.out)}")
+        mesh.close()
+    except (UserError, NotWritten, OSError) as error:
+        for line in str(error).splitlines():
+            print(f"{name}: error: {line}", file=sys.stderr)
+        sys.exit(2)

@@ -1,0 +1,149 @@
+"""Find where engine, learner and transformers part on a model: log-probs of the same tokens, and the first layer."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+from torch import Tensor
+
+from megarl.commands.help import HelpFormatter
+from megarl.config import Config, parse_config
+from megarl.config.sections import ALONE
+from megarl.data.tokenizer import load_tokenizer
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.find_model import find_model, hf_folder
+from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.weights import manifest
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.runtime.files import path
+from megarl.types import UserError
+
+PROMPTS = ["12+7=", "The quick brown fox", "Problem: What is 17 times 23?\nSolution:", "def main():\n"]
+WORST = 5
+EXAMPLES = """\
+The engine samples the tokens; learner and transformers score them. The exit status is 1 where log-probs differ by more
+than a training run would accept (rollout.max_logprob_difference).
+
+examples:
+  megarl diff models/qwen3-4b --prompt "$(cat problem.txt)" --tokens 256
+  megarl diff runs/x --precision bf16              # the run's latest checkpoint
+"""
+
+
+def main(arguments: list[str] | None = None, name: str = "diff") -> None:
+    """Run the command. Its error messages begin with `name`."""
+    parser = argparse.ArgumentParser(prog=name, description=__doc__, epilog=EXAMPLES, formatter_class=HelpFormatter)
+    parser.add_argument("model", help="Hugging Face folder, Megatron checkpoint or run folder")
+    parser.add_argument("--prompt", action="append", metavar="TEXT", help="to go on from; may be repeated")
+    parser.add_argument("--tokens", type=int, default=64, help="to sample behind each prompt (default: %(default)s)")
+    parser.add_argument("--precision", choices=("fp32", "bf16"), default="fp32", help="default: %(default)s")
+    options = parser.parse_args(arguments)
+    try:
+        if options.tokens < 1:
+            raise UserError(f"--tokens {options.tokens} samples nothing; use at least 1")
+        with tempfile.TemporaryDirectory() as scratch:
+            model = find_model(str(path(options.model)))
+            with hf_folder(model, Path(scratch), print) as folder:
+                agree = compare(folder, Path(scratch), options.prompt or PROMPTS, options.tokens, options.precision)
+    except UserError as error:
+        print(f"{name}: error: {error}", file=sys.stderr)
+        sys.exit(2)
+    sys.exit(not agree)
+
+
+def compare(folder: Path, scratch: Path, prompts: list[str], tokens: int, precision: str) -> bool:
+    """Print what differs; return whether a training run would accept it."""
+    tokenizer = load_tokenizer(folder)
+    prompt_ids = [tokenizer(prompt)["input_ids"] for prompt in prompts]
+    if not all(prompt_ids):
+        raise UserError(f"{folder}: its tokenizer makes nothing of {prompts[prompt_ids.index([])]!r}; set --prompt")
+    config = parse_config(
+        {
+            "model": {"path": str(folder), "precision": precision},
+            "data": {"train": "arithmetic", "max_prompt_tokens": max(map(len, prompt_ids))},
+            "rollout": {"max_response_tokens": tokens, "gpu_memory_utilization": ALONE},
+            "learner": {"micro_batch_tokens": max(map(len, prompt_ids)) + tokens},
+        }
+    )
+    responses = sample(config, prompt_ids, scratch)
+    sequences = [
+        torch.tensor([*ids, *response.token_ids.tolist()]) for ids, response in zip(prompt_ids, responses, strict=True)
+    ]
+    by_engine = torch.cat([torch.from_numpy(response.logprobs) for response in responses])
+    places = [slice(len(ids) - 1, None) for ids in prompt_ids]  # the predictions of the response in each sequence
+    return report(config, tokenizer, sequences, places, by_engine)
+
+
+def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[Response]:
+    """Sample one response to each prompt, with an engine that got its weights as in training."""
+    arch = architecture(read_hf_config(config.model.path))
+    sampling = Sampling(1.0, 1.0, 0, config.rollout.max_response_tokens)
+    with RolloutPool(config, scratch, manifest(arch)) as pool:
+        pool.update_weights(HuggingFaceFiles(config.model.path).tensors(arch), version=0)
+        responses: list[Response] = pool.run(
+            pool.generate([Request(ids, seed) for seed, ids in enumerate(prompt_ids)], sampling)
+        )
+    return responses
+
+
+def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:
+    from megarl.learner.agreement import LIMITS
+    from megarl.learner.compare import first_parted, read_by_megarl, read_by_transformers
+    from megarl.learner.mesh import Mesh
+    from megarl.learner.model import build_model, params_dtype, transformer_config
+    from megarl.learner.weights import load_hf_weights
+
+    folder, precision = config.model.path, config.model.precision
+    hf_config, dtype = read_hf_config(folder), params_dtype(precision)
+    arch, mesh = architecture(hf_config), Mesh(config.learner)
+    model = build_model(hf_config, transformer_config(hf_config, config.learner, precision), mesh)
+    load_hf_weights(model, arch, mesh, folder)
+    ours = [read_by_megarl(model, arch, mesh, sequence) for sequence in sequences]
+    theirs = read_by_transformers(Path(folder), dtype, sequences)
+    mesh.close()
+
+    def of_responses(readings: list[Any]) -> Tensor:
+        return torch.cat([reading.logprobs[place] for reading, place in zip(readings, places, strict=True)])
+
+    by = {"engine": by_engine, "learner": of_responses(ours), "transformers": of_responses(theirs)}
+    console = Console(highlight=False)
+    table = Table(title=f"log-probs of {len(by_engine)} sampled tokens, {precision}", title_justify="left")
+    for column in ("difference", "mean", "largest"):
+        table.add_column(column, justify="left" if column == "difference" else "right")
+    agree = True
+    for one, other in (("engine", "learner"), ("learner", "transformers"), ("engine", "transformers")):
+        difference = (by[one] - by[other]).abs()
+        agree &= bool(difference.mean() <= LIMITS[precision])
+        table.add_row(f"{one} - {other}", f"{difference.mean():.2g}", f"{difference.max():.2g}")
+    console.print(table)
+    parted = next(filter(None, (first_parted(*pair, dtype) for pair in zip(ours, theirs, strict=True))), None)
+    if parted:
+        where, size = parted
+        console.print(f"learner and transformers part at the {where}: its output differs by {size:.1%} of its size")
+    else:
+        console.print("no part of the learner's model differs from transformers' by more than rounding")
+    if not agree:
+        console.print(_worst(tokenizer, sequences, places, by))
+    return agree
+
+
+def _worst(tokenizer: Any, sequences: list[Tensor], places: list[slice], by: dict[str, Tensor]) -> Table:
+    """Return a table of the tokens on which two of the three differ most."""
+    tokens = torch.cat([sequence[1:][place] for sequence, place in zip(sequences, places, strict=True)])
+    values = torch.stack(list(by.values()))
+    spread = values.amax(0) - values.amin(0)
+    table = Table(title="the worst tokens", title_justify="left")
+    for column in ("token", *by):
+        table.add_column(column, justify="left" if column == "token" else "right")
+    for i in spread.argsort(descending=True)[:WORST].tolist():
+        table.add_row(Text(repr(tokenizer.decode([int(tokens[i])]))), *(f"{value:.3f}" for value in values[:, i]))
+    return table

@@ -1,0 +1,146 @@
+"""megarl prove-resume: does a run that is killed twice and resumed end as one that isn't?
+
+Two short runs of a config: one undisturbed, one killed behind its first checkpoint, resumed, killed again and resumed.
+Their metrics, samples, weights and optimizer states are compared, bit for bit. On GPUs, whose kernels add numbers in
+changing orders, only prompts are, and whether a resumed run learns from the samples that it had.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+
+from megarl.commands.help import HelpFormatter
+from megarl.config import Config, load_config
+from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.runtime.machine import usable_gpus
+from megarl.runtime.phases import VARIABLE
+from megarl.runtime.processes import python_command, python_path
+from megarl.types import UserError
+
+KILLS = ("rank 0 update {}", "rank 0 annotate 2")  # of the run, and of the one that resumes it
+TIMED = ("time/", "speed/", "memory/", "engines/")  # metrics that differ between any two runs
+
+EXAMPLES = """\
+examples:
+  megarl prove-resume quickstart
+  megarl prove-resume my.yaml learner.world_size=4 --steps 3 --out /tmp/proof
+"""
+
+
+def main(arguments: list[str], program: str) -> None:
+    parser = argparse.ArgumentParser(
+        prog=program, description=(__doc__ or "").partition(": ")[2], epilog=EXAMPLES, formatter_class=HelpFormatter
+    )
+    parser.add_argument("config", help="as for megarl train")
+    parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value")
+    parser.add_argument("--steps", type=int, default=3, help="between two checkpoints, of which there are three")
+    parser.add_argument("--out", type=Path, default=Path("runs/prove_resume"), help="default: %(default)s")
+    options = parser.parse_intermixed_args(arguments)
+    if options.steps < 2:
+        raise UserError("--steps must be 2 or more: a run is killed in its second step behind a checkpoint")
+    if options.out.exists() or options.out.is_symlink():
+        raise UserError(f"{options.out} exists; name another folder with --out")
+    settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
+    config = load_config(options.config, settings)
+    whole, killed = options.out / "whole", options.out / "killed"
+    console = Console(highlight=False)
+    first, second = (kill.format(2 * options.steps) for kill in KILLS)
+    for folder, resume, kill in (
+        (whole, False, ""),
+        (killed, False, first),
+        (killed, True, second),
+        (killed, True, ""),
+    ):
+        console.print(f"{'resuming' if resume else 'running'} {folder}" + f", killed at {kill!r}" * bool(kill))
+        _train([options.config, *settings, f"run.dir={folder}", *["--resume"] * resume], folder, kill)
+    found = compare(config, whole, killed)
+    table = Table()
+    table.add_column(f"{3 * options.steps} steps, killed twice")
+    table.add_column("as undisturbed")
+    for name, different in found.items():
+        table.add_row(name, f"no: {different}" if different else "yes")
+    console.print(table)
+    sys.exit(any(found.values()))
+
+
+def _train(arguments: list[str], folder: Path, kill: str) -> None:
+    """Run `megarl train`, killed at `kill` if that is set. Raises UserError if it ends otherwise."""
+    folder.mkdir(parents=True, exist_ok=True)
+    log = folder.with_suffix(".log")
+    variables = os.environ | python_path() | {VARIABLE: kill}
+    with log.open("a") as file:
+        command = python_command("megarl.cli", "train", *arguments)
+        status = subprocess.run(command, env=variables, stdout=file, stderr=subprocess.STDOUT).returncode
+    if kill and status and not (folder / "checkpoints/LATEST").exists():
+        raise UserError(f"the run ended before its first checkpoint, with nothing to resume from ({log})")
+    if bool(status) != bool(kill):
+        last = next((line for line in reversed(log.read_text().splitlines()) if line.strip()), "")
+        raise UserError(f"the run ended with {status}: {last} ({log})")
+
+
+def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
+    """Return what was compared -> the first difference, if any.
+
+    With generation ahead of training, samples depend on time, and on GPUs on rounding. Then only the prompts of each
+    step are compared, and whether the resumed run learns from the samples that it had before it was killed.
+    """
+    exact = not config.schedule.max_staleness and not usable_gpus()
+    found = {}
+    results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at is not None
+    if exact or not results_choose_prompts:
+        found["prompts"] = _first(*(_samples(run, ["prompt_id", "sample"]) for run in (whole, other)))
+    if exact:
+        found["samples"] = _first(_samples(whole), _samples(other))
+        found["metrics"] = _first(_metrics(whole), _metrics(other))
+        found["weights and optimizer"] = _first(_digests(whole), _digests(other))
+    else:
+        before = {name: row for run in (other / "history").iterdir() for name, row in _samples(run).items()}
+        now = _samples(other)
+        found["samples learned from again"] = _first(before, {name: now.get(name) for name in before})
+    return found
+
+
+def _first(one: dict[Any, Any], other: dict[Any, Any]) -> str | None:
+    """Return where they first differ."""
+    if not one:
+        return "nothing was recorded"
+    return next((str(key) for key in [*one, *other] if one.get(key) != other.get(key)), None)
+
+
+def _samples(run: Path, keys: list[str] | None = None) -> dict[str, Any]:
+    rows = {
+        file.stem: [json.loads(line) for line in file.read_text().splitlines()]
+        for file in sorted((run / "samples").glob("step_*.jsonl"))
+    }
+    return {
+        f"{name}, row {i}": {key: row[key] for key in keys or row.keys() - {"by_token"}}  # the learner adds by_token
+        for name, of in rows.items()
+        for i, row in enumerate(of)
+    }
+
+
+def _metrics(run: Path) -> dict[str, Any]:
+    rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    return {
+        f"{name} of step {row['step']}": value
+        for row in rows
+        for name, value in row.items()
+        if not name.startswith(TIMED)
+    }
+
+
+def _digests(run: Path) -> dict[str, Any]:
+    """Return the digests of the last checkpoint's shards, which hold its models and optimizers."""
+    checkpoint = latest_checkpoint(run / "checkpoints")
+    assert checkpoint, "a run that has ended has one"
+    digests = json.loads((checkpoint / "files.json").read_text())
+    return {name: digest for name, digest in digests.items() if name.endswith(".distcp")}

@@ -1,0 +1,238 @@
+"""Alarms about a run: a metric that jumps, a rank that the others wait for, memory that only grows."""
+
+from __future__ import annotations
+
+import math
+import socket
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from itertools import pairwise
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Any, NamedTuple, Protocol
+
+from megarl.config import Config
+from megarl.data.batching import Update
+from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.monitoring.logger import RunLog
+from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
+from megarl.runtime.processes import memory_left
+from megarl.types import Metrics
+
+WINDOW = 30  # earlier steps that a metric is compared with
+ENOUGH = 15  # of them that must have the metric before anything counts as a jump
+FAR = 15.0  # median absolute deviations: ten standard deviations of a normal distribution
+TIMES = 2.0  # times the median: a metric that hardly varies must change by this much to count as a jump
+GRAD_NORM = "optim/grad_norm_max"
+WATCHED = {  # metric -> (the smallest change that matters, what to try)
+    "optim/loss": (0.01, "look at the step's samples, and lower optim.lr if it goes on"),
+    GRAD_NORM: (0.01, "lower optim.lr if it goes on; run.on_spike=skip passes over such updates"),
+    "policy/kl_k1": (0.01, "lower optim.lr, or raise recipe.kl_coef"),
+    "mismatch/mean": (1e-4, "see with megarl diff where engine and learner part, or correct it with recipe.mismatch"),
+}
+
+SLOW = 1.5  # times as long as the other replicas: this makes a straggler
+SLOW_SECONDS = 0.5  # seconds per step that the others must at least wait for it
+SLOW_STEPS = 10  # steps that are evaluated together; doubled after each alarm
+
+LEAK_STEPS = 15  # steps in which a leak must show, after as many at the beginning
+PARTS = 5  # number of parts of these steps; a leak goes on in each
+GROWN = 0.05  # least growth over all these steps, as a share of the memory held at first
+
+
+class Spike(RuntimeError):
+    """A metric has jumped, and run.on_spike=stop ends the run."""
+
+
+class Ranks(Protocol):
+    """The part of the learner's mesh that alarms use."""
+
+    dp_rank: int
+
+    def broadcast(self, value: Any) -> Any: ...
+
+    def collect(self, value: Any) -> list[Any] | None: ...
+
+
+class Report(NamedTuple):
+    """What one rank reports about a step."""
+
+    replica: int  # its model replica, whose ranks wait for each other in every layer and so are equally slow
+    host: str
+    seconds: float  # time spent on gradients before it needed those of other replicas
+    tokens: int  # tokens that these gradients come from
+    held: float  # GiB held by this rank and the processes it started
+    left: float  # GiB still available on its machine, or in its container
+
+
+class Alarms:
+    """Checks every step of a run for alarms; rank 0 decides for all ranks, and prints the alarms.
+
+    The steps before a resume are read from metrics.jsonl, so a resumed run decides like an uninterrupted one.
+    """
+
+    def __init__(self, config: Config, ranks: Ranks, log: RunLog, settle: Callable[[], object] = lambda: None) -> None:
+        """`settle` finishes pending work before an alarm ends the run. Collective."""
+        self._settle = settle
+        self._run, self._ranks, self._log = config.run, ranks, log
+        self._has_adapters = config.learner.lora is not None
+        self._past = deque(log.recorded(), maxlen=WINDOW)
+        self._work: list[list[Work]] = []
+        self._patience = SLOW_STEPS
+        self._held: dict[str, list[float]] = defaultdict(list)  # GiB held on each machine, one value per step
+        self._leaking: set[str] = set()  # machines whose leak has been reported
+        self.max_norm: float = ranks.broadcast(self._max_norm())
+
+    def look(self, metrics: Metrics, updates: list[Update]) -> Metrics:
+        """Return alarms/spikes, how many metrics jumped in this step. Collective. Raises Spike if that ends the run."""
+        reports = self._ranks.collect(_report(self._ranks.dp_rank, updates))
+        found = None
+        if reports is not None:
+            jumps = list(spikes(metrics, self._past))
+            self._past.append(metrics)
+            for line in [*jumps, *self._slow_ranks(reports), *self._leaks(reports)]:
+                self._log.say(f"alarm: {line}")
+            found = len(jumps), self._max_norm(), bool(jumps) and self._run.on_spike == "stop"
+        count, self.max_norm, stop = self._ranks.broadcast(found)
+        if stop:
+            self._settle()
+            raise Spike(self._ranks.broadcast(self._way_on() if reports is not None else None))
+        return {"alarms/spikes": count}
+
+    def _max_norm(self) -> float:
+        """Return the gradient norm from which on updates of the next step are skipped; infinite if none are."""
+        expected = usual(_values(GRAD_NORM, self._past), WATCHED[GRAD_NORM][0])
+        return expected[1] if expected and self._run.on_spike == "skip" else math.inf
+
+    def _way_on(self) -> str:
+        checkpoint = latest_checkpoint(Path(self._run.dir) / "checkpoints")
+        ended = "run.on_spike=stop ended the run, and nothing of this step is saved"
+        if checkpoint is None:
+            return f"{ended}; there is no checkpoint yet: begin again with other settings"
+        go_on = f"{ended}; go on from {checkpoint} with --resume run.on_spike=skip"
+        if self._has_adapters:  # megarl convert can't convert adapters alone
+            return go_on
+        return (
+            f"{go_on}, or from its model in a run with other settings: megarl convert to-hf {checkpoint} MODEL, then "
+            "model.path=MODEL"
+        )
+
+    def _slow_ranks(self, reports: list[Report]) -> Iterable[str]:
+        replicas = [
+            [rank for rank, report in enumerate(reports) if report.replica == replica]
+            for replica in range(1 + max(report.replica for report in reports))
+        ]
+        if len(replicas) == 1 or not any(report.tokens for report in reports):
+            return
+        self._work.append([(max(reports[r].seconds for r in ranks), reports[ranks[0]].tokens) for ranks in replicas])
+        if len(self._work) < self._patience:
+            return
+        found, self._work = stragglers(self._work), []
+        if found:
+            self._patience *= 2
+        for replica, times in found.items():
+            ranks = replicas[replica]
+            nodes = ", ".join(sorted({reports[rank].host for rank in ranks}))
+            who, need = ("rank", "needs") if len(ranks) == 1 else ("ranks", "need")
+            yield (
+                f"{who} {', '.join(map(str, ranks))} (node {nodes}) {need} {times:.1f} times as long as the others for "
+                "update, and all wait; look there for a hot GPU or other work, or go on without that node"
+            )
+
+    def _leaks(self, reports: list[Report]) -> Iterable[str]:
+        for host in {report.host: None for report in reports}:
+            here = [report for report in reports if report.host == host]
+            self._held[host].append(sum(report.held for report in here))
+            slope = leak(self._held[host])
+            if slope is None or host in self._leaking:
+                continue
+            self._leaking.add(host)
+            left = min(report.left for report in here)
+            yield (
+                f"this run's memory on {host} grows by {1024 * slope:.0f} MiB a step: the {left:.1f} GiB left there "
+                f"last for {left / slope:.0f} steps; touch {self._log.stop_file} before, and go on with --resume"
+            )
+
+
+def _report(replica: int, updates: list[Update]) -> Report:
+    held, left = _memory(int(time.monotonic() / MEASURE_SECONDS))
+    return Report(
+        replica,
+        socket.gethostname(),
+        seconds=sum(update.seconds for update in updates),
+        tokens=sum(len(update.share.batch.tokens) for update in updates),
+        held=held,
+        left=left,
+    )
+
+
+@lru_cache(maxsize=1)
+def _memory(period: int) -> tuple[float, float]:
+    """Return the GiB held and left, measured once per `period`: measuring looks through all processes."""
+    return resident(), memory_left() / GIB
+
+
+def spikes(metrics: Metrics, past: Iterable[Metrics]) -> Iterable[str]:
+    """Yield a line for each watched metric that is far from its values in the steps before."""
+    for name, (least, advice) in WATCHED.items():
+        before = _values(name, past)
+        expected = usual(before, least)
+        if expected and name in metrics and not expected[0] < metrics[name] < expected[1]:
+            tenths = quantiles(before, n=10)
+            yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {advice}"
+
+
+def usual(past: Sequence[float], least: float) -> tuple[float, float] | None:
+    """Return the range of normal values: the median +- the largest of `least`, TIMES the median, FAR deviations."""
+    if len(past) < ENOUGH:
+        return None
+    middle = median(past)
+    deviation = median(abs(value - middle) for value in past)
+    reach = max(least, TIMES * abs(middle), FAR * deviation)
+    return middle - reach, middle + reach
+
+
+def _values(name: str, past: Iterable[Metrics]) -> list[float]:
+    """Return the metric's finite values without zeros, which come from steps that had nothing to learn from."""
+    return [row[name] for row in past if 0 < abs(row.get(name, 0.0)) < math.inf]
+
+
+Work = tuple[float, int]  # (seconds that a replica took, tokens it took them for)
+
+
+def stragglers(steps: Sequence[Sequence[Work]]) -> dict[int, float]:
+    """Return replica -> how many times as long as the others it takes, if that is SLOW or more in most of these steps.
+
+    More tokens may take longer in total, and fewer tokens take longer each: the smaller of both factors counts.
+    """
+    found = {}
+    for replica in range(len(steps[0])):
+        times, waits = [], []
+        for step in steps:
+            seconds, tokens = step[replica]
+            others = [*step[:replica], *step[replica + 1 :]]
+            whole = median(other for other, _ in others)
+            each = median(other / max(of, 1) for other, of in others)
+            times.append(min(seconds / whole, seconds / max(tokens, 1) / each))
+            waits.append(seconds - whole)
+        if median(times) >= SLOW and median(waits) >= SLOW_SECONDS:
+            found[replica] = median(times)
+    return found
+
+
+def leak(held: Sequence[float]) -> float | None:
+    """Return the growth per step if it is steady in the last LEAK_STEPS steps or the later half of all, else None."""
+    if len(held) < 2 * LEAK_STEPS:
+        return None
+    return _growth(held[-LEAK_STEPS:]) or _growth(held[-(len(held) // 2) :])
+
+
+def _growth(held: Sequence[float]) -> float | None:
+    """Return the growth per step; None if a part has less than half its share of it: memory fills up, or fluctuates."""
+    size = len(held) // PARTS
+    levels = [median(held[i * size : (i + 1) * size]) for i in range(PARTS)]
+    share = (levels[-1] - levels[0]) / (PARTS - 1)
+    steady = min(after - before for before, after in pairwise(levels)) >= share / 2
+    return share / size if steady and levels[-1] > (1 + GROWN) * levels[0] else None

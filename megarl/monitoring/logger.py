@@ -1,0 +1,252 @@
+"""What a run records and shows: console, metrics.jsonl, TensorBoard, samples, and the times of its phases."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from megarl.config import Config, dump_config
+from megarl.data.prompts import stable_hash
+from megarl.monitoring.progress import Bars
+from megarl.run.resume import set_aside
+from megarl.runtime.files import write_whole
+from megarl.runtime.memory import give_back, gpu_used
+from megarl.runtime.phases import Watch, phase
+from megarl.runtime.records import config_name
+from megarl.runtime.versions import package_versions
+from megarl.runtime.watchdog import Watchdog
+from megarl.types import Metrics, Rollout, SampleGroup
+
+SHOWN = {
+    "reward/pass_rate": "pass {:.3f}",
+    "groups/mixed": "mixed {:.2f}",
+    "samples/kept": "kept {:.0f}",
+    "response/length": "length {:.0f}",
+    "policy/entropy": "entropy {:.3f}",
+    "optim/loss": "loss {:.4f}",
+    "optim/grad_norm": "grad {:.2f}",
+    "mismatch/mean": "mismatch {:.0e}",
+    "time/step": "{:.1f} s",
+}
+
+
+class RunLog:
+    """Records a run on rank 0; on other ranks it only measures times. Use as a context manager."""
+
+    def __init__(self, config: Config, *, leads: bool, start: int = 0) -> None:
+        self.folder = Path(config.run.dir)
+        self.console = Console(quiet=not leads, highlight=False, soft_wrap=True)
+        self.stop_file = self.folder / "STOP"
+        self._leads, self._steps = leads, config.run.steps
+        self._watchdog = Watchdog(self.folder / "logs", 60 * config.run.stall_minutes)
+        self._times: dict[str, float] = {}
+        self._gpu: dict[str, float] = {}
+        self._taken = time.perf_counter()
+        self._bars = Bars(start, config.run.steps)
+        self._live = Live(self._bars, console=self.console)
+        if not leads:
+            return
+        self._watch = Watch(self.say)
+        versions = json.dumps(package_versions(), indent=2) + "\n"
+        records = {config_name(self.folder): dump_config(config), "versions.json": versions}
+        if aside := set_aside(self.folder, start, records):
+            self.say(f"how this run came to step {start}, and what lay beyond it, is in {aside}")
+            if (aside / "versions.json").is_file() and (aside / "versions.json").read_text() != versions:
+                self.say(
+                    f"alarm: packages have changed since then, and numbers may, too: compare {aside / 'versions.json'}"
+                )
+        (self.folder / "samples").mkdir(parents=True, exist_ok=True)
+        for name, text in records.items():
+            write_whole(self.folder / name, text)
+        self._metrics = (self.folder / "metrics.jsonl").open("a")
+        from torch.utils.tensorboard import SummaryWriter
+
+        self._board = SummaryWriter(str(self.folder / "tensorboard"), purge_step=start + 1)
+        self._wandb = None
+        if config.run.wandb_project:
+            import wandb
+
+            token = self.folder / "wandb_id"  # so that a resumed run goes on there too, but not a copy of its folder
+            if not token.is_file():
+                token.write_text(secrets.token_hex(8))
+            self._wandb = wandb.init(
+                project=config.run.wandb_project,
+                name=self.folder.name,
+                id=f"{stable_hash(token.read_text(), str(self.folder.resolve())):x}",
+                resume="allow",
+                dir=self.folder,
+                config=config.model_dump(),
+            )
+            self._wandb.define_metric("*", step_metric="step")  # its own count of steps can't go back to a checkpoint
+        self._exporter = None
+        if config.run.prometheus_port:
+            from megarl.monitoring.prometheus import Exporter
+
+            self._exporter = Exporter(config.run.prometheus_port, config.run.prometheus_address)
+        if self.console.is_interactive:
+            self._live.start()
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether there is a file STOP in the run folder."""
+        return self.stop_file.exists()
+
+    @contextmanager
+    def phase(self, name: str, total: int | None = None) -> Iterator[Callable[[int], None]]:
+        """Time a phase of the step, then give back its memory. Yields a function that takes how many of `total` are
+        done."""
+        with phase(name, total) as running:
+            yield running.advance
+            give_back()
+        self._bars.end_phase(running)
+        if (used := gpu_used()) is not None:
+            self._gpu[name] = used
+        self.add_time(name, running.seconds)
+
+    def add_time(self, name: str, seconds: float) -> None:
+        """Add to the recorded time of a phase, or of a part of one."""
+        self._times[name] = self._times.get(name, 0.0) + seconds
+
+    def take_times(self) -> Metrics:
+        """Return the seconds of each phase since the last call as time/<phase>, and all time since then as time/step.
+
+        On a GPU also memory/gpu_<phase>: the GiB of this rank's GPU that all processes held at the end of the phase.
+        """
+        times = {f"time/{name}": seconds for name, seconds in self._times.items()}
+        times |= {f"memory/gpu_{name}": gib for name, gib in self._gpu.items()}
+        self._times.clear()
+        self._gpu.clear()
+        now = time.perf_counter()
+        elapsed, self._taken = now - self._taken, now
+        return {**times, "time/step": elapsed}
+
+    def step(self, step: int, metrics: Metrics, rollout: Rollout | None = None) -> None:
+        """Record the metrics and samples of step number `step` (from 1; 0 is the evaluation before training)."""
+        if not self._leads:
+            return
+        self._metrics.write(json.dumps({"step": step, **metrics}) + "\n")
+        self._metrics.flush()
+        os.fsync(self._metrics.fileno())  # before the checkpoint that relies on it
+        self._publish(step, metrics)
+        if rollout:
+            self.samples(f"step_{step:06d}", [*rollout.groups, *rollout.replaced])
+        if step and self._live.is_started:
+            self._bars.end_step(step, metrics["time/step"], in_short(metrics))
+        elif step:
+            self.console.print(f"step {step}/{self._steps}  {in_short(metrics)}")
+
+    def amend(self, step: int, metrics: Metrics) -> None:
+        """Add metrics to the record of a step that an earlier process has run."""
+        if not self._leads:
+            return
+        rows = [row | metrics if row["step"] == step else row for row in self.recorded()]
+        self._metrics.close()
+        write_whole(self.folder / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in rows))
+        self._metrics = (self.folder / "metrics.jsonl").open("a")
+        self._publish(step, metrics)
+
+    def _publish(self, step: int, metrics: Metrics) -> None:
+        for name, value in metrics.items():
+            self._board.add_scalar(name, value, step)
+        if self._wandb:
+            self._wandb.log({"step": step, **metrics})
+        if self._exporter:
+            self._exporter.update(step, metrics)
+
+    def recorded(self) -> list[Metrics]:
+        """Return the metrics of all recorded steps, including those before a resume; empty on ranks other than 0."""
+        rows = (self.folder / "metrics.jsonl").read_text().splitlines() if self._leads else []
+        return [json.loads(row) for row in rows]
+
+    def total(self, name: str) -> float:
+        """Return the sum of a metric over all recorded steps."""
+        return sum(row.get(name, 0.0) for row in self.recorded())
+
+    def samples(self, name: str, groups: list[SampleGroup]) -> None:
+        """Write every sample to samples/<name>.jsonl, as one JSON line each."""
+        if not self._leads:
+            return
+        with (self.folder / "samples" / f"{name}.jsonl").open("w") as file:
+            for group in groups:
+                for sample in [*group.drawn, *([group.greedy] if group.greedy else [])]:
+                    row = {
+                        "set": group.prompt.source,
+                        "prompt_id": group.prompt.id,
+                        "sample": "greedy" if sample is group.greedy else sample.index,
+                        "prompt": group.prompt.text,
+                        "response": sample.text,
+                        "answer": group.prompt.answer,
+                        "extracted": sample.extracted,
+                        "status": sample.status,
+                        "reward": sample.reward,
+                        **({"parts": sample.parts} if sample.parts else {}),
+                        "finish_reason": sample.finish_reason,
+                        "tokens": len(sample.response_ids),
+                        "weight_versions": [int(sample.weight_versions[i]) for i in (0, -1)],
+                        **({"by_token": sample.by_token} if sample.by_token else {}),
+                    }
+                    file.write(json.dumps(row) + "\n")
+
+    def say(self, text: str) -> None:
+        self.console.print(text, markup=False)
+
+    def show(self, renderable: Any) -> None:
+        """Print the last thing of a run, below the progress bars."""
+        self._live.stop()
+        self.console.print(renderable)
+
+    def __enter__(self) -> RunLog:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._watchdog.close()
+        self._live.stop()
+        if self._leads:
+            self._watch.close()
+            self._metrics.close()
+            self._board.close()
+            if self._wandb:
+                self._wandb.finish()
+            if self._exporter:
+                self._exporter.close()
+
+
+def in_short(metrics: Metrics) -> str:
+    return "  ".join(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)
+
+
+def summary(config: Config, before: Metrics, after: Metrics, samples: float, seconds: float, since: int) -> Table:
+    """Return what a run prints last: held-out results before and after, samples, and the time since step `since`."""
+    title = Text(f"{config.recipe.name} on {' and '.join(config.data.train_shares)}")  # a file pattern's [ isn't markup
+    table = Table(title=title, title_justify="left")
+    table.add_column("")
+    table.add_column("before", justify="right")
+    table.add_column("after", justify="right", overflow="fold")
+    k = config.eval.samples_per_prompt
+    for name in (f"avg@{k}", f"pass@{k}"):
+        if f"eval/{name}" in before.keys() & after.keys():
+            table.add_row(
+                f"{name} on {before['eval/prompts']:.0f} held-out prompts",
+                *(f"{m[f'eval/{name}']:.3f}" for m in (before, after)),
+            )
+    if before and after:
+        table.add_row("response tokens", *(f"{m['eval/response_length']:.1f}" for m in (before, after)))
+        table.add_section()
+    table.add_row("steps", "", str(config.run.steps))
+    table.add_row("samples", "", f"{samples:,.0f}")
+    what = f"wall time since step {since}" if since else "wall time"
+    minutes, rest = divmod(round(seconds), 60)
+    table.add_row(what, "", f"{minutes} min {rest} s")
+    table.add_row("run folder", "", Text(config.run.dir))
+    return table

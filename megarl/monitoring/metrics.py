@@ -1,0 +1,178 @@
+"""Metrics of a step's samples and updates."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+
+import numpy as np
+import torch
+
+from megarl.algorithms.loss import clipped_tokens, kl_estimate
+from megarl.algorithms.mismatch import sequence_mean
+from megarl.algorithms.recipe import Recipe
+from megarl.algorithms.reductions import Ranks, Sums
+from megarl.config.evaluation_sets import set_name
+from megarl.data.batching import Plan, Update
+from megarl.monitoring.pass_at_k import pass_at_k
+from megarl.rewards.alarm import is_alarming
+from megarl.types import Metrics, RewardStatus, Rollout, SampleGroup
+
+
+def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
+    """Return rewards, groups, lengths and staleness of all samples, backfill included, and how many the recipe kept."""
+    groups = [*rollout.groups, *rollout.replaced]
+    samples = [sample for group in groups for sample in group.drawn]
+    right = np.array([np.mean([sample.correct for sample in group.drawn]) for group in groups])
+    statuses = Counter(sample.status for sample in samples)
+    greedy = [group.greedy for group in groups if group.greedy]
+    staleness = step - np.concatenate([sample.weight_versions for sample in rollout.samples])
+    logprobs = np.concatenate([sample.rollout_logprobs for sample in samples])
+    own_tokens = sum(sample.own_tokens for sample in samples)
+    sources = sorted({group.prompt.source for group in groups})
+    names = [set_name(source) for source in sources]
+    names = names if len(set(names)) == len(names) else sources
+    of_sources = {
+        f"reward/pass_rate/{name}": float(np.mean(right[[g.prompt.source == source for g in groups]]))
+        for name, source in zip(names, sources, strict=True)
+        if len(sources) > 1
+    }
+    parts = {name for sample in samples for name in sample.parts}
+    of_parts = {  # means over the responses that the part has judged
+        f"reward/part/{name.replace(':', '.')}": float(np.mean([s.parts[name] for s in samples if name in s.parts]))
+        for name in sorted(parts)
+    }
+    return {
+        "reward/mean": float(np.mean([sample.reward for sample in samples if sample.status.is_verdict] or [0.0])),
+        "reward/pass_rate": float(np.mean(right)),  # over prompts, however many samples adaptive rounds drew for each
+        **of_sources,
+        **of_parts,
+        "groups/all_correct": float(np.mean(right == 1)),
+        "groups/all_wrong": float(np.mean(right == 0)),
+        "groups/mixed": float(np.mean((right > 0) & (right < 1))),
+        "samples/generated": len(samples) + len(greedy),
+        "tokens/generated": own_tokens + sum(sample.own_tokens for sample in greedy),
+        "samples/kept": int((plan.responses > 0).sum()),
+        "samples/rejected": int((plan.responses == 0).sum()),  # because of the mismatch of their log-probs
+        "tokens/kept": int(plan.responses.sum()),
+        "tokens/pass": plan.tokens,  # through the model in one pass over all that has a gradient, prompts included
+        "response/length": float(np.mean([len(sample.response_ids) for sample in samples])),
+        "response/turns": float(np.mean([sample.turns for sample in samples])),
+        # Estimated from the sampling policy's own log-probs; those of an environment's tokens are 0.
+        "response/entropy": float(-logprobs.sum() / max(own_tokens, 1)),
+        "response/truncated": float(np.mean([sample.truncated for sample in samples])),
+        **{f"reward/{status}": statuses[status] / len(samples) for status in RewardStatus},
+        "reward/alarm": float(is_alarming(statuses)),
+        "staleness/mean": float(staleness.mean()),  # weight versions that a token's sampler was behind
+        "staleness/max": int(staleness.max()),
+        "engines/restarts": rollout.restarts,
+        **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
+    }
+
+
+def update_metrics(
+    recipe: Recipe, updates: list[Update], ranks: Ranks | None = None, max_norm: float = math.inf
+) -> Metrics:
+    """Return entropy, KL, ratios and gradient norms of a step's updates. Collective.
+
+    Policy values are those before each update. updates/refused counts updates that changed no weights: their gradient
+    norm wasn't finite, or not below `max_norm`. If all samples of a step were filtered out, there is no update: the
+    step counts as skipped and changes no weights.
+    """
+    if not updates:
+        return {"updates/count": 0, "updates/skipped": 1}
+    sums = Sums(ranks)
+    for update in updates:
+        _add_update(sums, recipe, update)
+    sums.reduce()
+    metrics: Metrics = {
+        "updates/count": len(updates),
+        "updates/skipped": 0,
+        "updates/refused": sum(not update.grad_norm < max_norm for update in updates),
+        "optim/lr": updates[-1].lr,
+    }
+    for name in ("loss", "grad_norm"):
+        if finite := [value for update in updates if math.isfinite(value := getattr(update, name))]:
+            metrics[f"optim/{name}"] = float(np.mean(finite))
+    if norms := [norm for update in updates if math.isfinite(norm := update.grad_norm)]:
+        metrics["optim/grad_norm_max"] = max(norms)
+    if "ratio" in sums:
+        metrics["ratio/mean"], metrics["ratio/max"] = sums.mean("ratio"), sums.max("ratio")
+    if recipe.needs_critic:
+        for name in ("value_loss", "value_grad_norm"):
+            metrics[f"critic/{name}"] = float(np.mean([getattr(update, name) for update in updates]))
+        spread = sums.variance("returns")  # if all returns agree, there is nothing to explain
+        explained = 1 - sums.variance("residuals") / spread if spread > 0 else 0.0
+        metrics["critic/explained_variance"] = explained
+    if recipe.kl_target:
+        metrics["policy/kl_coef"] = recipe.kl_coef
+    if "entropy" in sums:
+        metrics["policy/entropy"] = sums.mean("entropy")
+    if loads := [update.expert_load for update in updates if update.expert_load is not None]:
+        load = torch.stack(loads).sum(0)
+        metrics["experts/busiest"] = float((load.amax(1) / load.mean(1)).mean())  # 1 if all get equally many tokens
+        metrics["experts/idle"] = float((load == 0).double().mean())
+    for name in ("ratio/clipped_low", "ratio/clipped_high", "policy/kl_k1", "policy/kl_k3", "mismatch/correction"):
+        if name in sums:
+            metrics[name] = sums.mean(name)
+    return metrics
+
+
+def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
+    batch = update.share.batch
+    response = (batch.mask > 0).nonzero().flatten()
+    old = update.logprobs if batch.old_logprobs is None else batch.old_logprobs
+    sums.add("entropy", update.entropy[response])
+    if recipe.off_policy_fields:
+        log_ratio = torch.where(batch.mask > 0, update.logprobs - old, 0.0)
+        if recipe.ratio.startswith("sequence"):
+            log_ratio = sequence_mean(log_ratio, batch.mask, batch.sequence_of_token)
+        sums.add("ratio", log_ratio[response].exp())
+        if recipe.clip not in ("none", "sapo"):  # sapo's gate has no edge to count tokens beyond
+            given = (update.logprobs, old, batch.advantages, batch.mask, batch.sequence_of_token)
+            for name, clipped in zip(("low", "high"), clipped_tokens(recipe, *given), strict=True):
+                sums.add(f"ratio/clipped_{name}", clipped[response])
+    if batch.ref_logprobs is not None:
+        for estimator in ("k1", "k3"):
+            kl = kl_estimate(estimator, update.logprobs[response].double(), batch.ref_logprobs[response].double())
+            sums.add(f"policy/kl_{estimator}", kl)
+    if recipe.needs_critic:
+        assert batch.returns is not None and batch.values is not None
+        returns, values = batch.returns[response].double(), batch.values[response].double()
+        sums.add("returns", returns)
+        sums.add("residuals", returns - values)
+    if recipe.corrects_mismatch and batch.correction is not None:
+        sums.add("mismatch/correction", batch.correction[response])
+
+
+def evaluation_metrics(groups: list[SampleGroup]) -> Metrics:
+    """Return avg@k and pass@k over the problems, with k samples each; for several sets also those of each set.
+
+    The values over several sets are means over the sets. A sample without a verdict counts as not right;
+    `eval/undecided` is the share of such samples.
+    """
+    sets: dict[str, list[SampleGroup]] = {}
+    for group in groups:
+        sets.setdefault(group.prompt.source, []).append(group)
+    of_sets = {name: _set_metrics(members) for name, members in sets.items()}
+    metrics = {
+        f"eval/{name}": (sum if name == "prompts" else np.mean)([values[name] for values in of_sets.values()])
+        for name in next(iter(of_sets.values()))
+    }
+    if len(sets) > 1:
+        metrics |= {f"eval/{s}/{name}": value for s, values in of_sets.items() for name, value in values.items()}
+    return {name: value if isinstance(value, int) else float(value) for name, value in metrics.items()}
+
+
+def _set_metrics(groups: list[SampleGroup]) -> Metrics:
+    k = len(groups[0].samples)
+    correct = [sum(sample.correct for sample in group.samples) for group in groups]
+    samples = [sample for group in groups for sample in group.samples]
+    return {
+        f"avg@{k}": float(pass_at_k(correct, k, 1).mean()),
+        f"pass@{k}": float(pass_at_k(correct, k, k).mean()),
+        "prompts": len(groups),
+        "response_length": float(np.mean([len(s.response_ids) for s in samples])),
+        "truncated": float(np.mean([s.truncated for s in samples])),
+        "undecided": float(np.mean([not s.status.is_verdict for s in samples])),
+    }

@@ -1,0 +1,55 @@
+"""Traces of some steps, for Perfetto: what each rank and engine does when, and on a GPU what holds its memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from megarl.config import Config
+from megarl.runtime import phases
+
+FOLDER = "profile"
+MOST_ALLOCATIONS = 1_000_000  # allocations of GPU memory that are remembered
+
+
+class Profiler:
+    """Records the steps that run.profile_steps names, if any."""
+
+    def __init__(self, config: Config, rank: int, tell_engines: Callable[[bool], object]) -> None:
+        self._steps, self._folder, self._rank = config.run.profile_steps, Path(config.run.dir) / FOLDER, rank
+        self._tell_engines = tell_engines
+        self._trace: Any = None
+
+    def begin(self, step: int) -> None:
+        """Start or stop recording, as step number `step` (from 1) requires."""
+        if self._steps and self._steps[0] <= step <= self._steps[-1]:
+            self._trace = self._trace or self._start()
+        else:
+            self.end()
+
+    def end(self) -> None:
+        """Write what was recorded, if anything was."""
+        if self._trace is None:
+            return
+        self._trace.stop()
+        phases.mark = nullcontext
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self._trace.export_chrome_trace(str(self._folder / f"rank_{self._rank}.json.gz"))
+        self._trace = None
+        if torch.cuda.is_available():
+            torch.cuda.memory._dump_snapshot(str(self._folder / f"memory_{self._rank}.pickle"))
+            torch.cuda.memory._record_memory_history(enabled=None)
+        self._tell_engines(False)
+
+    def _start(self) -> Any:
+        self._tell_engines(True)
+        if torch.cuda.is_available():
+            torch.cuda.memory._record_memory_history(max_entries=MOST_ALLOCATIONS)
+        phases.mark = torch.profiler.record_function
+        trace = torch.profiler.profile(record_shapes=True)
+        trace.start()
+        return trace

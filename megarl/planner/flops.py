@@ -1,0 +1,93 @@
+"""How fast updates run: their floating-point operations, and the share of the GPUs' peak that these are (MFU)."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from megarl.data.batching import Share, Update
+from megarl.models.family import Architecture
+from megarl.planner.memory import parameters
+from megarl.types import Metrics
+
+if TYPE_CHECKING:
+    from megarl.learner.learner import Learner
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """A GPU's data sheet."""
+
+    gib: float  # as CUDA reports it
+    flops: float  # dense bf16 operations per second
+    memory: float  # bytes per second
+    link: float  # bytes per second to the other GPUs of its node, one way
+    own_layers: bool = False  # uses megarl's layers: Transformer Engine's need flash-attn there
+
+
+GPUS = {
+    "a100": Gpu(79.2, 312e12, 2.04e12, 300e9, own_layers=True),
+    "a100-40gb": Gpu(39.4, 312e12, 1.56e12, 300e9, own_layers=True),
+    "rtx4090": Gpu(23.5, 165e12, 1.01e12, 25e9, own_layers=True),
+    "h100": Gpu(79.1, 989e12, 3.35e12, 450e9),
+    "h200": Gpu(139.8, 989e12, 4.8e12, 450e9),
+    "b200": Gpu(178.3, 2250e12, 8.0e12, 900e9),
+}
+
+
+def gpu_named(name: str) -> Gpu | None:
+    """Return the data sheet of a GPU by CUDA's name for it; None if it is unknown, or a card that may be slower."""
+    words = re.split(r"[ -]", name.lower().replace("rtx ", "rtx"))
+    if {"pcie", "nvl", "mig", "laptop"} & set(words):
+        return None
+    return next((GPUS[word] for word in words if word in GPUS), None)
+
+
+def speed_metrics(learner: Learner, updates: list[Update], seconds: float) -> Metrics:
+    """Return speed/tflops, the TFLOP/s of a rank in updates that took `seconds`, and on known GPUs speed/mfu, their
+    share of the dense bf16 peak. Collective."""
+    if not updates:
+        return {}
+    mesh, frozen, critic = learner.mesh, bool(learner.config.learner.lora), bool(learner.critic)
+    own = sum(update_flop(learner.arch, update.share, frozen, critic) for update in updates) if mesh.reports else 0.0
+    flops = float(mesh.sum(torch.tensor([own], dtype=torch.float64))) / mesh.world_size / seconds
+    gpu = gpu_named(torch.cuda.get_device_name(mesh.device)) if mesh.device.type == "cuda" else None
+    return {"speed/tflops": flops / 1e12} | ({"speed/mfu": flops / gpu.flops} if gpu else {})
+
+
+def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: bool = False) -> float:
+    """Return the operations that learning from a share needs, forward and backward.
+
+    Counts products with weights, causal attention, and the output layer for response tokens; a shared prompt counts
+    once. Padding, recomputation and adapters don't count. `frozen`: the weights need no gradient, as under LoRA.
+    """
+    run = [i for sequences in share.micro_batches for i in sequences]  # rejected sequences are in none
+    lengths, repeated = share.batch.lengths[run] - 1, _repeated(share)[run]  # a sequence's last token is no input
+    head = arch.vocab_size * arch.hidden_size
+    layers = (parameters(arch).active - head) * float((lengths - repeated).sum())
+    windowed = sum(arch.windowed)
+    pairs = (arch.num_layers - windowed) * (_pairs(lengths) - _pairs(repeated))
+    pairs += windowed * (_pairs(lengths, arch.window) - _pairs(repeated, arch.window))
+    attention = 2 * pairs * arch.num_attention_heads * arch.head_dim  # with keys, and with values
+    passes, models = 2 if frozen else 3, 2 if critic else 1
+    return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(share.batch.mask.sum()))
+
+
+def _repeated(share: Share) -> Tensor:
+    """Return i64[S]: the tokens of each sequence that an earlier one of its micro-batch has computed for it."""
+    if not share.share_prompts:
+        return torch.zeros_like(share.batch.lengths)
+    repeated, prompts = share.batch.prompt_lengths - 1, share.batch.prompt_index.tolist()
+    for sequences in share.micro_batches:
+        repeated[list({prompts[i]: i for i in reversed(sequences)}.values())] = 0
+    return repeated
+
+
+def _pairs(lengths: Tensor, window: int | None = None) -> float:
+    """Count the pairs of a token and one that it sees, in sequences of these lengths."""
+    seen = lengths if window is None else lengths.clamp(max=window)
+    return float((seen * (seen + 1) // 2 + (lengths - seen) * seen).sum())

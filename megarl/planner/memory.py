@@ -1,0 +1,258 @@
+"""GPU memory that learner and engines take, by plain arithmetic.
+
+`check_budget` refuses what can't work, counting only weights, gradients and moments. `of_update` and `of_rollout` add
+estimates of activations and of NCCL's buffers, for `megarl plan` and for warnings.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import cache
+
+from megarl.config import Config
+from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
+from megarl.models.weights import hf_names, hf_shape, weight_table
+from megarl.planner.activations import TILE as TILE
+from megarl.planner.activations import activation_numbers as activation_numbers
+from megarl.planner.activations import activations as activations
+from megarl.planner.activations import critical_stages, has_local_layers, stage_layers
+from megarl.runtime.memory import GIB
+from megarl.types import UserError
+
+NODE = 8  # GPUs per node
+PROCESS_GIB = 0.5  # GPU memory that CUDA takes for each process; a lower bound
+SLEEPING_GIB = 1.5  # GPU memory that an engine keeps while the learner works
+RESERVE = 0.06  # share of a GPU that allocators lose
+SPARE_GIB = 2.0  # left free while engines generate, when the learner's allocator has returned its cache
+COMMUNICATOR_GIB = 1.0  # of each NCCL communicator; reports from A100s and H100s range from 0.5 to 1.6
+PAIR_GIB = 0.05  # of a communicator that only sends from one rank to another; assumed
+CUBLAS_GIB = 1 / 32  # a workspace of Transformer Engine's; grouped GEMMs have one more for each of four streams
+KEPT = {"none": 3, "optimizer": 1, "all": 0}  # learner.offload -> how many of (weights, gradients, moments) stay
+
+
+@dataclass(frozen=True)
+class Budget:
+    """The memory of one GPU in GiB, and what each use takes of it."""
+
+    total: float
+    weights: float  # of the learner, including the reference model
+    gradients: float
+    moments: float  # of Adam; in lower precision also the float32 copy of the weights
+    engine: float  # what one engine claims
+    engine_weights: float
+    engines: int  # number of engines on this GPU
+    longest: float = 0.0  # the KV cache of one sequence of full length, without which vLLM doesn't start
+    activations: float = 0.0  # of an update, including the tiles of the output layer
+    fp8: float = 0.0  # FP8 copies of the layers' weights and of their transposes, freed while the learner rests
+    workspace: float = 0.0  # Transformer Engine's: for cuBLAS, and a placeholder gradient for each shape of weight
+    nccl: float = 0.0  # buffers of the learner's communicators, outside of torch's allocator
+    host_optimizer: float = 0.0  # not on the GPU: what learner.optimizer_cpu_offload keeps in host memory
+
+    @property
+    def learner(self) -> float:
+        """What the learner takes, without activations."""
+        return self.weights + self.gradients + self.moments + self.fp8 + self.workspace
+
+    def resting(self, offload: str) -> float:
+        """Return what the learner keeps on the GPU while it lends out the parts that `offload` names."""
+        return sum((self.weights, self.gradients, self.moments)[: KEPT[offload]]) + self.workspace
+
+
+@dataclass(frozen=True)
+class Parameters:
+    """Numbers of parameters of a model."""
+
+    all: float
+    experts: float
+    active: float  # multiplied with each token: not the embedding, which is looked up, nor the experts passed over
+
+
+@cache
+def parameters(arch: Architecture) -> Parameters:
+    numbers = {name: math.prod(hf_shape(name, arch)) for name in hf_names(arch)}
+    total, experts = sum(numbers.values()), sum(n for name, n in numbers.items() if ".experts." in name)
+    idle = experts * (1 - arch.experts.per_token / arch.experts.count) if arch.experts else 0
+    looked_up = 0 if arch.tied_embeddings else numbers["model.embed_tokens.weight"]
+    return Parameters(total, experts, total - idle - looked_up)
+
+
+def of_stage(arch: Architecture, layers: list[int], stage: int) -> Parameters:
+    """Count the parameters of one of the pipeline stages that have so many layers. The first also has the embedding and
+    the last the output layer, which is as large."""
+    count = parameters(arch)
+    if len(layers) == 1:
+        return count
+    share, outside = layers[stage] / arch.num_layers, arch.vocab_size * arch.hidden_size
+    own = share * _in_layers(arch) + outside * (stage in (0, len(layers) - 1))
+    return Parameters(own, share * count.experts, count.active)
+
+
+def of_fullest_stage(arch: Architecture, stages: int) -> Parameters:
+    """Count the parameters of the largest pipeline stage."""
+    layers = layers_of_stages(arch.num_layers, stages)
+    return max((of_stage(arch, layers, stage) for stage in range(stages)), key=lambda count: count.all)
+
+
+def _in_layers(arch: Architecture) -> float:
+    return parameters(arch).all - arch.vocab_size * arch.hidden_size * (1 if arch.tied_embeddings else 2)
+
+
+def budget(config: Config, arch: Architecture, ranks: int, gpus: int, total: float, own_layers: bool = False) -> Budget:
+    """Return the budget of the fullest of `gpus` GPUs of `total` GiB, which `ranks` ranks and the engines share.
+    `own_layers`: the learner uses megarl's layers instead of Transformer Engine's.
+
+    It is that of the stage with the largest state, with as many activations as make it the highest peak of any stage.
+    """
+    stages = _stage_budgets(config, arch, ranks, gpus, total, own_layers)
+    largest = max(stages, key=lambda of: of.learner)
+    return replace(largest, activations=max(of.learner - largest.learner + of.activations for of in stages))
+
+
+def _stage_budgets(
+    config: Config, arch: Architecture, ranks: int, gpus: int, total: float, own_layers: bool = False
+) -> list[Budget]:
+    """Return the budget of a GPU of each pipeline stage that may need most."""
+    learner, rollout, recipe = config.learner, config.rollout, config.recipe
+    count, tp = parameters(arch), learner.tensor_model_parallel_size
+    width, layers = 4 if config.model.precision == "fp32" else 2, stage_layers(config, arch)
+    models = 2 if recipe.needs_critic else 1
+    trained = float(models)
+    if lora := learner.lora:
+        trained *= adapter_parameters(arch, lora.rank, tuple(lora.targets)) / count.all
+    reference = arch if (recipe.needs_reference or config.run.track_kl) and not lora else None
+    if config.model.reference:
+        reference = architecture(read_hf_config(config.model.reference))
+    workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)
+    nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # one carries weights to other nodes
+    nccl += PAIR_GIB * _remote_senders(config, ranks)
+
+    def of_rank(of_ranks: Parameters) -> float:
+        experts = of_ranks.experts / learner.expert_model_parallel_size / learner.expert_tp_size
+        return ((of_ranks.all - of_ranks.experts) / tp + experts) / GIB
+
+    def budget_of(stage: int) -> Budget:
+        own, share = of_stage(arch, layers, stage), layers[stage] / arch.num_layers
+        frozen = of_rank(of_stage(reference, stage_layers(config, reference), stage)) if reference else 0.0
+        shard = trained * own.all / (ranks // len(layers)) / GIB  # the optimizer is sharded over the stage's ranks
+        cast = of_rank(replace(own, all=share * _in_layers(arch))) * (config.model.precision == "fp8")
+        return Budget(
+            total=total,
+            weights=width * (models * of_rank(own) + frozen),
+            gradients=4 * of_rank(own) * trained,
+            moments=shard * _optimizer_bytes(config) * (not learner.optimizer_cpu_offload),
+            engine=config.engine_share * total,
+            engine_weights=count.all * width / rollout.tensor_parallel_size / GIB,
+            engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
+            longest=cached_per_token(config, arch) * config.max_sequence_tokens / GIB,
+            activations=activations(config, arch, own_layers=own_layers, stage=stage) / GIB,
+            fp8=2 * models * cast,  # a reference's copies are freed before the update, and have no transposes
+            workspace=workspace,
+            nccl=nccl,
+            host_optimizer=shard * 16 * learner.optimizer_cpu_offload,  # master weights, moments and gradients
+        )
+
+    return [budget_of(stage) for stage in critical_stages(config, arch)]
+
+
+def _optimizer_bytes(config: Config) -> int:
+    """Return the bytes of optimizer state per parameter: two moments and, in lower precision, the master weight."""
+    if config.model.precision == "fp32":
+        return 8
+    if not config.learner.precision_aware_optimizer:
+        return 12
+    dtypes = [str(config.learner.megatron_optimizer.get(f"{moment}_dtype")) for moment in ("exp_avg", "exp_avg_sq")]
+    return 2 + sum(2 if dtype.endswith("16") else 4 for dtype in dtypes)
+
+
+def _workspace(config: Config, arch: Architecture) -> float:
+    """Return the GiB that Transformer Engine never frees. Its placeholder gradients are one layer in bf16."""
+    layer = (_in_layers(arch) - parameters(arch).experts) / arch.num_layers / config.learner.tensor_model_parallel_size
+    return CUBLAS_GIB * (5 if arch.experts else 1) + 2 * layer / GIB * (config.learner.lora is None)
+
+
+def communicators(config: Config, arch: Architecture, ranks: int) -> int:
+    """Count the NCCL groups of more than one rank that a rank uses in a step; each has buffers of its own."""
+    learner = config.learner
+    tp, pp = learner.tensor_model_parallel_size, learner.pipeline_model_parallel_size
+    sizes = [ranks, ranks]  # all ranks; the gradient's norm
+    sizes += [tp, pp, pp * arch.tied_embeddings, learner.context_parallel_size, ranks // (tp * pp)]
+    if arch.experts:
+        ep, etp = learner.expert_model_parallel_size, learner.expert_tp_size
+        sizes += [ep, etp, ep * etp, ranks // (ep * etp * pp)]
+    return sum(size > 1 for size in sizes)
+
+
+def _remote_senders(config: Config, ranks: int) -> int:
+    """Count the ranks that send rank 0, in a weight sync, parts of the model of which its node has no copy."""
+    learner = config.learner
+    stages, ep = learner.pipeline_model_parallel_size, learner.expert_model_parallel_size
+    near_stages = min(math.ceil(NODE / (ranks // stages)), stages)
+    dense = learner.expert_tp_size != learner.tensor_model_parallel_size  # then other groups hold the dense layers
+    return stages * (ep + dense) - near_stages * (min(math.ceil(NODE / learner.expert_tp_size), ep) + dense)
+
+
+def cached_per_token(config: Config, arch: Architecture) -> float:
+    """Bytes of keys and values on each GPU of an engine, of the layers that see the whole sequence."""
+    heads = max(arch.num_query_groups / config.rollout.tensor_parallel_size, 1)
+    width = 4 if config.model.precision == "fp32" else 2
+    return 2 * (arch.num_layers - sum(arch.windowed)) * heads * arch.head_dim * width
+
+
+@cache
+def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) -> int:
+    """Count the parameters of the adapters (A and B) of all layers that have them."""
+    weights = [
+        row for row in weight_table(arch) if row.megatron.endswith(".weight") and ".experts." not in row.megatron
+    ]
+    layers = [row for row in weights if row.megatron.split(".")[-2] in targets]
+    shapes = [[hf_shape(name, arch) for name in layer.hf] for layer in layers]
+    return sum(rank * (shape[0][1] + sum(rows for rows, _ in shape)) for shape in shapes)
+
+
+def of_update(config: Config, of: Budget) -> float:
+    """Return the GiB of a GPU that an update takes, with estimated activations and NCCL buffers."""
+    beside = SLEEPING_GIB if config.engines_sleep else of.engine
+    return of.learner + of.activations + of.nccl + beside + 2 * PROCESS_GIB
+
+
+def of_rollout(config: Config, of: Budget) -> float:
+    """Return the GiB of a GPU that are taken while engines generate, with estimated NCCL buffers.
+
+    Engines size their KV cache before the learner exists, and its communicators appear during the first step: if this
+    is too much, the engines fail to wake after that step.
+    """
+    resting = of.resting(config.learner.offload) if config.engines_sleep else of.learner
+    return resting + of.nccl + of.engine * of.engines + PROCESS_GIB * (1 + of.engines)
+
+
+def check_budget(config: Config, of: Budget) -> None:
+    """Raise UserError if colocated engines and learner can't share this GPU; the message shows the sum."""
+    resting = of.resting(config.learner.offload) if config.engines_sleep else of.learner
+    engines = of.engine * of.engines
+    processes = PROCESS_GIB * (1 + of.engines)
+    share = f"rollout.gpu_memory_utilization={config.engine_share:g}"
+    if of.engine_weights + of.longest > of.engine:
+        raise UserError(
+            f"{share} gives an engine {of.engine:.1f} GiB of a GPU, but its weights take {of.engine_weights:.1f} and "
+            f"the KV cache of the longest response {of.longest:.1f}; raise it, or rollout.tensor_parallel_size"
+        )
+    weights = of.engine_weights * of.engines  # stay on the GPU once updated, unless the learner needs its memory back
+    if max(of.learner, (of.weights if config.lends_memory else resting) + weights) + processes > of.total:
+        lends = config.engines_sleep and not config.lends_memory and of.learner + processes < of.total
+        more = ", or use learner.offload=optimizer" * lends
+        more += ", or train adapters (learner.lora.rank=32 optim.lr=1e-4)" * (config.learner.lora is None)
+        copies = f", fp8 copies of the weights ({of.fp8:.1f})" if of.fp8 else ""
+        raise UserError(
+            f"the learner's weights ({of.weights:.1f} GiB), gradients ({of.gradients:.1f}) and moments "
+            f"({of.moments:.1f}){copies} and the weights of {of.engines} engine(s) ({weights:.1f}) don't fit a GPU of "
+            f"{of.total:.1f} GiB; raise learner.tensor_model_parallel_size or pipeline_model_parallel_size{more}"
+        )
+    if resting + engines + processes > of.total:
+        more = "" if config.learner.offload == "all" or not config.engines_sleep else "learner.offload=all, "
+        more = f"{'fewer rollout.engines, ' if of.engines > 1 else ''}{more}"
+        raise UserError(
+            f"{share} for {of.engines} engine(s) takes {engines:.1f} GiB of a GPU of {of.total:.1f} beside the "
+            f"learner's {resting:.1f}, and each process {PROCESS_GIB:g}; lower it, or use {more}more ranks to spread "
+            "the learner over, or rollout.placement=disaggregated"
+        )

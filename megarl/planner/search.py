@@ -1,0 +1,247 @@
+"""megarl plan: which layouts of a training run fit the given GPUs, and how long a step takes, by arithmetic alone.
+
+Memory comes from megarl/planner/memory.py and host_memory.py, times from megarl/planner/step_time.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import math
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from pydantic import ValidationError
+from rich.box import SIMPLE_HEAD
+from rich.console import Console
+from rich.table import Table
+
+from megarl.config import Config
+from megarl.config.checkpoint_format import PER_RANK
+from megarl.config.contradictions import contradictions
+from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.planner.flops import GPUS, Gpu
+from megarl.planner.host_memory import describe, host_gib
+from megarl.planner.memory import KEPT, NODE, RESERVE, SPARE_GIB, Budget, budget, check_budget, of_rollout, of_update
+from megarl.planner.step_time import ENGINE_GIB, RANGE
+from megarl.planner.step_time import read_of as read_of
+from megarl.planner.step_time import step_seconds as step_seconds
+from megarl.types import UserError
+
+CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
+PIECE = 4096  # least tokens of the longest sequence for each context-parallel rank
+SHOWN = 5
+RECOMPUTED = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}  # in a layout's name
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A config with all settings that spread it over GPUs, its memory on the fullest GPU, and the time of a step."""
+
+    config: Config
+    memory: Budget
+    seconds: dict[str, float]
+    refusal: str | None
+
+    @property
+    def step(self) -> float:
+        return sum(self.seconds.values())
+
+    @property
+    def step_range(self) -> tuple[float, float]:
+        """The seconds between which a step is expected."""
+        return RANGE[0] * self.step, RANGE[1] * self.step
+
+    def host(self, arch: Architecture) -> dict[str, float]:
+        """Return the GiB of a node's memory; with a per-rank checkpoint unless the config forces gathering."""
+        ranks, format = self.config.learner.world_size or 1, self.config.run.checkpoint_format
+        return host_gib(
+            self.config, arch, self.memory, ranks, min(ranks, NODE), PER_RANK if format == "auto" else format
+        )
+
+    @property
+    def name(self) -> str:
+        learner = self.config.learner
+        sizes = {
+            "TP": learner.tensor_model_parallel_size,
+            "PP": learner.pipeline_model_parallel_size,
+            "VPP": learner.virtual_pipeline_model_parallel_size,
+            "CP": learner.context_parallel_size,
+            "EP": learner.expert_model_parallel_size,
+            "DP": learner.data_parallel_size(learner.world_size or 1),
+        }
+        words = [f"{name}={size}" for name, size in sizes.items() if size > 1]
+        if learner.expert_tp_size != learner.tensor_model_parallel_size:
+            words.append(f"ETP={learner.expert_tp_size}")
+        return " ".join(words + RECOMPUTED[learner.recompute]) or "one GPU"
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings that select this layout, to be pasted."""
+        learner, rollout = self.config.learner, self.config.rollout
+        names = [name for name in type(learner).model_fields if name.endswith("_parallel_size")]
+        found = {f"learner.{name}": getattr(learner, name) for name in ["world_size", *names]}
+        found["learner.expert_tensor_parallel_size"] = learner.expert_tp_size
+        found |= {f"learner.{name}": getattr(learner, name) for name in ("micro_batch_tokens", "recompute", "offload")}
+        names = ["engines", "tensor_parallel_size", "gpu_memory_utilization"]
+        return found | {f"rollout.{name}": getattr(rollout, name) for name in names}
+
+
+def plan(options: argparse.Namespace, config: Config) -> None:
+    """Print the fastest layouts that fit. Raises UserError, saying why, if none does."""
+    if options.gpu not in GPUS or options.gpus < 1:
+        raise UserError(f"--gpus {options.gpus} --gpu {options.gpu}: expected one or more of {', '.join(GPUS)}")
+    if config.rollout.placement != "colocated":
+        raise UserError("megarl plan has engines on the learner's GPUs; use rollout.placement=colocated")
+    gpu, arch = GPUS[options.gpu], architecture(read_hf_config(config.model.path))
+    found = list(layouts(config, arch, options.gpus, gpu))
+    best: dict[str, Layout] = {}  # by name; the first layout of each name has the best engines
+    for one in _ranked([layout for layout in found if layout.refusal is None]):
+        best.setdefault(one.name, one)
+    fitting = list(best.values())
+    if not fitting:
+        closest = min(found, key=lambda layout: layout.memory.learner + layout.memory.activations, default=None)
+        why = closest.refusal if closest else "no parallel sizes multiply to it"
+        raise UserError(
+            f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; use more of them, or learner.lora"
+        )
+    if options.json:
+        shown = [
+            {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
+            | {"step_seconds": one.step, "step_seconds_range": one.step_range}
+            for one in fitting[:SHOWN]
+        ]
+        print(json.dumps(shown, indent=2))
+        return
+    console = Console(highlight=False)
+    console.print(_table(fitting[:SHOWN], f"{len(fitting)} of {len(found)} layouts fit {options.gpus} {options.gpu}"))
+    console.print("The first of them:\n")
+    console.print(" ".join(f"{name}={value}" for name, value in fitting[0].settings.items()), soft_wrap=True)
+    responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
+    of = fitting[0].memory
+    console.print(
+        f"\nIt also takes about {of.nccl:.0f} GiB of a GPU for NCCL, and of a node's memory "
+        f"{describe(fitting[0].host(arch))}.\n\nTimes assume {responses:,} responses a step of "
+        f"{config.rollout.max_response_tokens // 2:,} tokens on average. They are calibrated on NeMo-RL's published "
+        "runs on H100s, not measured with megarl (docs/scaling.md)."
+    )
+
+
+def _ranked(found: list[Layout]) -> list[Layout]:
+    """Sort layouts, the fastest first; among those within a twentieth of its time, the simplest first."""
+
+    def simplicity(layout: Layout) -> tuple[float, ...]:
+        learner = layout.config.learner
+        parts = learner.pipeline_model_parallel_size * learner.context_parallel_size
+        parts *= learner.virtual_pipeline_model_parallel_size
+        per_engine = layout.config.rollout.tensor_parallel_size
+        return parts, learner.tensor_model_parallel_size, per_engine, layout.step
+
+    ranked = []
+    rest = sorted(found, key=lambda layout: layout.step)
+    while rest:
+        near = [layout for layout in rest if layout.step <= 1.05 * rest[0].step]
+        ranked += sorted(near, key=simplicity)
+        rest = rest[len(near) :]
+    return ranked
+
+
+def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
+    """Yield every legal layout whose sizes are powers of two, with tensor parallelism within a node."""
+    sizes = [2**i for i in range(11) if 2**i <= gpus]
+    experts = [ep for ep in sizes if arch.experts and arch.experts.count % ep == 0] or [1]
+    tensor = [(tp, etp) for tp in sizes if tp <= NODE for etp in sorted({tp, 1} if arch.experts else {tp})]
+    for (tp, etp), pp, chunks, cp, ep, recompute in itertools.product(
+        tensor, sizes, (1, 2), sizes, experts, RECOMPUTED
+    ):
+        if (
+            (chunks > 1 and pp < 3)
+            or cp > max(config.max_sequence_tokens // PIECE, 1)
+            or gpus % (pp * math.lcm(tp * cp, etp * ep))
+        ):
+            continue
+        try:
+            arch.check_layout(tp, pp, ep, chunks)
+        except UserError:
+            continue
+        changes = {
+            "world_size": gpus,
+            "tensor_model_parallel_size": tp,
+            "pipeline_model_parallel_size": pp,
+            "virtual_pipeline_model_parallel_size": chunks,
+            "context_parallel_size": cp,
+            "expert_model_parallel_size": ep,
+            "expert_tensor_parallel_size": etp,
+            "recompute": recompute,
+            "offload": "none",
+        }
+        try:
+            learner = type(config.learner).model_validate(config.learner.model_dump() | changes)
+        except ValidationError:
+            continue
+        changed = config.model_copy(update={"learner": learner})
+        if not any(contradictions(changed)):
+            yield from _with_engines(changed, arch, gpus, gpu)
+
+
+def _changed(config: Config, **sections: dict[str, Any]) -> Config:
+    return config.model_copy(update={n: getattr(config, n).model_copy(update=values) for n, values in sections.items()})
+
+
+def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
+    """Yield the layout with engines of each size that divides the attention heads. The engines get all memory that the
+    resting learner leaves, and the learner offloads only as much as it must for them to fit."""
+    for size in (1, 2, 4, 8):
+        if size > gpus or arch.num_attention_heads % size:
+            continue
+        for offload in KEPT if config.engines_sleep else ["none"]:
+            spread = _changed(
+                config, learner={"offload": offload}, rollout={"tensor_parallel_size": size, "engines": gpus // size}
+            )
+            of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers)
+            idle = replace(of, engine=0.0)
+            room = gpu.gib - SPARE_GIB - of_rollout(spread, idle)
+            if not config.engines_sleep:
+                room = gpu.gib * (1 - RESERVE) - of_update(spread, idle)
+            share = math.floor(min(room / gpu.gib, 0.9) * 20) / 20
+            spread = _changed(spread, rollout={"gpu_memory_utilization": max(share, 0.05)})
+            of = replace(of, engine=spread.engine_share * gpu.gib)
+            refusal = refusal_of(spread, of)
+            if refusal is None:
+                break
+        yield Layout(spread, of, step_seconds(spread, arch, of, gpus, gpu), refusal)
+
+
+def refusal_of(config: Config, of: Budget) -> str | None:
+    """Return why this layout doesn't fit a GPU, activations and NCCL included; None if it fits."""
+    if (updating := of_update(config, of)) > (usable := of.total * (1 - RESERVE)):
+        return f"an update takes {updating:.0f} GiB, {usable:.0f} of a GPU's {of.total:.0f} can be used"
+    if of.engine < of.engine_weights + ENGINE_GIB + CACHED_SEQUENCES * of.longest:
+        return f"{of.engine:.0f} GiB are left to an engine, whose weights take {of.engine_weights:.0f}"
+    try:
+        check_budget(config, of)
+    except UserError as error:
+        return str(error)
+    if (generating := of_rollout(config, of)) > of.total - SPARE_GIB:
+        return f"engines, the resting learner and NCCL take {generating:.0f} GiB of a GPU's {of.total:.0f}"
+    return None
+
+
+def _table(best: list[Layout], title: str) -> Table:
+    """Build the table, at most 80 columns wide."""
+    table = Table(title=f"{title}; times in seconds", title_justify="left", box=SIMPLE_HEAD, padding=0)
+    table.add_column("layout", no_wrap=True)
+    for column in ("engines", "GiB", "step", "generate", "score", "update"):
+        table.add_column(column, justify="right")
+    for layout in best:
+        rollout, of = layout.config.rollout, layout.memory
+        table.add_row(
+            layout.name,
+            f"{rollout.engines}x{rollout.tensor_parallel_size}",
+            f"{of.learner + of.activations:.0f}",
+            "-".join(f"{seconds:.0f}" for seconds in layout.step_range),
+            *(f"{seconds:,.0f}" for seconds in list(layout.seconds.values())[:3]),
+        )
+    return table

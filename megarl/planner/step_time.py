@@ -1,0 +1,148 @@
+"""How long a step of a layout takes, by arithmetic from a GPU's data sheet; nothing is assumed to overlap.
+
+The constants are calibrated on NeMo-RL's published runs on H100s (docs/scaling.md), not on runs of megarl.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from megarl.config import Config
+from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.planner.flops import Gpu
+from megarl.planner.memory import NODE, Budget, cached_per_token, parameters
+from megarl.runtime.memory import GIB
+
+MATH, MEMORY = 0.4, 0.6  # shares reached: of a GPU's bf16 peak in training, of its bandwidth in decoding
+EXPERT_MATH = 0.2  # of the peak in experts' GEMMs, which are small and wait for the rank with the most tokens
+NETWORK = 50e9  # bytes per second and GPU, between nodes
+HOST = 10e9  # bytes per second of weights on their way to an engine, through the host's memory
+COPIED = 5e9  # bytes per second from there to the memory of every other node, in parallel
+EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
+LAYER = 100e-6  # seconds of a layer's small kernels in a decoding step
+ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
+ENGINE_GIB = 3.0  # of an engine's share, for its activations and CUDA graphs; the rest is weights and KV cache
+RANGE = 0.9, 1.6  # of a real step's time over the planned one
+
+
+@dataclass(frozen=True)
+class Lengths:
+    """The mean numbers of tokens of a step's samples."""
+
+    prompt: float
+    response: float
+
+    @classmethod
+    def assumed(cls, config: Config) -> Lengths:
+        return cls(config.data.max_prompt_tokens / 2, config.rollout.max_response_tokens / 2)
+
+    @property
+    def sequence(self) -> float:
+        return self.prompt + self.response
+
+
+@dataclass(frozen=True)
+class Flop:
+    """Floating-point operations per token that the GPUs execute, as opposed to those that MFU counts."""
+
+    dense: float
+    experts: float
+
+    def seconds(self, gpu: Gpu) -> float:
+        return (self.dense / MATH + self.experts / EXPERT_MATH) / gpu.flops
+
+
+def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: bool) -> Flop:
+    """Return the operations of a forward pass, or with `update` of forward pass, recomputation and backward pass."""
+    count, hidden, recompute = parameters(arch), arch.hidden_size, config.learner.recompute
+    experts = count.experts * arch.experts.per_token / arch.experts.count if arch.experts else 0.0
+    head = arch.vocab_size * hidden
+    projections = 2 * arch.num_layers * hidden * (arch.num_attention_heads + arch.num_query_groups) * arch.head_dim
+    mlps = count.active - experts - head - projections
+    attention = arch.num_layers * arch.num_attention_heads * arch.head_dim * lengths.sequence  # causal: half, twice
+    logits = head * lengths.response / lengths.sequence
+    if not update:
+        return Flop(2 * (projections + mlps + attention + logits), 2 * experts)
+    passes = 2 if config.learner.lora else 3  # frozen weights need no gradient
+    of_mlps, again = passes + (recompute != "none"), recompute == "full"
+    dense = (passes + again) * projections + (3 + again) * attention + of_mlps * mlps
+    return Flop(2 * (dense + (passes + 1) * logits), 2 * of_mlps * experts)  # logits are always recomputed
+
+
+def step_seconds(
+    config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths | None = None
+) -> dict[str, float]:
+    """Return the seconds of each part of a step; by default prompts and responses use half of the allowed tokens."""
+    lengths = lengths or Lengths.assumed(config)
+    scoring, update = _learner_seconds(config, arch, gpus, gpu, lengths)
+    reduced = config.updates_per_step * (of.gradients + of.weights) * GIB / (gpu.link if gpus <= NODE else NETWORK)
+    return {
+        "generation": _generation_seconds(config, arch, of, gpus, gpu, lengths),
+        "scoring": scoring,
+        "update": update + reduced,
+        "weights": parameters(arch).all * _width(config) * (1 / HOST + (gpus > NODE) / COPIED),
+    }
+
+
+def _width(config: Config) -> int:
+    return 4 if config.model.precision == "fp32" else 2
+
+
+def _learner_seconds(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengths: Lengths) -> tuple[float, float]:
+    """Return the seconds of a step's scoring passes, and of the passes of its updates."""
+    learner, recipe, updates = config.learner, config.recipe, config.updates_per_step
+    tp, pp, cp = learner.tensor_model_parallel_size, learner.pipeline_model_parallel_size, learner.context_parallel_size
+    tokens = config.schedule.prompts_per_step * config.schedule.samples_per_prompt * lengths.sequence
+    micro_batches = max(tokens / updates * tp * pp * cp / gpus / learner.micro_batch_tokens, 1)
+
+    # Tensor-parallel ranks gather and scatter every layer's tokens twice each way; context-parallel ones their heads.
+    moved = tokens / (gpus / tp) * arch.num_layers * arch.hidden_size * _width(config)
+    around_attention = moved * (2 * (tp - 1) / tp + 4 * (cp - 1) / cp * (gpu.link / _link(tp * cp, gpu))) / gpu.link
+    around_mlps = moved * 2 * (tp - 1) / tp / gpu.link
+    if arch.experts:
+        ep, etp = learner.expert_model_parallel_size, learner.expert_tp_size
+        routed = 2 * moved / tp * arch.experts.per_token  # to the experts and back
+        around_mlps = routed * ((ep > 1) / _link(ep * etp, gpu) + (etp - 1) / gpu.link)
+        around_mlps += updates * micro_batches * arch.num_layers / pp * arch.experts.count / ep * EXPERT
+    forward, update = (tokens / gpus * executed_flop(config, arch, lengths, u).seconds(gpu) for u in (False, True))
+    forward += around_attention + around_mlps
+    update += around_attention * (3 + (learner.recompute == "full")) + around_mlps * (3 + (learner.recompute != "none"))
+
+    teacher = config.model.reference
+    compared = parameters(architecture(read_hf_config(teacher))).active / parameters(arch).active if teacher else 1.0
+    compared *= recipe.needs_reference or config.run.track_kl
+    scored = recipe.needs_old_logprobs(updates) + recipe.needs_critic + compared
+    bubble = 1 + (pp - 1) / micro_batches / learner.virtual_pipeline_model_parallel_size
+    return forward * scored * bubble, update * (1 + recipe.needs_critic) * config.schedule.epochs * bubble
+
+
+def _link(ranks: int, gpu: Gpu) -> float:
+    """Return the bytes per second between so many neighbouring ranks."""
+    return gpu.link if ranks <= NODE else NETWORK
+
+
+def _generation_seconds(config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths) -> float:
+    """Engines decode as many responses at once as their KV cache holds, and then wait for one of full length."""
+    per_engine, schedule = config.rollout.tensor_parallel_size, config.schedule
+    cache = cached_per_token(config, arch) * (lengths.prompt + lengths.response / 2)
+    room = max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB
+    responses = schedule.prompts_per_step * schedule.samples_per_prompt / (gpus / per_engine)
+    at_once = max(min(responses, config.rollout.max_sequences, room / cache), 1)
+
+    def decoding_step(tokens: float) -> float:
+        read = read_of(arch, tokens) * _width(config) / per_engine + tokens * cache
+        return read / (gpu.memory * MEMORY) + arch.num_layers * (LAYER + 2 * ALL_REDUCE * (per_engine > 1))
+
+    decoded = max(responses / at_once, 1) * lengths.response * decoding_step(at_once)
+    tail = (config.rollout.max_response_tokens - lengths.response) * decoding_step(1)
+    prefilled = 2 * parameters(arch).active * lengths.prompt * schedule.prompts_per_step / (gpus * gpu.flops * MATH)
+    return decoded + tail + prefilled
+
+
+def read_of(arch: Architecture, tokens: float) -> float:
+    """Count the parameters that a product with so many tokens reads; of the experts, only those that get a token."""
+    count = parameters(arch)
+    if not arch.experts:
+        return count.active
+    one = arch.experts.per_token / arch.experts.count
+    return count.active + count.experts * (1 - (1 - one) ** tokens - one)

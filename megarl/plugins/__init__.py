@@ -1,0 +1,1 @@
+"""Users' Python functions, named in a config as `module:function`."""

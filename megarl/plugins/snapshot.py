@@ -1,0 +1,94 @@
+"""The files that a function of the user's own runs, which stay in use as they were when a run began.
+
+Processes that import them are replaced during a run, and by then the user may have edited a file for the next one.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import pickle
+import sys
+import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+from megarl.runtime.memfd import memfd_create
+
+
+class Snapshot:
+    """The files of these functions, each called `module:function`, as they are now.
+
+    Other processes read them at `path` for as long as this object lives. They are kept in memory, where nothing that
+    cleans up temporary files finds them.
+    """
+
+    def __init__(self, functions: Iterable[str]) -> None:
+        descriptor = memfd_create("megarl-user-files")
+        weakref.finalize(self, os.close, descriptor)
+        self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
+        found = {str(file): file.read_bytes() for function in functions for file in files_of(function)}
+        Path(self.path).write_bytes(pickle.dumps(found))
+
+
+def import_as_they_were(snapshot: str) -> None:
+    """Have this process import the files of the `Snapshot` at this path as they were then."""
+    contents: dict[str, bytes] = pickle.loads(Path(snapshot).read_bytes())
+    read, describe = SourceFileLoader.get_data, SourceFileLoader.path_stats
+
+    def get_data(loader: SourceFileLoader, path: str) -> bytes:
+        return contents[path] if path in contents else read(loader, path)
+
+    def path_stats(loader: SourceFileLoader, path: str) -> Mapping[str, Any]:
+        if path in contents:
+            raise OSError("what Python has compiled of it may be newer")
+        return describe(loader, path)
+
+    SourceFileLoader.get_data, SourceFileLoader.path_stats = get_data, path_stats  # type: ignore[assignment]
+
+
+def files_of(function: str) -> list[Path]:
+    """Return the file of the module in `module:function`, and the files that it imports from the working folder."""
+    module, colon, _ = function.partition(":")
+    if not colon:
+        return []
+    here, name = Path.cwd(), module.split(".")
+    found: set[Path] = set()
+    _add_imported(found, here, name)
+    if here.joinpath(*name).with_suffix(".py") in found or here.joinpath(*name, "__init__.py") in found:
+        return sorted(found)
+    files = (file for place in sys.path for file in _files(Path(place), name))
+    return [file for file in files if file.is_file()][:1]
+
+
+def _add_imported(found: set[Path], root: Path, name: Sequence[str]) -> None:
+    """Add the files below `root` that importing the module runs: its packages, itself, and what these import."""
+    for end in range(1, len(name) + 1):
+        for file in _files(root, name[:end]):
+            if file in found or not file.is_file():
+                continue
+            found.add(file)
+            for other in _imports(file, file.parent.relative_to(root).parts):
+                _add_imported(found, root, other)
+
+
+def _imports(file: Path, package: Sequence[str]) -> Iterator[list[str]]:
+    """Yield the modules that a file's import statements may mean."""
+    try:
+        nodes = list(ast.walk(ast.parse(file.read_bytes())))
+    except (SyntaxError, ValueError):  # importing the function reports this
+        return
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            yield from (alias.name.split(".") for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            base = [*package[: len(package) + 1 - node.level]] if node.level else []
+            base += node.module.split(".") if node.module else []
+            yield from ([*base, alias.name] for alias in node.names)
+
+
+def _files(root: Path, name: Sequence[str]) -> tuple[Path, Path]:
+    place = root.joinpath(*name)
+    return place / "__init__.py", place.with_name(f"{place.name}.py")

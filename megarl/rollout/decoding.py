@@ -1,0 +1,51 @@
+"""Decodes responses to the text that rewards judge and samples keep, as it reads within the whole conversation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from megarl.config import Config
+from megarl.data.templates import closing_tokens, ends_of_turn, frame
+from megarl.plugins.loader import terms
+from megarl.rewards import reward_named
+from megarl.types import UserError
+
+
+class Reader:
+    """Decodes responses. A text begins with what the prompt has already written of the response (a `<think>`). It keeps
+    special tokens, except for padding and those that end the turn."""
+
+    def __init__(self, config: Config, tokenizer: Any) -> None:
+        self.tokenizer, self.opened = tokenizer, frame(config.data, tokenizer).opened
+        self.closing = closing_tokens(config.data, tokenizer)  # a base model's files may not list it as an end
+        self.ends = ends_of_turn(config.data, config.model.path, tokenizer)
+        self._hidden = {tokenizer.pad_token_id, *self.ends}
+
+    def read(self, responses: Iterable[Iterable[int]]) -> list[str]:
+        shown = [[int(i) for i in response if i not in self._hidden] for response in responses]
+        texts = self.tokenizer.batch_decode(shown, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+        return [self.opened + text for text in texts]
+
+    def text_of(self, token_ids: Iterable[int]) -> str:
+        """Decode a part of a response, without what the prompt has already written."""
+        return self.read([token_ids])[0].removeprefix(self.opened)
+
+    def check(self, config: Config) -> None:
+        """Raises UserError if no response can be right, because even the reward's own examples aren't read as right."""
+        for name in terms(config.reward.name):
+            if ":" not in name:
+                self._check(name, config.reward.lenient and name == "math")
+
+    def _check(self, name: str, lenient: bool) -> None:
+        reward, read = reward_named(name, lenient), ""
+        for response, reference in reward.accepts:
+            asked = response.removeprefix(self.opened.strip()) if self.opened.strip() else response
+            read = self.read([self.tokenizer(asked, add_special_tokens=False)["input_ids"]])[0]
+            answer = reward.extract_answer(read)
+            if answer and reward.fast_verdict(answer, reference):
+                return
+        raise UserError(
+            f"reward.name={name} can't be won: a response {response!r} reads as {read!r} with this model's tokenizer "
+            "and the prompt's templates; change data.prompt_template, data.chat_template or the tokenizer"
+        )

@@ -1,0 +1,1 @@
+"""vLLM engines in their own processes, and the pool that schedules them."""

@@ -1,0 +1,237 @@
+"""A rollout engine as the trainer sees it: how to start it, and the messages to it and from it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+
+from megarl.config import Config
+from megarl.models.family import config_corrections
+from megarl.monitoring.profiling import FOLDER
+from megarl.rollout.engines.messages import Broken
+from megarl.rollout.weight_sync.transfer import BACKEND, WORKER_EXTENSION
+from megarl.runtime.ipc import Stream
+from megarl.runtime.machine import has_bf16_products
+from megarl.runtime.memory import LARGE_PAGES
+from megarl.runtime.phases import PROCESS
+from megarl.runtime.processes import describe_exit, kill_tree, socket_folder, start_child
+from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
+from megarl.types import UserError
+
+KILL_SECONDS = 5  # to wait for a killed engine's end
+END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
+PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts
+
+
+class EngineDied(RuntimeError):
+    """An engine's process is gone; the message says how it ended."""
+
+
+class Engine(Protocol):
+    """A worker on any node. It exchanges the messages of `messages`, in order, as long as it lives."""
+
+    def send(self, message: Any) -> None:
+        """Send a message without waiting; what the engine doesn't take yet is kept for it."""
+
+    async def receive(self) -> Any:
+        """Return the engine's next message. Raises EngineDied."""
+
+    def kill(self) -> None:
+        """Kill it at once: an engine holds nothing worth saving, and the handling of an error must not wait for it."""
+
+
+class Place(Protocol):
+    """A node that engines are started on."""
+
+    async def start(self, index: int, life: int, log_path: Path) -> Engine:
+        """Start the `life`th process of engine `index`. Raises EngineDied."""
+
+
+class StreamEngine(ABC):
+    """A worker at the other end of a stream. Subclasses know where its process is."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._reason = ""  # the error that it sent at its end
+
+    def send(self, message: Any) -> None:
+        self._stream.send(message)
+
+    async def receive(self) -> Any:
+        try:
+            message = await self._stream.receive()
+        except EOFError:
+            raise EngineDied(self._reason or await self._how_it_ended()) from None
+        if isinstance(message, Broken):
+            self._reason = message.reason
+            return await self.receive()
+        return message
+
+    @abstractmethod
+    async def _how_it_ended(self) -> str:
+        """Say how the engine ended, after its connection is gone."""
+
+
+class LocalEngine(StreamEngine):
+    """An engine that is a child process of this one."""
+
+    def __init__(self, process: subprocess.Popen[bytes], stream: Stream) -> None:
+        super().__init__(stream)
+        self.process = process
+
+    def kill(self) -> None:
+        self._stream.close()
+        kill_tree(self.process, KILL_SECONDS)  # a GPU's driver may hold the process: the other engines go on
+
+    async def _how_it_ended(self) -> str:
+        try:
+            return f"its process {describe_exit(await asyncio.to_thread(self.process.wait, END_SECONDS))}"
+        except subprocess.TimeoutExpired:
+            return "its process doesn't end"
+
+
+@dataclass(frozen=True)
+class Here:
+    """The node of this process: the first of `nodes`."""
+
+    config: Config
+    nodes: int = 1
+
+    async def start(self, index: int, life: int, log_path: Path) -> LocalEngine:
+        ours, theirs = socket.socketpair()
+        process = start_worker(self.config, index, life, log_path, theirs, self.nodes)
+        return LocalEngine(process, await Stream.open(ours))
+
+
+def start_worker(
+    config: Config, index: int, life: int, log_path: Path, connected: socket.socket, nodes: int = 1
+) -> subprocess.Popen[bytes]:
+    """Start the process of an engine, connected by this socket. It lives as long as the thread that starts it."""
+    variables = engine_environment(config, index // nodes) | {PROCESS: f"engine {index}.{life}"}
+    return start_child("megarl.rollout.engines.worker", connected=connected, log=log_path, variables=variables)
+
+
+def engine_environment(config: Config, index: int) -> dict[str, str]:
+    """Return the environment variables of engine `index` of a node, which must be set before vLLM is imported."""
+    environment = {
+        "HF_HUB_OFFLINE": "1",
+        "VLLM_NO_USAGE_STATS": "1",
+        "VLLM_LOGGING_COLOR": "0",
+        "VLLM_HOST_IP": LOOPBACK,  # an engine stays on one node, however many the run has
+        **loopback_interfaces(),
+        "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
+        "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    }
+    if torch.cuda.is_available():
+        size, gpus = config.rollout.tensor_parallel_size, engine_gpus(config, ranks_here())
+        environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[(index * size + i) % len(gpus)] for i in range(size))
+        # FlashInfer's sampler gives no processed log-probs and takes no seeds: it would be loaded and never used.
+        environment["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
+        environment["TRITON_F32_DEFAULT"] = "ieee"  # in float32 vLLM's attention would compute in TF32
+        # Neither vLLM's sleep nor its all-reduce works with segments that a user has made expandable for the learner.
+        environment |= dict.fromkeys(("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"), "expandable_segments:False")
+    else:
+        # One thread per engine, on any free core: more threads only help models far larger than a CPU should serve.
+        environment |= {
+            "OMP_NUM_THREADS": "1",
+            "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+            "TORCH_COMPILE_DISABLE": "1",  # else every start runs a C++ compiler, for one small function of vLLM's
+            "VLLM_CPU_KVCACHE_SPACE": str(config.rollout.kv_cache_gib),
+            "GLIBC_TUNABLES": os.environ.get("GLIBC_TUNABLES", LARGE_PAGES),  # new weights load in half the time
+        }
+    return environment
+
+
+def start_waves(config: Config, nodes: int = 1) -> list[list[int]]:
+    """Return the engines in waves, in the order of their start. The engines of a wave start side by side.
+
+    vLLM measures a GPU's free memory when it starts, so no two engines of a wave share a GPU. On a CPU, all are in
+    one wave. Engine i belongs to node i % nodes; every node has as many GPUs as this one.
+    """
+    count = config.rollout.engines
+    size = count
+    if torch.cuda.is_available():
+        size = max(1, len(engine_gpus(config, ranks_here())) // config.rollout.tensor_parallel_size) * nodes
+    return [list(range(start, min(start + size, count))) for start in range(0, count, size)]
+
+
+def ranks_here() -> int | None:
+    """Return the number of ranks on this node, or None if the launcher doesn't say it."""
+    if here := os.environ.get("LOCAL_WORLD_SIZE"):
+        return int(here)
+    return 1 if os.environ.get("WORLD_SIZE", "1") == "1" else None
+
+
+def engine_gpus(config: Config, ranks: int | None) -> list[str]:
+    """Return the GPUs of this node that engines may use beside `ranks` ranks. Raises UserError if they are too few."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    gpus = visible.split(",") if visible else [str(i) for i in range(torch.cuda.device_count())]
+    if config.rollout.placement != "disaggregated":
+        return gpus
+    if ranks is None:
+        raise UserError(
+            "rollout.placement=disaggregated: nobody says how many ranks this node has; set LOCAL_WORLD_SIZE to it, or "
+            "use colocated"
+        )
+    left = gpus[ranks:]
+    if len(left) < config.rollout.tensor_parallel_size:
+        raise UserError(
+            f"rollout.placement=disaggregated: {ranks} ranks leave {len(left)} of this node's {len(gpus)} GPUs to "
+            f"engines of rollout.tensor_parallel_size={config.rollout.tensor_parallel_size}; start fewer ranks, or use "
+            "colocated"
+        )
+    return left
+
+
+def weights_dtype(config: Config) -> torch.dtype:
+    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products."""
+    bf16 = config.model.precision != "fp32" and (torch.cuda.is_available() or has_bf16_products())
+    return torch.bfloat16 if bf16 else torch.float32
+
+
+def engine_options(config: Config) -> dict[str, Any]:
+    """Return the arguments of vllm.LLM. Weights start as dummies: the learner's first update brings the real ones."""
+    on_gpu, model = torch.cuda.is_available(), Path(config.model.path)
+    options: dict[str, Any] = {
+        "model": str(model.absolute()),  # an engine may have another working folder
+        "load_format": "dummy",
+        "config_format": "hf",  # even if other formats lie in the folder
+        "tokenizer_mode": "hf",
+        "trust_remote_code": False,
+        "dtype": str(weights_dtype(config)).removeprefix("torch."),
+        "seed": config.run.seed,
+        "max_model_len": config.max_sequence_tokens,
+        "max_num_seqs": config.rollout.max_sequences,
+        "tensor_parallel_size": config.rollout.tensor_parallel_size,
+        "logprobs_mode": "processed_logprobs",
+        "weight_transfer_config": {"backend": BACKEND},
+        "worker_extension_cls": WORKER_EXTENSION,
+        "enforce_eager": config.rollout.enforce_eager or not on_gpu,
+        "disable_log_stats": True,
+        "hf_overrides": config_corrections(model) if (model / "config.json").is_file() else {},
+    }
+    if config.run.profile_steps:
+        folder = (Path(config.run.dir) / FOLDER).resolve()
+        options["profiler_config"] = {
+            "profiler": "torch",
+            "torch_profiler_dir": str(folder),
+            "torch_profiler_with_stack": False,  # stacks take minutes to write
+        }
+    if on_gpu:
+        options["gpu_memory_utilization"] = config.engine_share
+        options["enable_sleep_mode"] = config.engines_sleep
+        if config.learner.fp32_logits:  # else both sides' log-probs would differ by the rounding of bf16 logits
+            options["hf_overrides"] |= {"head_dtype": "float32"}
+    else:
+        # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
+        options["enable_chunked_prefill"] = False
+        options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
+    return options

@@ -1,0 +1,330 @@
+"""One vLLM engine in its own process: `python -m megarl.rollout.engines.worker FD`, with messages over the socket FD.
+
+The worker reads messages between two steps of generation, so requests, aborts and new weights arrive while other
+requests are being answered. The process ends with its parent, whatever it is doing.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from heapq import heappop, heappush
+from multiprocessing.connection import Connection
+from typing import Any
+
+import numpy as np
+
+from megarl.models.weights import Manifest
+from megarl.rollout.engines.messages import (
+    Abort,
+    Broken,
+    Done,
+    Finished,
+    FinishUpdate,
+    LoadBucket,
+    Profile,
+    Progress,
+    Refused,
+    Request,
+    Response,
+    Sampling,
+    Sleep,
+    Start,
+    StartUpdate,
+    Submit,
+    VerifyWeights,
+    Wake,
+)
+from megarl.rollout.weight_sync.transfer import DamagedWeights, SharedMemory, WeightTransferError, land, register
+from megarl.runtime.memory import give_back
+from megarl.runtime.phases import phase
+from megarl.runtime.rank import end_with_parent
+
+PROGRESS_SECONDS = 1.0
+Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
+
+
+class Engine:
+    """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
+
+    def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
+        from vllm import LLM
+
+        register()
+        self.llm = LLM(**options)
+        self.llm.init_weight_transfer_engine({"init_info": asdict(manifest)})
+        self.slots, self.ends = options["max_num_seqs"], ends
+        self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
+        self.update: StartUpdate | None = None  # requested and not finished yet
+        self.busy = 0.0
+        self._asleep: set[str] = set()  # vLLM's tags of the memory that it has freed
+        self._waiting: list[Waiting] = []
+        # For each response in progress: (first token, version) at every change of the weights.
+        self._running: dict[int, list[tuple[int, int]]] = {}
+
+    @property
+    def can_step(self) -> bool:
+        return self.version is not None and bool(self._running or self._waiting and not self.update)
+
+    @property
+    def can_update(self) -> bool:
+        """Whether an update is requested and no response keeps it waiting."""
+        return self.update is not None and self.version is not None and not any(map(self._holds, self._running))
+
+    def start_update(self) -> None:
+        assert self.update
+        self.version = None
+        self.llm.collective_rpc("expect_update", args=(self.update.update, self.update.witnessed))
+        self.llm.start_weight_update()
+
+    def load_bucket(self, bucket: dict[str, Any], update: int, index: int) -> None:
+        self._take(bucket | {"update": update, "index": index})
+
+    def finish_update(self, update: int, buckets: int, version: int) -> None:
+        self._take({"update": update, "buckets": buckets})
+        self.llm.finish_weight_update()
+        # Recompute running responses; else their next tokens would come from keys and values of the old weights.
+        self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
+        for number, changes in self._running.items():
+            if (tokens := self._tokens(number)) > changes[-1][0]:
+                changes.append((tokens, version))
+            else:
+                changes[-1] = (tokens, version)
+        self.version, self.update = version, None
+
+    def _take(self, info: dict[str, Any]) -> None:
+        """Pass a bucket, or the end of an update, to vLLM's workers. Raises WeightTransferError if one refuses it."""
+        refusals: list[str | None] = self.llm.collective_rpc("take_weights", args=(info,))
+        if refused := next(filter(None, refusals), None):
+            raise WeightTransferError(refused)
+
+    def verify_weights(self) -> None:
+        """Compare the weights with those that were sent. Raises DamagedWeights if they differ."""
+        workers: list[list[str]] = self.llm.collective_rpc("damaged_weights")
+        damaged = [f"{name} (worker {i})" for i, names in enumerate(workers) for name in names]
+        if damaged:
+            self.version = None
+            raise DamagedWeights(f"{len(damaged)} tensors are not as they were sent: {', '.join(damaged[:8])}")
+
+    def sleep(self) -> None:
+        if self._running or self._waiting:
+            raise RuntimeError("it can't sleep: responses are being generated")
+        if not self._asleep:
+            self.llm.sleep(level=1)
+            self._asleep = {"weights", "kv_cache"}
+
+    def wake(self, for_weights: bool) -> None:
+        if wanted := self._asleep & ({"weights"} if for_weights else self._asleep):
+            self.llm.wake_up(tags=sorted(wanted))
+            self._asleep -= wanted
+
+    def profile(self, on: bool) -> None:
+        if on:
+            self.llm.start_profile()
+        else:
+            self.llm.stop_profile()
+
+    def submit(self, requests: list[tuple[int, Request]], sampling: Sampling) -> None:
+        if not self._running and not self._waiting and self.version is not None:
+            # With an empty cache, a batch's results don't depend on what was generated before it.
+            self.llm.reset_prefix_cache()
+        for number, request in requests:
+            heappush(self._waiting, (request.due, number, request, sampling))
+
+    def abort(self, numbers: set[int]) -> None:
+        running = numbers & self._running.keys()
+        self.llm.llm_engine.abort_request([str(number) for number in running])
+        for number in running:
+            del self._running[number]
+        self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
+
+    def begin(self) -> list[Refused]:
+        """Pass waiting requests to vLLM as far as it has room; return those that it refuses."""
+        refused = []
+        while self._waiting and not self.update and len(self._running) < self.slots:
+            _, number, request, sampling = heappop(self._waiting)
+            try:
+                self._add(number, request, sampling)
+            except Exception as error:  # concerns only this request, and says what is wrong with it
+                refused.append(Refused(number, told(error)))
+        return refused
+
+    def step(self) -> list[tuple[int, Response]]:
+        """Run one step of generation; return the responses that it finishes, with their numbers."""
+        with phase("generation") as generation:
+            outputs: list[Any] = [output for output in self.llm.llm_engine.step() if output.finished]
+            finished = [(int(output.request_id), self._response(output)) for output in outputs]
+        self.busy += generation.seconds
+        return finished
+
+    def tokens(self) -> int:
+        """Return the number of tokens of all responses in progress."""
+        return sum(map(self._tokens, self._running))
+
+    def _add(self, number: int, request: Request, sampling: Sampling) -> None:
+        from vllm import SamplingParams
+        from vllm.inputs import tokens_input
+        from vllm.sampling_params import RequestOutputKind
+
+        params = SamplingParams(
+            temperature=sampling.temperature,
+            top_p=sampling.top_p,
+            top_k=sampling.top_k,
+            max_tokens=sampling.max_tokens,
+            seed=request.seed,
+            logprobs=0,
+            flat_logprobs=True,
+            stop=list(sampling.stop),
+            stop_token_ids=list(self.ends),
+            include_stop_str_in_output=True,
+            detokenize=bool(sampling.stop),
+            skip_special_tokens=not sampling.stop,  # the stop texts may include special tokens
+            output_kind=RequestOutputKind.FINAL_ONLY,
+            skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
+        )
+        self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
+        assert self.version is not None
+        self._running[number] = [(0, self.version)]
+
+    def _holds(self, number: int) -> bool:
+        """Whether this response keeps an update waiting."""
+        assert self.update
+        patience = self.update.patience
+        return patience is None or self._tokens(number) - self._running[number][-1][0] < patience
+
+    def _tokens(self, number: int) -> int:
+        """Return the number of tokens so far of a response in progress."""
+        processor: Any = self.llm.llm_engine.output_processor
+        (internal,) = processor.external_req_ids[str(number)]
+        return processor.request_states[internal].detokenizer.num_output_tokens()
+
+    def _response(self, output: Any) -> Response:
+        completion = output.outputs[0]
+        flat, count = completion.logprobs, len(completion.token_ids)
+        logprobs = np.array([flat.logprobs[start] for start in flat.start_indices], dtype=np.float32)
+        versions = np.empty(count, np.int32)
+        for first, version in self._running.pop(int(output.request_id)):
+            versions[first:] = version
+        return Response(
+            token_ids=np.array(completion.token_ids, dtype=np.int32),
+            logprobs=logprobs,
+            finish_reason=completion.finish_reason,
+            weight_versions=versions,
+        )
+
+
+class Worker:
+    """Handles the trainer's messages and runs the engine's steps of generation."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._engine: Engine | None = None
+        self._memory = SharedMemory()  # for weights that come from another node
+        self._said = time.monotonic()
+
+    def work(self) -> None:
+        """Run until the trainer is gone. Raises any error of generation."""
+        while True:
+            engine = self._engine
+            if engine and engine.can_update:
+                self._carry_out(engine.start_update)
+            elif engine and engine.can_step and not self._connection.poll():
+                self._step(engine)
+            else:
+                self._handle(self._connection.recv())
+
+    def _step(self, engine: Engine) -> None:
+        for refused in engine.begin():
+            self._send(refused)
+        if not engine.can_step:
+            return
+        if finished := engine.step():
+            self._send(Finished(finished, engine.busy))
+        elif time.monotonic() - self._said > PROGRESS_SECONDS:
+            self._send(Progress(engine.tokens(), engine.busy))
+        if not engine.can_step:
+            give_back()
+
+    def _handle(self, message: Any) -> None:
+        if isinstance(message, Start):
+            return self._carry_out(lambda: self._start(message))
+        engine = self._engine
+        assert engine, "Start comes first"
+        match message:
+            case Submit(requests, sampling):
+                engine.submit(requests, sampling)
+            case Abort(numbers):
+                engine.abort(set(numbers))
+            case StartUpdate():
+                engine.update = message
+                if engine.version is None:  # nothing is being generated
+                    self._carry_out(engine.start_update)
+            case LoadBucket(update, index, bucket, _, content):
+                if content is not None:
+                    bucket = land(bucket, content, self._memory)
+                self._carry_out(lambda: engine.load_bucket(bucket, update, index), trims=False)
+            case FinishUpdate(update, buckets, version):
+                self._carry_out(lambda: engine.finish_update(update, buckets, version))
+            case VerifyWeights():
+                self._carry_out(engine.verify_weights)
+            case Sleep():
+                self._carry_out(engine.sleep)
+            case Profile(on):
+                self._carry_out(lambda: engine.profile(on))
+            case Wake(for_weights):
+                self._carry_out(lambda: engine.wake(for_weights))
+
+    def _start(self, start: Start) -> None:
+        self._engine = Engine(start.options, start.ends, start.manifest)
+
+    def _carry_out(self, command: Callable[[], None], trims: bool = True) -> None:
+        """Carry out a command and report the result; then free its memory, unless the next command needs it again.
+
+        Raises any error but that of refused or damaged weights: after it, vLLM may not work any more.
+        """
+        began, reason = time.monotonic(), None
+        try:
+            command()
+        except WeightTransferError as error:  # the trainer decides
+            reason = told(error)
+        except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
+            raise RuntimeError(told(error)) from error
+        self._send(Done(reason, time.monotonic() - began))
+        if trims:
+            give_back()
+
+    def _send(self, message: Any) -> None:
+        self._connection.send(message)
+        self._said = time.monotonic()
+
+
+def told(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def main() -> None:
+    end_with_parent()
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the parent decides when to stop
+        signal.signal(number, signal.SIG_IGN)
+    connection = Connection(int(sys.argv[1]))
+    status = 0  # os._exit skips vLLM's own teardown, which can hang when the parent is gone
+    try:
+        Worker(connection).work()
+    except (EOFError, BrokenPipeError, ConnectionResetError):  # the parent is gone
+        pass
+    except Exception as error:
+        status = 1
+        traceback.print_exc()
+        with suppress(OSError):
+            connection.send(Broken(told(error)))
+    os._exit(status)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,197 @@
+"""Responses, kept in the run folder as they arrive: a run that is killed while it generates requests only the rest.
+
+rollouts/step_000041 has the responses that the 41st training step learns from. It is deleted after a later checkpoint,
+or many steps later. Each record is the size of its content, the hash of it, and the content: a line of JSON, then the
+bytes of the arrays that it lists. rollouts/whole_000041 says that the step's responses are complete.
+
+A resumed run has the same weights again only as long as it learns from the same responses: up to the first step that
+is incomplete, or in which the environment failed for most prompts (these are requested again). Responses sampled by
+later weights are deleted.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+import xxhash
+
+from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.models.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
+from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.runtime.outputs import remove_own
+
+FOLDER = "rollouts"
+MOST_STEPS = 50
+HEAD = struct.Struct("<QQ")  # size of the content in bytes, its xxh3_64
+NAMES = r"(step|whole)_\d{6,}"  # other files in the folder are the user's
+PICKLED = b"\x80"  # the first byte of the records of earlier versions
+RESPONSE = {"megarl.rollout.messages.Response"}  # the class that they name, by its path in those versions
+
+
+class KeptResponses:
+    """The kept responses of one run, by the seeds of their requests, which are unique. Only responses that a training
+    step learns from are kept: a resumed run requests the same ones, as its config and inputs are the same."""
+
+    def __init__(self, run: Path, say: Callable[[str], object], *, learns_from_spikes: bool = True) -> None:
+        """`learns_from_spikes` may have changed when a run is resumed."""
+        self._say, self._way = say, f"{learns_from_spikes=}"
+        self._folder, self._checkpoints = run / FOLDER, run / "checkpoints"
+        self._files: dict[int, IO[bytes]] = {}  # training step -> its open file
+        self._found: dict[int, dict[int, Response]] = {}  # step -> seed -> response, of an earlier process
+
+    def of(self, requests: Sequence[Request], group: int) -> dict[int, Response]:
+        """Return place -> response, for each `group` of requests that was finished."""
+        if not requests or requests[0].due == FIRST:
+            return {}
+        found = self._open(requests[0].due)
+        groups = [range(i, i + group) for i in range(0, len(requests), group)]
+        whole = [places for places in groups if all(requests[place].seed in found for place in places)]
+        failed = [places for places in whole if all(found[requests[place].seed].failure for place in places)]
+        if len(failed) > len(whole) / 2:  # something that the environment needs was missing, and may be back
+            whole = [places for places in whole if places not in failed]
+            self._forget_beyond(requests[0].due)
+        return {place: found[requests[place].seed] for places in whole for place in places}
+
+    def keep(self, request: Request, response: Response) -> None:
+        if (file := self._files.get(request.due)) is None:
+            return
+        content = _encode(request.seed, response)
+        try:
+            file.write(HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content)
+        except OSError as error:
+            del self._files[request.due]
+            self._say(f"{file.name}: {error.strerror}; the step's responses aren't kept")
+
+    def complete(self, step: int, verdicts: Sequence[Any] = ()) -> None:
+        """Note that all responses of a step are there, and that it learns from them by these verdicts. If an earlier
+        process had other verdicts, later weights will differ too, and what they have sampled is deleted."""
+        if step not in self._files:
+            return
+        self._found[step] = {}  # they have been asked for
+        mark, learned = self._mark(step), f"{self._way} {xxhash.xxh3_64_hexdigest(repr([*verdicts]).encode())}"
+        with suppress(OSError):
+            if mark.is_file() and mark.read_text() != learned:
+                self._forget_beyond(step)
+            mark.write_text(learned)
+
+    def forget_all(self) -> None:
+        """Delete all responses, because they can't be trusted."""
+        remove_own(self._folder, NAMES)
+
+    def close(self) -> None:
+        for step in list(self._files):
+            self._files.pop(step).close()
+        self._forget()
+
+    def _open(self, step: int) -> dict[int, Response]:
+        if step not in self._files:
+            if not self._files:
+                self._forget_beyond(self._last_common(step))
+            self._forget(before=step - MOST_STEPS)
+            self._folder.mkdir(parents=True, exist_ok=True)
+            path = self._folder / f"step_{step + 1:06d}"
+            with path.open("a+b", buffering=0) as file:
+                found = _read(file)
+            self._files[step], self._found[step] = path.open("ab", buffering=0), found
+        return self._found[step]
+
+    def _last_common(self, step: int) -> int:
+        """Return the last version of the weights that this process, beginning with `step`, shares with earlier ones."""
+        while self._mark(step).is_file() and self._mark(step).read_text().startswith(f"{self._way} "):
+            step += 1
+        return step
+
+    def _forget_beyond(self, version: int) -> None:
+        """Delete what later weights have sampled and learned from: this process has other weights."""
+        for file in self._own("whole_*"):
+            if _step_of(file) >= version:
+                file.unlink()
+        for file in self._own("step_*"):
+            step = _step_of(file)
+            if step > version and _newest(file) > version:
+                if step in self._files:  # already requested, and maybe learned from in part
+                    self._found[step].clear()
+                else:
+                    file.unlink()
+
+    def _own(self, pattern: str) -> list[Path]:
+        return [file for file in self._folder.glob(pattern) if re.fullmatch(NAMES, file.name) and file.is_file()]
+
+    def _mark(self, step: int) -> Path:
+        return self._folder / f"whole_{step + 1:06d}"
+
+    def _forget(self, before: int = 0) -> None:
+        """Delete what comes before the latest checkpoint, from where a run resumes, or before step `before`."""
+        done = max([before, *map(step_of, complete_checkpoints(self._checkpoints))])
+        for step in [step for step in self._files if step < done]:
+            self._files.pop(step).close()
+            del self._found[step]
+        files = self._own("*")
+        for file in (behind := [file for file in files if _step_of(file) < done]):
+            file.unlink()
+        if files and len(behind) == len(files):
+            with suppress(OSError):  # it holds other files
+                self._folder.rmdir()
+
+
+def _step_of(file: Path) -> int:
+    return int(file.name.rpartition("_")[2]) - 1
+
+
+def _newest(file: Path) -> int:
+    """Return the last version of the weights that sampled any of the file's responses."""
+    with file.open("r+b") as opened:
+        return max((int(response.weight_versions.max()) for response in _read(opened).values()), default=0)
+
+
+def _read(file: IO[bytes]) -> dict[int, Response]:
+    """Return the responses that were written completely, and cut off whatever follows them."""
+    found: dict[int, Response] = {}
+    length = file.seek(0, os.SEEK_END)
+    file.seek(0)
+    while True:
+        end = file.tell()
+        head = file.read(HEAD.size)
+        size, digest = HEAD.unpack(head) if len(head) == HEAD.size else (0, 0)
+        content = file.read(size) if size <= length else b""
+        record = _decode(content) if content and xxhash.xxh3_64_intdigest(content) == digest else None
+        if record is None:
+            file.truncate(end)
+            return found
+        seed, found[seed] = record
+
+
+def _encode(seed: int, response: Response) -> bytes:
+    arrays = {name: value for name, value in vars(response).items() if isinstance(value, np.ndarray)}
+    header = {
+        "seed": seed,
+        "fields": {name: value for name, value in vars(response).items() if name not in arrays},
+        "arrays": {name: [array.dtype.str, array.size] for name, array in arrays.items()},
+    }
+    line = json.dumps(header, default=np.generic.item).encode() + b"\n"
+    return line + b"".join(array.tobytes() for array in arrays.values())
+
+
+def _decode(content: bytes) -> tuple[int, Response] | None:
+    """Return the seed and the response of a record, or None if it is something else. Runs no code of the record's."""
+    try:
+        if content.startswith(PICKLED):
+            seed, response = restricted_loads(content, NUMPY_ARRAYS | RESPONSE)
+            return (int(seed), response) if isinstance(response, Response) else None
+        line, _, data = content.partition(b"\n")
+        header, offset = json.loads(line), 0
+        fields = header["fields"]
+        for name, (dtype, size) in header["arrays"].items():
+            fields[name] = np.frombuffer(data, dtype, size, offset).copy()
+            offset += fields[name].nbytes
+        return int(header["seed"]), Response(**fields)
+    except (RefusedPickle, ValueError, TypeError, KeyError, AttributeError):
+        return None

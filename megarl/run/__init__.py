@@ -1,0 +1,1 @@
+"""The life of a run: launch, resume and stop."""

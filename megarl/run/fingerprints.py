@@ -1,0 +1,45 @@
+"""Fingerprints of what a config only names: the model's files, the problems, the user's own reward and functions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from megarl.config import Config
+from megarl.data.problems import Problem, digests
+from megarl.plugins.loader import terms
+from megarl.plugins.snapshot import files_of
+from megarl.runtime.files import fingerprint
+from megarl.types import Prompt
+
+MODEL_FILES = (".safetensors", ".json", ".model", ".jinja", ".txt", ".tiktoken")  # weights, configuration, tokenizer
+
+
+def inputs(config: Config, model: Path, problems: Mapping[str, Iterable[Problem | Prompt]]) -> dict[str, str]:
+    """Return the fingerprint of each input. `problems`: config key -> problems, which are compared, not their files."""
+    folders = {"model.path": model}
+    if (reference := config.model.reference) and Path(reference).is_dir():  # an evaluation doesn't need it
+        folders["model.reference"] = Path(reference)
+    files = {
+        f"{key}/{file.name}": file
+        for key, folder in folders.items()
+        for file in sorted(folder.iterdir())
+        if file.suffix in MODEL_FILES
+    }
+    functions = [("reward.name", name) for name in terms(config.reward.name)]
+    functions += [("environment.name", config.environment.name or "")]
+    functions += [(f"recipe.{name}", getattr(config.recipe, name) or "") for name in ("advantage", "token_objective")]
+    for key, name in functions:
+        files |= {f"{key}/{_shown(file)}": file for file in files_of(name)}
+    with ThreadPoolExecutor() as pool:  # hashing releases Python's global interpreter lock
+        found = dict(zip(files, pool.map(fingerprint, files.values()), strict=True))
+    for key, members in problems.items():
+        for name, digest in digests(members).items():
+            short = f"{key}/{name.rpartition('/')[2]}"
+            found[f"{key}/{name}" if short in found else short] = digest  # two sources can share the short name
+    return found
+
+
+def _shown(file: Path) -> Path:
+    return file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file

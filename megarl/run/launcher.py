@@ -1,0 +1,104 @@
+"""Start the ranks of a run on this machine, as torchrun does, and report in one line why they ended."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import tempfile
+import uuid
+from pathlib import Path
+from typing import Any
+
+from megarl.config import Config, LearnerConfig
+from megarl.run.stopping import TERMINATED, TIME_IS_UP, Stopped
+from megarl.runtime.machine import usable_gpus
+from megarl.runtime.memory import LARGE_PAGES
+from megarl.runtime.processes import cores, describe_exit, python_command, python_path
+from megarl.runtime.rank import LAST_WORDS, USER_ERROR
+from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
+from megarl.types import UserError
+
+FOUND = "found"  # file beside the ranks' last words
+
+
+class RunFailed(RuntimeError):
+    """A rank ended the run; the message names the first rank that failed and what to do."""
+
+
+def launch(config: Config, arguments: list[str], found: Any) -> None:
+    """Run `megarl ARGUMENTS` on the config's number of ranks and wait for them. Raises UserError or RunFailed,
+    and Stopped if they have saved because of SIGTERM or a time limit.
+
+    Rank 0 gets `found`, which the caller has already read for it.
+    """
+    from torch.distributed.elastic.multiprocessing import Std
+    from torch.distributed.launcher.api import LaunchConfig
+
+    from megarl.run.torchrun import RankLogs, run_ranks
+
+    gpus = usable_gpus()
+    ranks = rank_count(config.learner, gpus)
+    if gpus > ranks and config.learner.world_size is None:
+        print(f"{ranks} ranks on {gpus} GPUs: the parallel sizes make it a multiple of {config.learner.fewest_ranks}")
+    logs = Path(config.run.dir) / "logs"
+    try:
+        logs.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UserError(f"run.dir={config.run.dir} can't be created ({error.strerror})") from None
+    launch_config = LaunchConfig(
+        min_nodes=1,
+        max_nodes=1,
+        nproc_per_node=ranks,
+        run_id=uuid.uuid4().hex,
+        local_addr=LOOPBACK,
+        max_restarts=0,
+        monitor_interval=0.5,
+        # Rank 0 prints to the terminal, the others to files.
+        logs_specs=RankLogs(log_dir=str(logs), redirects={rank: Std.ALL for rank in range(1, ranks)}),
+    )
+    with tempfile.TemporaryDirectory() as last_words:
+        os.environ |= python_path() | {LAST_WORDS: last_words}
+        (Path(last_words) / FOUND).write_bytes(pickle.dumps(found))
+        for name, value in rank_environment(ranks, gpus, cores()).items():
+            os.environ.setdefault(name, value)
+        failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])
+        if not failed:
+            return
+        rank, code = failed
+        words = Path(last_words) / str(rank)
+        said = words.read_text() if words.exists() else None
+        if code in (TERMINATED, TIME_IS_UP):
+            raise KeyboardInterrupt if said else Stopped(code)
+        if said:
+            sys.stderr.write(words.with_suffix(".details").read_text())
+        if code == USER_ERROR and said:
+            raise UserError(said)
+        resume = ", go on with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
+        why = f": {said}" if said else f" {describe_exit(code)}"
+        raise RunFailed(f"rank {rank}{why}; logs are in {logs}{resume}")
+
+
+def found_by_launch() -> Any:
+    """Return, in a rank, what `launch` was given as `found`."""
+    return pickle.loads((Path(os.environ[LAST_WORDS]) / FOUND).read_bytes())
+
+
+def rank_count(learner: LearnerConfig, gpus: int) -> int:
+    """Return how many ranks this machine gets: as many as configured, else as many whole models as it has GPUs for."""
+    size = learner.fewest_ranks
+    ranks = learner.world_size or max(gpus // size, 1) * size
+    if 0 < gpus < ranks:
+        what = "world_size" if learner.world_size else learner.factors
+        one = "; on one GPU learner.world_size=1 learner.tensor_model_parallel_size=1" if gpus == 1 else ""
+        raise UserError(f"learner.{what}={ranks} is more than this machine's {gpus} GPUs; use at most that{one}")
+    return ranks
+
+
+def rank_environment(ranks: int, gpus: int, cores: int) -> dict[str, str]:
+    """Return the environment variables of ranks on one machine; values that the user has set take precedence."""
+    if gpus:
+        environment = {"OMP_NUM_THREADS": str(max(cores // ranks, 1))}
+    else:  # more threads than cores would compete
+        environment = {"OMP_NUM_THREADS": "1", "GLIBC_TUNABLES": LARGE_PAGES}
+    return environment | loopback_interfaces()

@@ -1,0 +1,275 @@
+"""The folder of a run: whether a run may begin or continue there, what it began from, and what a resume sets aside.
+
+lock            held by rank 0, or by the evaluation or study that runs there
+inputs.json     the command that began the run, and fingerprints of what it reads
+history/001/    what lay beyond the checkpoint that a run was resumed from: metrics, samples, checkpoints
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from megarl.config import Config, load_config
+from megarl.data.prompts import Splits, load_splits
+from megarl.models.find_checkpoint import latest_checkpoint, step_folders, step_of
+from megarl.run.fingerprints import inputs
+from megarl.runtime.files import locked, write_whole
+from megarl.runtime.records import CONFIG, check_records, config_file, config_name
+from megarl.types import UserError
+
+# Keys that may change when a run is resumed: where it lies, how long it is, what it saves and shows, and how the work
+# is spread, which doesn't affect gradients. A change of any other key, including new ones, makes it another run.
+CHANGEABLE = (
+    "run.dir",
+    "model.path",  # its files must be the same
+    "model.reference",
+    "run.steps",  # only under a constant learning rate
+    "run.checkpoint_every",
+    "run.keep_checkpoints",
+    "run.checkpoint_format",
+    "run.evaluate_every",
+    "run.export",
+    "run.stall_minutes",
+    "run.on_spike",
+    "run.wandb_project",
+    "run.profile_steps",
+    "run.prometheus_port",
+    "run.prometheus_address",
+    "learner.world_size",
+    "learner.tensor_model_parallel_size",
+    "learner.pipeline_model_parallel_size",
+    "learner.virtual_pipeline_model_parallel_size",
+    "learner.context_parallel_size",
+    "learner.expert_model_parallel_size",
+    "learner.expert_tensor_parallel_size",
+    "learner.sequence_parallel",
+    "learner.attention_backend",
+    "learner.overlap_grad_reduce",
+    "learner.overlap_param_gather",
+    "learner.megatron",  # accepts only fields of speed, memory and rounding
+    "learner.megatron_ddp",
+    "learner.packing",
+    "learner.share_prompts",
+    "learner.micro_batch_tokens",
+    "learner.recompute",
+    "learner.offload",
+    "rollout.engines",
+    "rollout.placement",
+    "rollout.tensor_parallel_size",
+    "rollout.max_sequences",
+    "rollout.gpu_memory_utilization",
+    "rollout.enforce_eager",
+    "rollout.kv_cache_gib",
+    "rollout.bucket_mib",
+    "rollout.verify_every",
+    "rollout.damaged_weights",
+    "rollout.stall_seconds",
+    "rollout.max_logprob_difference",
+    "reward.workers",
+    "reward.recycle_after",
+    "eval.problems_per_batch",
+)
+HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
+_RECORDED = re.compile(r"(?:step|eval)_(\d+)\.jsonl")
+
+
+def check_run_folder(config: Config, command: str, resume: bool) -> None:
+    """Raise UserError if the folder holds something else, or a run that can't be continued as asked."""
+    folder = Path(config.run.dir)
+    check_is_folder(folder)
+    held = held_by(folder)
+    if held is None:
+        check_unclaimed(folder, command)
+        if config.learner.lora:
+            check_records(folder, ["adapter/adapter_model.safetensors"])
+        return
+    if not resume or held != command:
+        instead = ", or go on with --resume" if held == command in ("train", "sft") else ""
+        raise UserError(f"run.dir={folder} already holds {HELD[held]}; name another folder{instead}")
+    before = recorded_config(folder)
+    has_records = any((folder / name).exists() for name in ("inputs.json", "versions.json"))
+    if not has_records and config_file(folder).name != config_name(folder):  # the user's config, beside their results
+        raise UserError(f"run.dir={folder} has results that megarl has no record of writing; name another folder")
+    unused = () if config.model.precision == "fp8" else ("learner.fp8_recipe",)
+    if changed := differing(config, before, CHANGEABLE + unused):
+        key, now, old = changed[0]
+        raise UserError(f"{key}={now!r}, but the run to resume has {old!r}; keep it, or start another run")
+    schedule = config.optim.lr_schedule
+    if config.run.steps != before.run.steps and schedule != "constant":
+        raise UserError(
+            f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, over which its "
+            f"optim.lr_schedule={schedule} falls; keep it, or start another run"
+        )
+    checkpoint = latest_checkpoint(folder / "checkpoints")
+    if checkpoint and config.run.steps < step_of(checkpoint):
+        raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is behind that; use at least its step")
+
+
+def check_unclaimed(folder: Path, command: str) -> None:
+    """Raise UserError if `command` would overwrite a user's file by beginning in the folder. "study": in a row's."""
+    names = ["inputs.json", "versions.json"] if held_by(folder) is None else []
+    if command == "eval":
+        names.append("eval.json")
+    elif not (folder / "versions.json").exists():  # no run has begun here
+        names += ["checkpoints/LATEST", *(f"profile/{file.name}" for file in _traces(folder))]
+    if command == "study":
+        names += ["row.json", CONFIG if (folder / CONFIG).exists() else "train.log"]
+    check_records(folder, names, "study.dir" if command == "study" else "run.dir")
+
+
+def _traces(folder: Path) -> list[Path]:
+    return [*folder.glob("profile/rank_*.json.gz"), *folder.glob("profile/memory_*.pickle")]
+
+
+def check_inputs(
+    config: Config, problems: Splits | None = None, now: dict[str, str] | None = None
+) -> dict[str, str] | None:
+    """Raise UserError if the inputs of the run to resume have changed; print a note if they weren't recorded.
+
+    Pass `problems` and the fingerprints `now` if already known. Returns the fingerprints, if they are known by then.
+    """
+    folder = Path(config.run.dir)
+    held = held_by(folder)
+    if held is None:
+        return now
+    record = _record(folder)
+    if record is None:
+        print(f"megarl: {folder} has no inputs.json: whether what it reads is the same is not checked", file=sys.stderr)
+        return now
+    now = now or _inputs(config, held, problems)
+    for name in [*now, *record.keys() - now.keys() - {"command"}]:
+        if now.get(name) != record.get(name):
+            what = "is new" if name not in record else "is gone" if name not in now else "has changed"
+            was, found = (values.get(name, "nothing") for values in (record, now))
+            raise UserError(
+                f"{name} {what} since {folder} was begun ({found:.40}, not {was:.40}); restore it, or start another "
+                "run in another run.dir"
+            )
+    return now
+
+
+@contextmanager
+def run_folder(config: Config, command: str, resume: bool, problems: Splits | None = None) -> Iterator[None]:
+    """Lock the run's folder, and record what the run begins from. Call this on rank 0, after all checks.
+
+    `problems`: those that the command uses, if they have been read.
+    """
+    folder = Path(config.run.dir)
+    with locked(folder, "run.dir", f"megarl {command}"):
+        check_run_folder(config, command, resume)  # again: another run may have ended since
+        if held_by(folder) is None or _record(folder) is None:
+            text = json.dumps({"command": command, **_inputs(config, command, problems)}, indent=2, ensure_ascii=False)
+            write_whole(folder / "inputs.json", text + "\n")
+        yield
+
+
+def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None) -> Path | None:
+    """Move to history/ what a run that continues after step `start` would write again. Return the new folder, if any.
+
+    `records`: file name -> the text that this file of the run's folder is about to get.
+    """
+    metrics = folder / "metrics.jsonl"
+    text = _text(metrics) if metrics.is_file() else ""
+    kept = "".join(f"{row}\n" for row in text.split("\n") if (step := _step(row)) is not None and 0 < start >= step)
+    samples = (folder / "samples").glob("*.jsonl")
+    beyond = [file for file in samples if (found := _RECORDED.fullmatch(file.name)) and not 0 < start >= int(found[1])]
+    beyond += [path for path in step_folders(folder / "checkpoints") if step_of(path) > start]
+    changed = any((folder / name).is_file() and _text(folder / name) != new for name, new in (records or {}).items())
+    if kept == text and not beyond and not (start and changed):
+        return None
+    history = folder / "history"
+    aside = history / f"{max([0, *(int(path.name) for path in history.glob('*') if path.name.isdecimal())]) + 1:03d}"
+    aside.mkdir(parents=True)
+    for name in ("metrics.jsonl", config_file(folder).name, "versions.json"):
+        if (folder / name).is_file():
+            shutil.copyfile(folder / name, aside / name)
+    for path in beyond:
+        target = aside / path.relative_to(folder)
+        target.parent.mkdir(exist_ok=True)
+        shutil.move(path, target)
+    write_whole(metrics, kept)
+    return aside
+
+
+def _text(file: Path) -> str:
+    return file.read_text(encoding="utf-8", errors="replace")
+
+
+def held_by(folder: Path) -> str | None:
+    """Return the command whose results the folder holds, or None if it holds none."""
+    recorded = None
+    with suppress(UserError):  # a damaged record is reported where it is needed
+        recorded = (_record(folder) or {}).get("command")
+    if recorded is None:  # only `train` and `sft` record it
+        if _is_filled(folder / "problems.jsonl") and any(
+            (folder / of).exists() for of in ("inputs.json", "config.yaml")
+        ):
+            return "eval"
+        if (folder / "results.json").exists() or any(folder.glob("*/seed_*/config.yaml")):
+            return "study"
+    results = [folder / "hf", *step_folders(folder / "checkpoints")]
+    results += (file for file in (folder / "samples").glob("*.jsonl") if _RECORDED.fullmatch(file.name))
+    results += (folder / "rollouts").glob("step_[0-9]*")
+    if _is_filled(folder / "metrics.jsonl") or any(path.exists() for path in results):
+        return recorded or "train"
+    return None
+
+
+def check_is_folder(folder: Path) -> None:
+    for path in (folder, *folder.parents):
+        if os.path.lexists(path) and not path.is_dir():
+            what = "a file" if path.exists() else "a broken link"
+            raise UserError(f"run.dir={folder}: {path} is {what}; name a folder")
+
+
+def recorded_config(folder: Path) -> Config:
+    """Return the config that the folder's results were made with."""
+    try:
+        return load_config(config_file(folder))
+    except (OSError, UserError) as error:
+        reason = str(error).splitlines()[0]
+        raise UserError(f"run.dir={folder}: {config_file(folder)} can't be read ({reason}); name another") from None
+
+
+def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[str, Any, Any]]:
+    """Return (section.key, value now, value before) of the keys that differ, except for those in `free`."""
+    changed, old = [], before.model_dump()
+    for section, values in now.model_dump(exclude={"setting"}).items():  # the sections contain its values
+        for key, value in values.items():
+            if value != old[section][key] and f"{section}.{key}" not in free:
+                changed.append((f"{section}.{key}", value, old[section][key]))
+    return changed
+
+
+def _inputs(config: Config, command: str, problems: Splits | None) -> dict[str, str]:
+    problems = load_splits(config.data, command) if problems is None else problems
+    return inputs(config, Path(config.model.path), {f"data.{split}": members for split, members in problems.items()})
+
+
+def _record(folder: Path) -> dict[str, str] | None:
+    try:
+        return dict(json.loads((folder / "inputs.json").read_text(encoding="utf-8")))
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, TypeError) as error:
+        raise UserError(f"{folder / 'inputs.json'} is damaged ({error}); restore it, or name another run.dir") from None
+
+
+def _step(row: str) -> int | None:
+    """Return the step of a line of metrics.jsonl, or None if a crash cut the line short."""
+    try:
+        return int(json.loads(row)["step"])
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+def _is_filled(file: Path) -> bool:
+    return file.is_file() and file.stat().st_size > 0

@@ -1,0 +1,142 @@
+"""torchrun's agent for megarl's ranks: `python -m megarl.run.torchrun` takes torchrun's arguments.
+
+Unlike torchrun, it listens on loopback only if there is one node, gives the ranks as long as they need to save after
+SIGTERM, and ends without a traceback.
+"""
+
+from __future__ import annotations
+
+import logging
+import signal
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+from torch.distributed import DistError
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, LogsDest
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+from torch.distributed.run import config_from_args, parse_args
+
+from megarl.run.stopping import TERMINATED, TIME_IS_UP
+from megarl.runtime.processes import describe_exit
+from megarl.runtime.rank import LOST_A_RANK, USER_ERROR
+from megarl.runtime.rendezvous import LOOPBACK, loopback_store
+from megarl.runtime.watchdog import STALLED
+
+INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
+KILLED_LATER_SECONDS = 20  # torchrun kills the ranks that are still there 30 s after the first has failed
+
+
+class RankLogs(DefaultLogsSpecs):
+    """torchrun's log folders, following the umask: torchrun makes the outermost readable to its owner only."""
+
+    def reify(self, envs: dict[int, dict[str, str]]) -> LogsDest:
+        files = super().reify(envs)
+        attempt = Path(files.error_files[0]).parents[1]
+        with suppress(OSError):  # a file system without permissions
+            attempt.parent.chmod(attempt.stat().st_mode)
+        return files
+
+
+def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments: list[str]) -> tuple[int, int] | None:
+    """Run this node's ranks to their end. Return the rank that caused a failure and its exit code, or None.
+
+    Raises KeyboardInterrupt if a signal ended the ranks without a save.
+    """
+    for name in ("torch.distributed", "torch.distributed.elastic"):
+        logging.getLogger(name).setLevel(logging.CRITICAL)
+    if config.max_nodes == 1:
+        store = loopback_store()
+        endpoint = f"{LOOPBACK}:{store.port}"
+        config = replace(config, rdzv_backend="static", rdzv_endpoint=endpoint, rdzv_configs={"rank": 0})
+    others, terminated = set(psutil.Process().children()), False
+
+    def send(number: int) -> bool:
+        ranks = set(psutil.Process().children()) - others
+        for rank in ranks:
+            with suppress(psutil.NoSuchProcess):
+                rank.send_signal(number)
+        return bool(ranks)
+
+    def pass_on(*_: object) -> None:
+        nonlocal terminated
+        terminated = True
+        if not send(signal.SIGTERM):
+            raise KeyboardInterrupt
+
+    handlers: dict[int, Any] = dict.fromkeys((signal.SIGINT, signal.SIGQUIT), signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
+        handlers[signal.SIGHUP] = signal.default_int_handler
+    before = {number: signal.signal(number, new) for number, new in (handlers | {signal.SIGTERM: pass_on}).items()}
+    agent = _in_thread(lambda: elastic_launch(config, program)(*arguments))
+    try:
+        while not wait([agent], timeout=0.5).done:  # a signal that another thread takes doesn't end a wait
+            pass
+        agent.result()
+    except ChildFailedError as error:
+        rank, code = first_cause(error.failures)
+        if terminated and code in (LOST_A_RANK, -signal.SIGTERM):
+            raise KeyboardInterrupt from None
+        return rank, code
+    except KeyboardInterrupt:
+        if send(signal.SIGINT):
+            wait([agent], timeout=INTERRUPT_SECONDS)
+        raise
+    finally:
+        send(signal.SIGKILL)
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    return None
+
+
+def _in_thread(work: Callable[[], object]) -> Future[object]:
+    """Run the agent outside the main thread, where it installs no signal handlers. The ranks die with this thread."""
+    future: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="torchrun", daemon=True).start()
+    return future
+
+
+def first_cause(failures: Mapping[int, ProcessFailure]) -> tuple[int, int]:
+    """Return the rank that most likely took the others down, and its exit code."""
+    first = min(failure.timestamp for failure in failures.values())
+
+    def blame(rank: int) -> tuple[int, int]:
+        code, when = failures[rank].exitcode, failures[rank].timestamp
+        if code in (USER_ERROR, STALLED, TIME_IS_UP, TERMINATED):  # deliberate exits
+            return 0, when
+        if code in (LOST_A_RANK, -signal.SIGTERM) or (code < 0 and when - first > KILLED_LATER_SECONDS):
+            return 3, when
+        return 1 if code < 0 else 2, when
+
+    rank = min(failures, key=blame)
+    return rank, failures[rank].exitcode
+
+
+def main() -> None:
+    try:
+        failed = run_ranks(*config_from_args(parse_args(sys.argv[1:])))
+    except KeyboardInterrupt:
+        sys.exit(TERMINATED)
+    except DistError as error:
+        sys.exit(f"megarl: error: the nodes have not met: {str(error).splitlines()[0]}")
+    if failed:
+        rank, code = failed
+        sys.exit(code if code > 0 else f"megarl: error: rank {rank} {describe_exit(code)}")
+
+
+if __name__ == "__main__":
+    main()

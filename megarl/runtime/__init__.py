@@ -1,0 +1,1 @@
+"""Processes, files, memory and the network of the machine."""

@@ -1,0 +1,218 @@
+"""Files on disk: fingerprints of their contents, locks on folders, and the system's errors as one-line messages."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import json
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from megarl.runtime.outputs import is_own, scratch, without_scratch
+from megarl.types import UserError
+
+GIT_LFS = b"version https://git-lfs.github.com/spec/"
+BLOCK, BLOCKS = 1 << 20, 64  # a larger file's fingerprint reads this many bytes at this many places
+HOLDERS = r"(megarl [a-z-]+|an evaluation|a study)\Z"  # what megarl writes into a lock file
+NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
+# Errors by which the system refuses something whatever the program does, and what helps.
+REFUSALS = {
+    errno.ENOSPC: "free some space",
+    errno.EDQUOT: "free some of your quota",
+    errno.EFBIG: "raise the limit of a file's size (ulimit -f)",
+    errno.EROFS: "name a place that can be written",
+    errno.EACCES: "see to its permissions, or name another place",
+    errno.EPERM: "see to its permissions, or name another place",
+    errno.EMFILE: "raise the limit of open files (ulimit -n)",
+    errno.ENFILE: "close other programs: the machine has no open file left",
+    errno.EIO: "look at the disk",
+    errno.ELOOP: "look at where its links lead",
+    errno.ENAMETOOLONG: "use a shorter name",
+    errno.ESTALE: "look at the network file system",
+    errno.ENOMEM: "leave more memory to it",
+}
+COMMON = (errno.EACCES, errno.EPERM, errno.ENOMEM)  # programs often ignore these: not the cause of a later error
+# Messages of torch's and Megatron's writers, which lose the system's error.
+_WRITERS = re.compile(r"inline_container|unexpected pos \d+ vs \d+|caught while starting worker \d+")
+
+
+class NotWritten(RuntimeError):
+    """The output of a run could not be saved; the message says why."""
+
+
+def path(text: str) -> Path:
+    """Return a path given on the command line; ~ is the home folder."""
+    return Path(text).expanduser()
+
+
+def write_whole(path: Path, text: str) -> None:
+    """Replace a file atomically: it holds the old or the new text, even if this process or the machine crashes."""
+    with scratch(path.parent, path.name) as folder:
+        with (folder / path.name).open("w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())  # before the rename: some file systems don't keep the order of the two
+        (folder / path.name).replace(path)
+
+
+def sha256(path: Path) -> str:
+    """Return the hash of the file's bytes. Raises UserError if they can't be read."""
+    try:
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError as error:
+        raise UserError(f"{path} can't be read: {error.strerror}") from None
+
+
+def fingerprint(path: Path) -> str:
+    """Return a fingerprint of the contents: a hash of all bytes, or for a larger file its size and a hash of 64 MiB.
+
+    The 64 MiB include the beginning and the end of the file; training changes all of them. The modification time says
+    nothing about contents: a copy has a new one, and a restored file may have the old one.
+    """
+    try:
+        size = path.stat().st_size
+        if size <= BLOCK * BLOCKS:
+            return f"sha256 {sha256(path)}"
+        digest = hashlib.sha256()
+        with path.open("rb") as file:
+            for i in range(BLOCKS):
+                file.seek((size - BLOCK) * i // (BLOCKS - 1))
+                digest.update(file.read(BLOCK))
+    except OSError as error:
+        raise UserError(f"{path} can't be read: {error.strerror}") from None
+    return f"{size} bytes, sampled sha256 {digest.hexdigest()}"
+
+
+@contextmanager
+def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
+    """Lock `folder`, which the setting `key` names, for `holder`; yield the lock's file descriptor.
+
+    A child process that inherits the descriptor keeps others out while it lives. The kernel releases the lock when the
+    last holder ends, for whatever reason. Raises UserError if another process holds the folder.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("a+", encoding="utf-8", errors="replace") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.seek(0)
+            held = lock.read().strip() or holder
+            raise UserError(f"{key}={folder}: {held} is running there; wait for it, or name another") from None
+        except OSError as error:
+            if error.errno not in NO_LOCKS:
+                raise
+            print(f"megarl: {folder} is on a file system without locks: start nothing else there", file=sys.stderr)
+        lock.seek(0)
+        if is_own(folder / "lock", HOLDERS) and lock.read() != holder:  # any other file serves as a lock unchanged
+            lock.truncate(0)
+            lock.write(holder)
+            lock.flush()
+        yield lock.fileno()
+
+
+def holder(folder: Path) -> str | None:
+    """Return who holds the folder's lock, or None. Raises OSError if the file system has no locks."""
+    with suppress(FileNotFoundError), (folder / "lock").open(encoding="utf-8", errors="replace") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return lock.read().strip()
+    return None
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Return the object in a JSON file. Raises UserError if there is none to read."""
+    refuse_pointer(path)
+    try:
+        value = json.loads(path.read_bytes())
+    except OSError as error:
+        raise UserError(f"{path} can't be read: {error.strerror}") from None
+    except ValueError as error:  # not JSON, not UTF-8
+        raise UserError(f"{path} is not JSON ({error})") from None
+    if not isinstance(value, dict):
+        raise UserError(f"{path} holds {type(value).__name__}, expected a JSON object")
+    return value
+
+
+def refuse_broken_links(folder: Path) -> None:
+    """Raise UserError for a broken link, which would otherwise look like a file that was never there."""
+    for path in sorted(folder.iterdir()):
+        if path.is_symlink() and not path.exists():
+            raise UserError(f"{path} links to {path.readlink()}, which is not there; restore that, or remove the link")
+
+
+def refuse_pointer(path: Path) -> None:
+    """Raise UserError for a git-lfs pointer, the few lines that git leaves in place of a large file."""
+    try:
+        with path.open("rb") as file:
+            is_pointer = file.read(len(GIT_LFS)) == GIT_LFS
+    except OSError:  # absent or unreadable: the code that reads it reports this
+        return
+    if is_pointer:
+        raise UserError(f"{path} is a git-lfs pointer, not the file itself; fetch it with git lfs pull")
+
+
+@contextmanager
+def writing(path: Path, fix: str) -> Iterator[None]:
+    """Turn a system error in the block, such as a full disk or missing permissions, into a UserError."""
+    try:
+        yield
+    except OSError as error:
+        raise UserError(f"{path} can't be written: {error.strerror}; see to it, {fix}") from None
+
+
+def refusal(error: BaseException, folder: Path | None = None) -> str | None:
+    """Return one line with the system's error and what helps, if `error` comes from one; else None.
+
+    Searches the causes of `error`, and other libraries' messages for the system's error. Where torch's writer lost it,
+    tries to write to `folder`, the folder that was being written to.
+    """
+    for cause in _causes(error):
+        number = cause.errno if isinstance(cause, OSError) else _number(str(cause))
+        if number in REFUSALS and (cause is error or number not in COMMON):
+            named = getattr(cause, "filename", None) or folder
+            return f"{f'{without_scratch(named)}: ' if named else ''}{os.strerror(number)}; {REFUSALS[number]}"
+        if folder and _WRITERS.search(str(cause)):
+            return _try_to_write(folder) or f"{folder}: a file could not be written whole; see whether the disk is full"
+    return None
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error, all errors that it was raised from or while handling, and those of its ranks."""
+    seen: list[BaseException] = []
+    waiting: list[BaseException | None] = [error]
+    while waiting:
+        cause = waiting.pop(0)
+        if cause is None or any(cause is other for other in seen):
+            continue
+        seen.append(cause)
+        yield cause
+        failures = getattr(cause, "failures", None)  # of torch's CheckpointException: rank -> (error, its traceback)
+        of_ranks = [pair[0] for pair in failures.values()] if isinstance(failures, dict) else []
+        waiting += [*of_ranks, cause.__cause__, cause.__context__]
+
+
+def _number(text: str) -> int | None:
+    """Return the number of the system's error that another library's message quotes."""
+    if found := re.search(r"(?:os error |\[?[Ee]rrno:? )(\d+)", text):
+        return int(found[1])
+    return next((number for number in REFUSALS if os.strerror(number) in text), None)
+
+
+def _try_to_write(folder: Path) -> str | None:
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.write(bytes(BLOCK))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        return refusal(error, folder)
+    return None

@@ -1,0 +1,183 @@
+"""How megarl starts Python processes of its own, and how it explains their end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from megarl.runtime.rank import LAUNCHER_VARIABLES
+
+ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
+GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+SOCKET_FOLDER_BYTES = 64  # leaves room for a UUID
+
+
+def python_command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module without the working folder on its path. A file queue.py there would
+    otherwise replace the standard library's."""
+    return [sys.executable, "-P", "-m", module, *arguments]
+
+
+def python_path() -> dict[str, str]:
+    """Return environment variables with which `python_command` and its children find megarl, installed or not."""
+    path = [os.environ["PYTHONPATH"]] if os.environ.get("PYTHONPATH") else []
+    if ROOT.name not in ("site-packages", "dist-packages"):  # modules there mustn't come before Python's own
+        path = [str(ROOT), *path]
+    return {"PYTHONSAFEPATH": "1"} | ({"PYTHONPATH": os.pathsep.join(path)} if path else {})
+
+
+def start_child(
+    module: str,
+    *arguments: str,
+    connected: socket.socket,
+    log: Path | None,
+    variables: dict[str, str],
+    start_new_session: bool = False,
+) -> subprocess.Popen[bytes]:
+    """Start a Python process whose last argument is the file descriptor of its end of a socket. `log` gets its output.
+    `variables` are added to its environment, from which those of a launcher are removed."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
+    connected.setblocking(True)
+    if log:
+        log.parent.mkdir(parents=True, exist_ok=True)
+    with connected, open(log or os.devnull, "a") as printed:
+        return subprocess.Popen(
+            python_command(module, *arguments, str(connected.fileno())),
+            pass_fds=[connected.fileno()],
+            env=inherited | python_path() | variables,
+            stdin=subprocess.DEVNULL,
+            stdout=printed,
+            stderr=printed,
+            start_new_session=start_new_session,
+        )
+
+
+def without_proxy(host: str) -> dict[str, str]:
+    """Return the user's no_proxy and NO_PROXY with `host` added. Libraries read only one of the two, so one that is
+    unset gets the other's hosts."""
+    variables = {}
+    for name, other in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
+        hosts = os.environ.get(name) or os.environ.get(other, "")
+        variables[name] = "*" if hosts.strip() == "*" else ",".join(filter(None, [hosts, host]))  # * counts only alone
+    return variables
+
+
+def socket_folder() -> str:
+    """Return a folder for Unix sockets, whose paths have at most 107 bytes: TMPDIR, unless it is too long."""
+    folders = (tempfile.gettempdir(), "/tmp", "/dev/shm")
+    usable = (one for one in folders if len(os.fsencode(one)) <= SOCKET_FOLDER_BYTES and os.access(one, os.W_OK))
+    return next(usable, folders[0])
+
+
+def kill_tree(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Kill a child and its descendants, and wait up to `seconds` until they have freed their memory."""
+    deadline, family = time.monotonic() + seconds, []
+    if process.poll() is None:
+        with suppress(psutil.Error):
+            family = [child := psutil.Process(process.pid), *child.children(recursive=True)]
+    for member in family:
+        with suppress(psutil.Error):
+            member.kill()
+    for member in family:
+        with suppress(psutil.Error):
+            while member.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
+                time.sleep(0.01)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(max(deadline - time.monotonic(), 0))
+
+
+def describe_exit(code: int) -> str:
+    """Describe how a child ended, given subprocess's return code: "was killed by SIGKILL, ..."."""
+    if code >= 0:
+        return f"exited with {code}"
+    name = signal.Signals(-code).name if -code in set(signal.Signals) else f"signal {-code}"
+    return f"was killed by {name}{why_killed(code)}"
+
+
+def why_killed(code: int) -> str:
+    """Return a hint for the return code of SIGKILL, if the kernel has killed processes for lack of memory."""
+    if code != -signal.SIGKILL or memory_kills() <= _KILLS_BEFORE:
+        return ""
+    return (
+        f", probably out of memory (of {memory_limit() / 2**30:.1f} GiB): lower learner.micro_batch_tokens, "
+        "rollout.engines or rollout.kv_cache_gib, or give it more"
+    )
+
+
+def memory_kills() -> int:
+    """Count the processes that the kernel has killed for lack of memory: in this control group, else on the machine."""
+    for file in _group_files("memory.events", "memory.oom_control"):
+        if (count := _field(file, "oom_kill")) is not None:
+            return count
+    return _field(Path("/proc/vmstat"), "oom_kill") or 0
+
+
+def memory_limit() -> int:
+    """Return the bytes that this process and the others in its control group or machine may use together."""
+    limits = [psutil.virtual_memory().total]
+    for file in _group_files("memory.max", "memory.limit_in_bytes"):
+        text = _read(file).strip()
+        limits += [int(text)] if text.isdigit() else []  # or "max"
+    return min(limits)
+
+
+def memory_left() -> int:
+    """Return how many bytes of the `memory_limit` are free, or only hold copies of files."""
+    left = [psutil.virtual_memory().available]
+    for file in _group_files("memory.max", "memory.limit_in_bytes"):
+        limit = _read(file).strip()
+        used = _read(file.with_name("memory.current")) or _read(file.with_name("memory.usage_in_bytes"))
+        if limit.isdigit() and used:
+            left.append(int(limit) - int(used) + (_field(file.with_name("memory.stat"), "inactive_file") or 0))
+    return max(min(left), 0)
+
+
+def cores() -> int:
+    """Count the cores that this process and its children may use, at most the share of its control group."""
+    counts = [len(os.sched_getaffinity(0))]
+    for file in _group_files("cpu.max", "cpu.cfs_quota_us"):
+        quota, _, period = _read(file).strip().partition(" ")
+        period = period or _read(file.with_name("cpu.cfs_period_us")).strip()
+        counts += [int(quota) // int(period)] if quota.isdigit() and period.isdigit() else []  # or "max", or -1
+    return max(min(counts), 1)
+
+
+def _group_files(version2: str, version1: str) -> Iterator[Path]:
+    """Yield a file of this process's control group and of the groups around it, innermost first."""
+    for line in _read(OWN_GROUPS).splitlines():
+        _, controllers, name = line.split(":", 2)
+        controller = version1.partition(".")[0]
+        if controllers and controller not in controllers.split(","):
+            continue
+        root = GROUPS / controllers
+        if not root.is_dir():  # cpu,cpuacct may be mounted as cpu, or in another order with a link
+            root = GROUPS / controller
+        for folder in (group := root / name.lstrip("/"), *group.parents):
+            if folder.is_relative_to(root) and (file := folder / (version1 if controllers else version2)).exists():
+                yield file
+
+
+def _field(file: Path, name: str) -> int | None:
+    """Return the number after `name` in a file of names and numbers."""
+    fields = dict(line.split(maxsplit=1) for line in _read(file).splitlines() if " " in line)
+    return int(fields[name]) if name in fields else None
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text()
+    except OSError:  # another kernel, or a container that hides it
+        return ""
+
+
+_KILLS_BEFORE = memory_kills()

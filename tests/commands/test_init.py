@@ -1,0 +1,57 @@
+"""megarl init MODEL DATA: a config that loads, with the columns that the data has."""
+
+import json
+
+import pytest
+
+from megarl.commands.init import write_config
+from megarl.config import load_config
+from megarl.types import UserError
+
+
+def test_the_columns_are_found_and_the_config_is_one_to_train_with(qwen2, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    row = {"id": 3, "problem": "1+2=", "answer": "One and two.\n#### 3"}
+    (tmp_path / "problems.jsonl").write_text(json.dumps(row) + "\n")
+    said = write_config(str(qwen2), "problems.jsonl", tmp_path / "mine.yaml")
+    assert "problems are in column problem, answers in answer" in said and "megarl train" in said
+    config = load_config("mine.yaml", [])
+    assert (config.model.path, config.data.train) == (str(qwen2), "problems.jsonl")
+    assert (config.data.prompt_key, config.data.answer_pattern) == ("problem", "#### (.*)")
+    assert not config.data.chat_template and config.run.dir == "runs/mine"
+    with pytest.raises(UserError, match=r"mine.yaml is here already; name another with --out"):
+        write_config(str(qwen2), "problems.jsonl", tmp_path / "mine.yaml")
+
+
+def test_a_name_of_any_kind_and_a_number_of_gpus_that_is_one(qwen2, tmp_path):
+    write_config(str(qwen2), "gsm8k", tmp_path / "my: run.yaml", 8)
+    assert load_config(tmp_path / "my: run.yaml", []).run.dir == "runs/my: run"
+    with pytest.raises(UserError, match="--gpus -2: expected 0 or more"):
+        write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml", -2)
+
+
+def test_worked_solutions_are_no_answers(qwen2, tmp_path):
+    (tmp_path / "math.jsonl").write_text('{"problem": "1+2=", "solution": "Three, so \\\\boxed{3}."}\n')
+    with pytest.raises(UserError, match="column solution holds worked solutions, .*; run megarl prepare-data"):
+        write_config(str(qwen2), str(tmp_path / "math.jsonl"), tmp_path / "mine.yaml")
+
+
+def test_a_column_that_nobody_would_guess_is_asked_for_and_nothing_written(qwen2, tmp_path):
+    (tmp_path / "odd.jsonl").write_text('{"q": "1+2=", "a": "3"}\n')
+    with pytest.raises(UserError, match=r"which column is the problem\? It has q, a; name one question"):
+        write_config(str(qwen2), str(tmp_path / "odd.jsonl"), tmp_path / "mine.yaml")
+    assert not (tmp_path / "mine.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    "row", [{"question": "Which is even?", "options": ["3", "4"]}, {"instruction": "Add.", "input": "2 and 3"}]
+)
+def test_no_part_of_a_problem_is_left_out(qwen2, tmp_path, row):
+    (tmp_path / "parts.jsonl").write_text(json.dumps(row | {"answer": "4"}) + "\n")
+    with pytest.raises(UserError, match="column (options|input) seems to be a part of the problem"):
+        write_config(str(qwen2), str(tmp_path / "parts.jsonl"), tmp_path / "mine.yaml")
+
+
+def test_a_known_set_is_not_looked_into(qwen2, tmp_path):
+    assert "its columns are known" in write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml")
+    assert load_config(tmp_path / "mine.yaml", []).data.train == "gsm8k"

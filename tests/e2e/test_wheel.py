@@ -1,0 +1,70 @@
+"""What `pip install .` brings elsewhere: the wheel runs the quick start's checks without the checkout."""
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[2]
+PROGRAM = """\
+import megarl
+from megarl.cli import main
+from megarl.config import load_config
+from megarl.preflight import check_run
+
+print(megarl.__file__)
+main(["init", "quickstart"])
+for config in ("quickstart", "quickstart.yaml"):
+    check_run(load_config(config), "train", resume=False)
+main(["train", "nowhere"])
+"""
+
+
+@pytest.mark.processes
+def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_any_folder(tmp_path):
+    source, installed, elsewhere = tmp_path / "source", tmp_path / "installed", tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    shutil.copytree(ROOT / "megarl", source / "megarl", symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / "configs", source / "configs")
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    build = "from setuptools import build_meta; build_meta.build_wheel('..')"
+    subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
+    (wheel,) = tmp_path.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(installed)  # as pip does
+        names = set(archive.namelist())
+        (entry_points,) = (name for name in names if name.endswith("entry_points.txt"))
+        assert "megarl = megarl.__main__:main" in archive.read(entry_points).decode().splitlines()
+    assert {f"megarl/configs/{file.name}" for file in (ROOT / "configs").iterdir()} <= names
+    assert {"megarl/commands/convert.py", "megarl/data/base_model/model.safetensors"} <= names
+    assert "megarl/report/browser/page.js" in names
+
+    command, environment = [sys.executable, "-P", "-c", PROGRAM], os.environ | {"PYTHONPATH": str(installed)}
+    done = subprocess.run(command, cwd=elsewhere, env=environment, capture_output=True, text=True, timeout=300)
+    assert done.stdout.splitlines()[0] == str(installed / "megarl/__init__.py"), done.stderr
+    assert (elsewhere / "quickstart.yaml").is_file() and done.returncode == 2
+    assert "config file nowhere does not exist; megarl brings" in done.stderr and done.stderr.count("\n") == 1
+
+
+def test_every_package_that_megarl_imports_is_declared():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    asked = project["dependencies"] + [one for extra in project["optional-dependencies"].values() for one in extra]
+    declared = {Requirement(one).name.replace("-", "_") for one in asked}
+    imported = set()
+    for file in ROOT.glob("megarl/**/*.py"):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Import):
+                imported |= {alias.name.partition(".")[0] for alias in node.names}
+            elif isinstance(node, ast.ImportFrom) and not node.level:
+                imported.add(node.module.partition(".")[0])
+    packages = {"megatron": "megatron_core", "yaml": "pyyaml"}
+    needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
+    assert "torch" in needed and needed - declared == set()

@@ -1,0 +1,92 @@
+"""Which layouts fit: legal, within memory, and what is pasted is a config."""
+
+import argparse
+import json
+
+import pytest
+from published_models import MODELS
+
+from megarl.cli import main
+from megarl.config import load_config
+from megarl.models.family import architecture, read_hf_config
+from megarl.planner.flops import GPUS
+from megarl.planner.memory import budget, check_budget
+from megarl.planner.search import layouts, plan
+from megarl.types import UserError
+
+
+def model(name, folder):
+    (folder / "config.json").write_text(json.dumps(MODELS[name][1]))
+    return folder
+
+
+def planned(capsys, *arguments):
+    main(["plan", *map(str, arguments), "--json"])
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("name", "gpus", "gpu"),
+    [("qwen3_4b", 8, "h100"), ("qwen2_5_math_7b", 8, "a100"), ("qwen3_30b_a3b", 16, "h100"), ("qwen3_4b", 1, "h200")],
+)
+def test_every_layout_that_is_named_can_be_pasted_and_passes_the_checks_of_a_run(name, gpus, gpu, tmp_path, capsys):
+    path = model(name, tmp_path)
+    best = planned(capsys, "qwen3_4b", f"model.path={path}", "--gpus", gpus, "--gpu", gpu)
+    assert best
+    for layout in best:
+        config = load_config(
+            "qwen3_4b", [f"model.path={path}", *(f"{key}={value}" for key, value in layout["settings"].items())]
+        )
+        learner, arch = config.learner, architecture(read_hf_config(path))
+        assert learner.world_size == gpus == config.rollout.engines * config.rollout.tensor_parallel_size
+        arch.check_layout(
+            learner.tensor_model_parallel_size,
+            learner.pipeline_model_parallel_size,
+            learner.expert_model_parallel_size,
+        )
+        check_budget(config, budget(config, arch, gpus, gpus, GPUS[gpu].gib))
+        assert layout["step_seconds"] == pytest.approx(sum(layout["seconds"].values()))
+        assert layout["step_seconds_range"][0] < layout["step_seconds"] < layout["step_seconds_range"][1]
+        assert layout["host_gib"]["checkpoint"] > 0
+
+
+def test_more_gpus_are_faster_and_too_few_are_refused_with_the_sum(tmp_path, capsys):
+    path = model("qwen3_32b_lora", tmp_path)
+    arguments = ("qwen3_32b_lora", "learner.lora=null", f"model.path={path}", "--gpus")
+    seconds = [planned(capsys, *arguments, gpus)[0]["step_seconds"] for gpus in (16, 64)]
+    assert seconds[1] < seconds[0] / 2
+    config = load_config("qwen3_32b_lora", ["learner.lora=null", f"model.path={path}"])
+    with pytest.raises(
+        UserError, match=r"doesn't fit 2 h100: an update takes \d+ GiB, 74 of a GPU's 79 can be used; use more"
+    ):
+        plan(argparse.Namespace(gpus=2, gpu="h100", json=False), config)
+
+
+def test_a_layout_needs_less_memory_where_more_ranks_share(tmp_path):
+    path = model("qwen3_4b", tmp_path)
+    config = load_config("qwen3_4b", [f"model.path={path}"])
+    arch = architecture(read_hf_config(path))
+    found = {layout.name: layout.memory for layout in layouts(config, arch, 8, GPUS["h100"])}
+    for less, more in (("TP=4 DP=2", "TP=2 DP=4"), ("CP=2 DP=4", "DP=8"), ("PP=2 DP=4 recompute", "PP=2 DP=4")):
+        assert found[less].activations < found[more].activations
+    assert found["TP=8"].weights == found["DP=8"].weights / 8 < found["TP=2 PP=4"].weights  # whose first has more
+
+
+def test_engines_that_never_sleep_leave_room_for_an_update(tmp_path, capsys):
+    path = model("qwen3_4b", tmp_path)
+    ahead = ("recipe.old_policy=rollout", "schedule.max_staleness=1")
+    for layout in planned(capsys, "qwen3_4b", f"model.path={path}", *ahead, "--gpus", 8):
+        taken = layout["gib"]
+        assert layout["settings"]["learner.offload"] == "none"
+        assert sum(taken[name] for name in ("weights", "gradients", "moments", "activations", "engine")) < 79
+
+
+def test_what_a_run_would_refuse_is_not_suggested(tmp_path, capsys):
+    replay = ("learner.replay_routes=true", "schedule.minibatch_prompts=64")  # which need whole layers
+    layouts = planned(capsys, "qwen3_30b_a3b", f"model.path={model('qwen3_30b_a3b', tmp_path)}", *replay, "--gpus", 16)
+    assert layouts and all(layout["settings"]["learner.recompute"] != "selective" for layout in layouts)
+
+
+def test_an_unknown_gpu_is_refused_by_name(tmp_path):
+    with pytest.raises(UserError, match="v100: expected one or more of a100, a100-40gb, rtx4090, h100"):
+        plan(argparse.Namespace(gpus=8, gpu="v100", json=False), load_config("quickstart"))

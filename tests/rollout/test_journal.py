@@ -1,0 +1,182 @@
+"""What was generated before a run was killed isn't generated again, and nothing that was damaged is learned from."""
+
+import pickle
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import xxhash
+
+from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.rollout.journal import HEAD, KeptResponses
+
+GROUP = 2
+REQUESTS = [Request([1, 2, i // GROUP], seed=100 + i, due=4) for i in range(6)]
+
+
+def response(i: int) -> Response:
+    return Response(np.arange(i + 1), np.linspace(-1, 0, i + 1, dtype=np.float32), "stop", np.full(i + 1, 3))
+
+
+def same(one: Response, other: Response) -> bool:
+    return one.finish_reason == other.finish_reason and all(
+        np.array_equal(getattr(one, name), getattr(other, name))
+        for name in ("token_ids", "logprobs", "weight_versions")
+    )
+
+
+@pytest.fixture
+def killed(tmp_path):
+    """A run folder in which all but the third response arrived before the end."""
+    kept = KeptResponses(tmp_path, print)
+    assert kept.of(REQUESTS, GROUP) == {}
+    for i in (5, 0, 1, 3, 4):
+        kept.keep(REQUESTS[i], response(i))
+    return tmp_path
+
+
+def test_finished_groups_are_there_again_and_the_rest_is_asked_for(killed):
+    found = KeptResponses(killed, print).of(REQUESTS, GROUP)
+    assert sorted(found) == [0, 1, 4, 5]
+    assert all(same(found[i], response(i)) for i in found)
+
+
+def test_what_was_cut_off_or_damaged_is_asked_for_and_what_follows_is_kept(killed):
+    (file,) = (killed / "rollouts").iterdir()
+    whole = file.read_bytes()
+    file.write_bytes(whole[:-1])
+    assert sorted(KeptResponses(killed, print).of(REQUESTS, GROUP)) == [0, 1]
+    damaged = bytearray(whole)
+    damaged[len(whole) // 2] ^= 1
+    file.write_bytes(damaged)
+    kept = KeptResponses(killed, print)
+    found = kept.of(REQUESTS, GROUP)
+    assert len(found) < 4 and all(same(found[i], response(i)) for i in found)
+    for i in set(range(6)) - set(found):
+        kept.keep(REQUESTS[i], response(i))
+    assert sorted(KeptResponses(killed, print).of(REQUESTS, GROUP)) == [*range(6)]
+
+
+def test_they_go_once_a_checkpoint_is_behind_them(killed):
+    kept = KeptResponses(killed, print)
+    kept.of([Request([1], seed=1, due=5)], 1)
+    checkpoint = killed / "checkpoints/step_000005"
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "metadata.json").write_text("{}")
+    (checkpoint / "state.json").write_text('{"step": 5}')
+    kept.of([Request([1], seed=1, due=6)], 1)
+    assert sorted(file.name for file in (killed / "rollouts").iterdir()) == ["step_000006", "step_000007"]
+    checkpoint.rename(checkpoint.with_name("step_000007"))
+    (checkpoint.with_name("step_000007") / "state.json").write_text('{"step": 7}')
+    kept.close()
+    assert not (killed / "rollouts").exists()
+
+
+def sampled(step: int, version: int) -> tuple[Request, Response]:
+    given = response(2)
+    given.weight_versions[:] = version
+    return Request([1], seed=step, due=step), given
+
+
+def learn(kept: KeptResponses, steps: range, ahead: int = 0) -> dict[int, bool]:
+    """Step -> whether its response was there, and needn't be generated; as a run takes them."""
+    found = {}
+    for step in steps:
+        request, answer = sampled(step, max(step - ahead, steps[0]))
+        found[step] = bool(kept.of([request], 1))
+        if not found[step]:
+            kept.keep(request, answer)
+        kept.complete(step)
+    return found
+
+
+def test_what_other_weights_have_sampled_is_not_learned_from(tmp_path):
+    learn(KeptResponses(tmp_path, print), range(5, 9))
+    assert learn(KeptResponses(tmp_path, print), range(5, 10)) == {5: True, 6: True, 7: True, 8: True, 9: False}
+    (tmp_path / "rollouts/step_000008").unlink()  # step 7: from there on the weights may be others
+    (tmp_path / "rollouts/whole_000008").unlink()
+    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: False, 8: False}
+    # Updates are passed over now, which were not: the first step's weights alone are the same.
+    passing_over = KeptResponses(tmp_path, print, learns_from_spikes=False)
+    assert learn(passing_over, range(5, 8)) == {5: True, 6: False, 7: False}
+    kept = KeptResponses(tmp_path, print, learns_from_spikes=False)
+    kept.forget_all()
+    assert learn(kept, range(5, 6)) == {5: False}
+
+
+def test_where_an_environment_was_down_it_is_asked_again_and_what_follows_is_other_weights(tmp_path):
+    kept = KeptResponses(tmp_path, print)
+    for step in range(5, 9):
+        request, answer = sampled(step, step)
+        kept.of([request], 1)
+        kept.keep(request, replace(answer, failure="no connection") if step == 6 else answer)
+        kept.complete(step)
+    assert learn(KeptResponses(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
+    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: True, 8: False}
+
+
+def test_where_the_verifier_was_down_what_follows_is_other_weights(tmp_path):
+    kept = KeptResponses(tmp_path, print)
+    for step in range(5, 9):
+        request, answer = sampled(step, step)
+        kept.of([request], 1)
+        kept.keep(request, answer)
+        kept.complete(step, ["error" if step == 6 else "correct"])
+    again, found = KeptResponses(tmp_path, print), {}
+    for step in range(5, 9):
+        found[step] = bool(again.of([sampled(step, step)[0]], 1))
+        again.complete(step, ["correct"])
+    assert found == {5: True, 6: True, 7: False, 8: False}
+
+
+def test_generated_ahead_by_common_weights_it_is_as_good(tmp_path):
+    kept = KeptResponses(tmp_path, print)
+    learn(kept, range(5, 7), ahead=2)
+    for step in (7, 8):  # asked for, and not learned from before the end
+        request, answer = sampled(step, step - 2)
+        kept.of([request], 1)
+        kept.keep(request, answer)
+    again = KeptResponses(tmp_path, print)
+    assert learn(again, range(5, 10), ahead=2) == {5: True, 6: True, 7: True, 8: True, 9: False}
+
+
+def test_an_evaluation_keeps_nothing(tmp_path):
+    kept, request = KeptResponses(tmp_path, print), Request([1], seed=1, due=FIRST)
+    assert kept.of([request], 1) == {}
+    kept.keep(request, response(1))
+    assert not (tmp_path / "rollouts").exists()
+
+
+def test_every_field_of_a_response_is_kept_with_its_type(tmp_path):
+    episode = replace(response(2), sampled=np.array([True, False, True]), score=np.float32(0.1), failure="é\n")
+    kept = KeptResponses(tmp_path, print)
+    kept.of(REQUESTS, 1)
+    for request, sent in zip(REQUESTS, (episode, response(1), response(-1)), strict=False):
+        kept.keep(request, sent)
+    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    assert repr(found[0]) == repr(replace(episode, score=float(episode.score))) and len(found[2].token_ids) == 0
+    assert b"megarl.rollout" not in (tmp_path / "rollouts/step_000005").read_bytes()
+
+
+def test_records_of_earlier_versions_are_read_but_code_in_them_is_not_run(tmp_path):
+    class Code:
+        def __reduce__(self):
+            return open, (str(tmp_path / "ran"), "w")
+
+    contents = [pickle.dumps((100 + i, sent), 5) for i, sent in enumerate([response(0), response(1), Code()])]
+    (tmp_path / "rollouts").mkdir()
+    records = (HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content for content in contents)
+    (tmp_path / "rollouts/step_000005").write_bytes(b"".join(records))
+    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    assert sorted(found) == [0, 1] and same(found[1], response(1)) and not (tmp_path / "ran").exists()
+
+
+def test_a_users_files_among_them_stay(killed):
+    planted = [killed / "rollouts" / name for name in ("notes_1", "step_best", "whole_9", "step_000001.bak", "a_b")]
+    for file in planted:
+        file.write_text("mine")
+    kept = KeptResponses(killed, print)
+    kept.of([Request([1], seed=1, due=99)], 1)
+    kept.close()
+    kept.forget_all()
+    assert {file: file.read_text() for file in (killed / "rollouts").iterdir()} == dict.fromkeys(planted, "mine")

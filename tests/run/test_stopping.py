@@ -1,0 +1,119 @@
+"""When a run stops: on a file, on SIGTERM, and by what still fits into its Slurm job."""
+
+import os
+import signal
+import time
+
+import pytest
+import torch
+
+from megarl.run.stopping import Reason, Stop, Stopped, job_end, write_seconds
+
+pytestmark = pytest.mark.processes
+STEP = {"time/step": 1000.0, "time/rollout": 600.0}
+
+
+class Ranks:
+    """Rank 0, and another rank with a reason of its own."""
+
+    rank, other = 0, Reason.NONE
+
+    def max(self, values):
+        return torch.maximum(values, torch.tensor([int(self.other)]))
+
+
+@pytest.fixture
+def stop_with(tmp_path, monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+
+    def make(seconds_left, ranks=None):
+        monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time() + seconds_left)))
+        return Stop(tmp_path, tmp_path / "model", ranks or Ranks())
+
+    return make
+
+
+def write_checkpoint(run, seconds):
+    folder = run / "checkpoints/step_000001"
+    folder.mkdir(parents=True)
+    for name, when in (("state.json", 0), ("__0_0.distcp", 1), ("__1_0.distcp", seconds), (".metadata", 5000)):
+        (folder / name).write_text("{}")
+        os.utime(folder / name, (10_000 + when,) * 2)
+
+
+def squeue(tmp_path, monkeypatch, script):
+    (tmp_path / "squeue").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "squeue").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+
+
+@pytest.mark.parametrize(("left", "save", "stops"), [(1500, 0, False), (1100, 0, True), (1500, 200, True)])
+def test_a_step_starts_only_if_it_and_a_save_fit_the_job(stop_with, tmp_path, left, save, stops):
+    write_checkpoint(tmp_path, save + 1)
+    assert write_seconds(tmp_path / "checkpoints") == save + 1
+    stop = stop_with(left)
+    assert stop.after_step(STEP, last=False) is stops
+    if stops:
+        with pytest.raises(Stopped) as stopped:
+            stop.exit()
+        assert stopped.value.status == 75 and "time limit after step 3" in stop.message(3)
+
+
+def test_before_the_first_save_its_time_is_guessed_from_the_model(stop_with, tmp_path):
+    (tmp_path / "model").mkdir()
+    with (tmp_path / "model/model.safetensors").open("wb") as sparse:
+        sparse.truncate(15 * 10**9)
+    assert stop_with(1500).after_step(STEP, last=False)
+
+
+def test_a_long_rollout_is_given_up_when_only_the_update_and_a_save_would_fit(stop_with, monkeypatch):
+    stop, began = stop_with(1500), time.time()
+    assert not stop.after_step(STEP, last=False)
+    for passed, expected in ((800, False), (1100, True)):
+        monkeypatch.setattr(time, "time", lambda passed=passed: began + passed)
+        assert stop.now() is expected
+
+
+def test_a_job_that_has_made_no_step_is_not_stopped_to_be_requeued(stop_with):
+    assert not stop_with(1).now()
+
+
+def test_an_extended_time_limit_is_used(stop_with, tmp_path, monkeypatch):
+    stop = stop_with(100)
+    squeue(tmp_path, monkeypatch, f"echo {int(time.time()) + 5000}")
+    assert not stop.after_step(STEP, last=False)
+
+
+@pytest.mark.parametrize(("answer", "expected"), [("echo 9000", 9000), ("echo NONE", "inf"), ("exit 1", "inf")])
+def test_an_older_slurm_is_asked_for_the_end_of_this_array_task(tmp_path, monkeypatch, answer, expected):
+    squeue(tmp_path, monkeypatch, f'[ "$2" = --jobs=7_2 ] && {answer}')
+    monkeypatch.delenv("SLURM_JOB_END_TIME", raising=False)
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "2")
+    assert job_end() == float(expected)
+
+
+@pytest.mark.parametrize("name", ["STOP", "the study's"])
+def test_a_file_lets_the_step_finish_and_ends_the_run_for_good(stop_with, tmp_path, monkeypatch, name):
+    monkeypatch.setenv("MEGARL_STOP_FILES", str(tmp_path / "the study's"))
+    stop = stop_with(10**6)
+    (tmp_path / name).touch()
+    assert not stop.now() and not stop.after_step(STEP, last=True) and stop.after_step(STEP, last=False)
+    assert str(tmp_path / name) in stop.message(1)
+    stop.exit()
+
+
+def test_sigterm_to_any_rank_stops_all_at_once(stop_with):
+    before, ranks = signal.getsignal(signal.SIGTERM), Ranks()
+    with stop_with(10**6) as stop:
+        stop.catch_sigterm()
+        assert not stop.now()
+        signal.raise_signal(signal.SIGTERM)
+        assert stop.now() and stop.reason is Reason.SIGTERM
+    assert signal.getsignal(signal.SIGTERM) == before
+    ranks.other = Reason.SIGTERM
+    with stop_with(10**6, ranks) as stop, pytest.raises(Stopped) as stopped:
+        assert stop.now()
+        stop.exit()
+    assert stopped.value.status == 130
