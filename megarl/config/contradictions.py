@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from megarl.algorithms.recipe import Recipe
+from megarl.config.combined import Sections
+from megarl.config.reward import RewardConfig
 from megarl.plugins.loader import gives_scores, terms
-
-if TYPE_CHECKING:
-    from megarl.algorithms.recipe import Recipe
-    from megarl.config.sections import Config, RewardConfig
 
 
 def _weights(reward: RewardConfig, recipe: Recipe) -> Iterator[str]:
@@ -32,7 +30,7 @@ def _weights(reward: RewardConfig, recipe: Recipe) -> Iterator[str]:
         )
 
 
-def contradictions(config: Config) -> Iterator[str]:
+def contradictions(config: Sections) -> Iterator[str]:
     recipe, n = config.recipe, config.schedule.samples_per_prompt
     if n == 1 and recipe.compares_within_group:
         fields = ", ".join(recipe.group_fields)
@@ -123,7 +121,7 @@ def contradictions(config: Config) -> Iterator[str]:
         )
 
 
-def _renewed(config: Config) -> Iterator[str]:
+def _renewed(config: Sections) -> Iterator[str]:
     """Reasons why the current policy can't become the reference."""
     every, other = config.schedule.reference_every, config.model.reference
     if not every:
@@ -140,7 +138,7 @@ def _renewed(config: Config) -> Iterator[str]:
         yield f"schedule.reference_every={every}: {what} stays the reference; use reference_every=0, or not that"
 
 
-def _replayed(config: Config) -> Iterator[str]:
+def _replayed(config: Sections) -> Iterator[str]:
     learner = config.learner
     if not learner.replay_routes:
         return
@@ -154,7 +152,7 @@ def _replayed(config: Config) -> Iterator[str]:
         yield f"learner.replay_routes=true follows packed tokens through whole layers, so learner.{other} can't be"
 
 
-def _stale(config: Config) -> Iterator[str]:
+def _stale(config: Sections) -> Iterator[str]:
     """Settings that samples by an older policy don't allow, and settings that have no effect without such samples."""
     recipe, schedule, update = config.recipe, config.schedule, config.rollout.weight_update
     behind, partial = schedule.max_staleness, schedule.partial_rollouts

@@ -1,0 +1,70 @@
+"""All sections side by side, and the values that follow from several of them."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from megarl.algorithms.recipe import Recipe
+from megarl.algorithms.recipes import RECIPES
+from megarl.config.data import DataConfig
+from megarl.config.environment import EnvironmentConfig
+from megarl.config.learner import LearnerConfig
+from megarl.config.model import ModelConfig
+from megarl.config.reward import RewardConfig
+from megarl.config.rollout import EvalConfig, RolloutConfig
+from megarl.config.run import RunConfig
+from megarl.config.section import Section
+from megarl.config.training import CriticConfig, OptimConfig, ScheduleConfig
+
+DEFAULT_RECIPE = "raft_pp"
+ALONE = 0.9  # share of a GPU for an engine that has it alone
+
+
+class Sections(Section):
+    run: RunConfig = RunConfig()
+    model: ModelConfig
+    data: DataConfig
+    setting: Literal["none", "paper", "minimal_rl"] = Field(
+        "none", description="published values for unset keys; paper: from its text; minimal_rl: from its scripts"
+    )
+    recipe: Recipe = RECIPES[DEFAULT_RECIPE]
+    schedule: ScheduleConfig = ScheduleConfig()
+    optim: OptimConfig = OptimConfig()
+    critic: CriticConfig = CriticConfig()
+    learner: LearnerConfig = LearnerConfig()
+    rollout: RolloutConfig = RolloutConfig()
+    environment: EnvironmentConfig = EnvironmentConfig()
+    reward: RewardConfig = RewardConfig()
+    eval: EvalConfig = EvalConfig()
+
+    @property
+    def updates_per_step(self) -> int:
+        """Optimizer updates in one step when no mini-batch is filtered away."""
+        prompts = self.schedule.prompts_per_step
+        return self.schedule.epochs * -(-prompts // (self.schedule.minibatch_prompts or prompts))
+
+    @property
+    def critic_optim(self) -> OptimConfig:
+        return self.optim.model_copy(update={"lr": self.critic.lr, "warmup_steps": self.critic.warmup_steps})
+
+    @property
+    def engines_sleep(self) -> bool:
+        """Whether engines and learner take turns with their GPUs."""
+        return self.rollout.placement == "colocated" and not self.schedule.max_staleness
+
+    @property
+    def engine_share(self) -> float:
+        """The share of a GPU's memory that each engine on it gets."""
+        usual = 0.4 if self.rollout.placement == "colocated" else ALONE
+        return self.rollout.gpu_memory_utilization or usual
+
+    @property
+    def lends_memory(self) -> bool:
+        """Whether the learner lends its GPU memory to the engines in their turn."""
+        return self.engines_sleep and self.learner.offload != "none"
+
+    @property
+    def max_sequence_tokens(self) -> int:
+        return self.data.max_prompt_tokens + max(self.rollout.max_response_tokens, self.eval.max_response_tokens or 0)

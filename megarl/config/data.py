@@ -1,0 +1,126 @@
+"""The config section `data`."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from os.path import expanduser
+from typing import Any
+
+from pydantic import Field, field_validator
+
+from megarl.config.evaluation_sets import EvalSet, eval_sets, expanded
+from megarl.config.section import Section, place
+
+
+class DataConfig(Section):
+    """Problems and how they become prompts."""
+
+    train: str | dict[str, float] = Field(
+        description="arithmetic (built in) | a .jsonl or .parquet file, or a folder or pattern (data/*.jsonl) of them"
+        " | a known set (gsm8k, math, numina) | another hub data set | several: {SOURCE: its share of every step}"
+    )
+    train_split: str = Field("train", description="split of a hub data set to train on")
+    train_limit: int | None = Field(None, ge=1, description="use the first N problems of each source")
+    eval: str | list[str] | dict[str, str] | None = Field(
+        None,
+        description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"
+        " olympiadbench, gsm8k, aime24, aime25, amc23) | NAME=SOURCE: the set NAME, from this file or hub data set"
+        " | several: a list of these, or {NAME: SOURCE}",
+    )
+    eval_split: str = Field("test", description="split of a hub data set to evaluate on, unless it is a known one")
+    eval_limit: int | None = Field(None, ge=1, description="use the first N problems of each set")
+    subset: str | None = Field(None, description="configuration name of a hub data set, e.g. main")
+    prompt_key: str = Field("question", description="column of the problem: a text, or messages with role and content")
+    answer_key: str | None = Field(
+        "answer",
+        description="column of the reference answer (sft: of the response); a.b is b in column a; null: none, if your "
+        "own reward, format or an environment judges without one",
+    )
+    answer_pattern: str | None = Field(
+        None, description="regular expression whose group 1 extracts the answer from its column"
+    )
+    columns: list[str] = Field(
+        [], description="further columns for your own reward function or environment; a.b as in answer_key"
+    )
+    prompt_template: str = Field("{problem}", description="text of the user message")
+    system_prompt: str | None = Field(
+        None,
+        description="text of the system message, for rows without their own; without a chat template it precedes the "
+        "problem",
+    )
+    chat_template: bool = Field(False, description="wrap the prompt in the tokenizer's chat template")
+    chat_template_kwargs: dict[str, bool | int | float | str] = Field(
+        {}, description="values for the chat template's own switches, e.g. {enable_thinking: false}"
+    )
+    max_prompt_tokens: int = Field(1024, ge=1, description="longer prompts are dropped and counted")
+
+    @property
+    def train_shares(self) -> dict[str, float]:
+        """The sources of training problems, each with its share of every step."""
+        return self.train if isinstance(self.train, dict) else {self.train: 1.0}
+
+    @property
+    def eval_sets(self) -> list[EvalSet]:
+        """The evaluation sets, in the order given."""
+        return eval_sets(self.eval)
+
+    @field_validator("train", mode="before")
+    @classmethod
+    def _sources_have_shares(cls, value: Any) -> Any:
+        if isinstance(value, str):
+            return place(value)
+        shares = value.values() if isinstance(value, dict) else ()
+        if not shares or not all(isinstance(x, int | float) and not isinstance(x, bool) and x > 0 for x in shares):
+            raise ValueError("expected a data set, or {source: its share of a step, a number above 0}")
+        return {place(str(source)): float(share) for source, share in value.items()}
+
+    @field_validator("columns")
+    @classmethod
+    def _columns_have_names(cls, columns: list[str]) -> list[str]:
+        names = [column.rpartition(".")[2] for column in columns]
+        if twice := [column for column, name in zip(columns, names, strict=True) if names.count(name) > 1]:
+            raise ValueError(f"{' and '.join(twice)} would have one name; take the column that holds both")
+        return columns
+
+    @field_validator("eval", mode="before")
+    @classmethod
+    def _evaluation_sets_have_names(cls, value: Any) -> Any:
+        chosen = list(value.items()) if isinstance(value, dict) else value if isinstance(value, list) else [value]
+        texts = [text for part in chosen for text in (part if isinstance(part, tuple) else [part])]
+        if value is not None and (not texts or not all(isinstance(text, str) and text for text in texts)):
+            raise ValueError("expected a data set, a list of them, or {name: source}")
+        names = [one.name for one in eval_sets(value)]
+        if wrong := [name for name in names if name == "mean" or not re.fullmatch(r"[\w.-]+", name)]:
+            raise ValueError(f"{wrong[0]} can't be the name of a set; use letters, digits, _, - and ., and not mean")
+        if twice := sorted({name for name in names if names.count(name) > 1}):
+            raise ValueError(f"{twice[0]} is given twice; name them apart, e.g. {twice[0]}_b=SOURCE")
+        return value
+
+    @field_validator("eval")
+    @classmethod
+    def _home_is_expanded(cls, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: expanduser(source) for name, source in value.items()}
+        return [expanded(text) for text in value] if isinstance(value, list) else value and expanded(value)
+
+    @field_validator("answer_pattern")
+    @classmethod
+    def _pattern_compiles(cls, pattern: str | None) -> str | None:
+        if pattern is not None:
+            try:
+                groups = re.compile(pattern).groups
+            except re.error as error:
+                raise ValueError(f"not a regular expression ({error})") from error
+            if groups < 1:
+                raise ValueError("needs one group, e.g. '#### (.*)'")
+        return pattern
+
+    @field_validator("prompt_template")
+    @classmethod
+    def _template_has_problem(cls, template: str) -> str:
+        if "{problem}" not in template:
+            raise ValueError("must contain {problem}")
+        if any(unicodedata.category(character) == "Cc" and character not in "\n\r\t" for character in template):
+            raise ValueError("has a control character; YAML reads \\b in double quotes as one: use single quotes")
+        return template

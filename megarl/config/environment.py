@@ -1,0 +1,30 @@
+"""The config section `environment`."""
+
+from __future__ import annotations
+
+import re
+
+from pydantic import Field, field_validator
+
+from megarl.config.section import Section
+from megarl.plugins.loader import FUNCTION
+
+ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
+
+
+class EnvironmentConfig(Section):
+    """The code that answers the policy, for responses of several turns."""
+
+    name: str | None = Field(
+        None,
+        description="module:function of yours, `async def play(episode)` | calculator (for the built-in arithmetic) | "
+        "null: responses have one turn",
+    )
+    seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes leave the loss")
+
+    @field_validator("name")
+    @classmethod
+    def _environment_exists(cls, name: str | None) -> str | None:
+        if name is not None and name not in ENVIRONMENTS and not re.fullmatch(FUNCTION, name):
+            raise ValueError(f"there is {', '.join(ENVIRONMENTS)}, or a function of yours as module:function")
+        return name

@@ -1,0 +1,38 @@
+"""The config section `model`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field, field_serializer, field_validator
+
+from megarl.config.section import PathText, Section
+from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
+
+Precision = Literal["fp32", "bf16", "fp8"]
+
+
+class ModelConfig(Section):
+    """The policy's starting point."""
+
+    path: PathText = Field(
+        description="Hugging Face folder of a Llama, Mistral, Qwen, Gemma 3, GLM-4 or gpt-oss model, with its "
+        "tokenizer; built-in: the quick start's model"
+    )
+    precision: Precision = Field(
+        "fp32", description="precision of learner and engines; fp8: in the learner only, the rest is bf16"
+    )
+    reference: PathText | None = Field(
+        None,
+        description="reference model of the KL: a Hugging Face folder with the same tokenizer, e.g. a teacher's; null: "
+        "the policy that the run starts from",
+    )
+
+    @field_validator("path", "reference")
+    @classmethod
+    def _find_built_in(cls, path: str | None) -> str | None:
+        return str(BUILT_IN_MODEL) if path == BUILT_IN else path
+
+    @field_serializer("path", "reference")
+    def _as_given(self, path: str | None) -> str | None:
+        return BUILT_IN if path == str(BUILT_IN_MODEL) else path

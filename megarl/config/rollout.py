@@ -1,0 +1,74 @@
+"""The config sections of generation: `rollout` and `eval`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from megarl.config.section import Section
+
+
+class RolloutConfig(Section):
+    """Generation with vLLM."""
+
+    engines: int = Field(1, ge=1, description="vLLM engines, one process each, assigned to the nodes in turn")
+    placement: Literal["colocated", "disaggregated", "ray"] = Field(
+        "colocated",
+        description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (unless "
+        "schedule.max_staleness is above 0); disaggregated: on other GPUs of these nodes; ray: on the nodes of a Ray "
+        "cluster (RAY_ADDRESS)",
+    )
+    tensor_parallel_size: int = Field(1, ge=1, description="GPUs per engine")
+    temperature: float = Field(1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs")
+    top_p: float = Field(1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off")
+    top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
+    allow_truncated_sampling: bool = Field(False, description="allow top_p < 1 or top_k > 0 with importance ratios")
+    max_response_tokens: int = Field(1024, ge=1, description="length limit; longer responses are truncated")
+    max_sequences: int = Field(256, ge=1, description="sequences that an engine decodes at a time")
+    gpu_memory_utilization: float | None = Field(
+        None, gt=0, lt=1, description="share of a GPU's memory per engine; null: 0.4 if colocated, else 0.9 (GPU only)"
+    )
+    enforce_eager: bool = Field(
+        False, description="do without CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"
+    )
+    kv_cache_gib: int = Field(1, ge=1, description="size of an engine's KV cache (CPU only)")
+    weight_update: Literal["drain", "in_flight"] = Field(
+        "drain",
+        description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "
+        "finished; in_flight: they interrupt these responses, which continue with the new weights",
+    )
+    stall_seconds: float = Field(
+        300, gt=0, description="kill and restart an engine that has work but sends nothing for this long"
+    )
+    bucket_mib: int = Field(256, ge=1, description="approximate size of the buckets in which weights are sent")
+    verify_every: int = Field(
+        50,
+        ge=0,
+        description="weight updates between two tensor-by-tensor checks that engines hold the weights they were sent; "
+        "0: only after an engine's start",
+    )
+    damaged_weights: Literal["end", "reload"] = Field(
+        "end",
+        description="if a check of verify_every fails; end: end the run; reload: say so, send the weights again and go "
+        "on, though samples since the previous check may come from damaged weights",
+    )
+    max_logprob_difference: float | None = Field(
+        None, gt=0, description="stop above this mean |log-prob difference| of engine and learner; null: by precision"
+    )
+
+
+class EvalConfig(Section):
+    """avg@k and pass@k on held-out prompts."""
+
+    samples_per_prompt: int = Field(8, ge=1, description="responses to each problem: the k of avg@k and pass@k")
+    temperature: float = Field(
+        1.0,
+        ge=0,
+        le=2,
+        description="sampling temperature; 0: the likeliest token; rollout.temperature, top_p and top_k don't apply",
+    )
+    max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: that of rollout")
+    problems_per_batch: int = Field(
+        64, ge=1, description="megarl eval saves results, and can resume, after each batch of so many problems"
+    )
