@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,16 +15,9 @@ from megarl.data.templates import frame
 from megarl.data.token_counts import TokenCounter
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
-from megarl.learner.nodes import join_run
+from megarl.loop.job import Job, checked
 from megarl.models.family import read_hf_config
-from megarl.models.find_checkpoint import step_of
-from megarl.monitoring.alarms import Alarms
-from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import update_metrics
-from megarl.monitoring.profiling import Profiler
-from megarl.planner.flops import speed_metrics
-from megarl.run.stopping import Stop
-from megarl.runtime.memory import memory_of_ranks
 
 
 def _without_reference(config: Config) -> Config:
@@ -34,65 +25,33 @@ def _without_reference(config: Config) -> Config:
     return config.model_copy(update={"run": config.run.model_copy(update={"track_kl": False})})
 
 
-def sft(config: Config, problems: Splits, resume: bool = False) -> None:
+def sft(config: Config, problems: Splits | None = None, resume: bool = False) -> None:
     """Maximise the log-likelihood of data.train's responses; prompts_per_step demonstrations a step. Collective.
 
-    `problems` are used on rank 0, which sends each rank its demonstrations of a step. Raises Stopped after a save
-    because of SIGTERM or a time limit.
+    `problems`, or else the config's, are used on rank 0, which sends each rank its demonstrations of a step. Raises
+    Stopped after a save because of SIGTERM or a time limit.
     """
-    hf_config = read_hf_config(config.model.path)
-    mesh, store, checkpoint = join_run(config, resume)
-    done = step_of(checkpoint) if checkpoint else 0
-    with (
-        Stop(Path(config.run.dir), Path(config.model.path), mesh) as stop,
-        RunLog(config, leads=mesh.rank == 0, start=done) as log,
-    ):
+    with checked(config, "sft", problems, resume) as found, Job(config, resume) as job:
+        mesh, log = job.mesh, job.log
         chosen: Demonstrations | None = None
         if mesh.rank == 0:
-            chosen = Demonstrations(config, load_tokenizer(config.model.path), problems["train"])
+            chosen = Demonstrations(config, load_tokenizer(config.model.path), found["train"])
             log.say(f"{mesh.layout}; {chosen}")
-        learner = Learner(_without_reference(config), SFT, hf_config, mesh)
-        if checkpoint:
-            log.say(f"resuming from {checkpoint}")
-            store.load(checkpoint, learner.stored)
-
-        def save(done: int) -> None:
-            with log.phase("checkpoint"):
-                store.write(done, learner.stored, config.model.path, {})
-
-        log.take_times()
-        saved, alarms = done, Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
-        profiler = Profiler(config, mesh.rank, lambda on: None)  # there are no engines
-        stop.catch_sigterm()
-        while done < config.run.steps:
-            profiler.begin(done + 1)
-            batch = build_demonstration_batch(chosen.at_step(done)) if chosen else None
+        learner = Learner(_without_reference(config), SFT, read_hf_config(config.model.path), mesh)
+        job.restore(learner)
+        for step in job.steps(lambda: job.store.write(job.done, learner.stored, config.model.path, {})):
+            batch = build_demonstration_batch(chosen.at_step(step)) if chosen else None
             with log.phase("update"):
                 shares = learner.updates(learner.deal(batch))
-                updates = [learner.update(share, done, alarms.max_norm) for share in shares]
-            metrics = update_metrics(SFT, updates, mesh, alarms.max_norm)
-            metrics |= alarms.look(metrics, updates) | memory_of_ranks(mesh)
-            done += 1
-            last = done == config.run.steps
-            if last or config.run.is_due(done, config.run.checkpoint_every):
-                save(saved := done)
-            metrics |= log.take_times()
-            log.step(done, metrics | speed_metrics(learner, updates, metrics["time/update"]))
-            store.commit(wait=saved < done)
-            if stop.after_step(metrics, last):
-                break
-        if saved < done:
-            save(done)
-        store.commit(wait=True)
-        profiler.end()
-        if stop.reason:
-            log.say(stop.message(done))
-        elif config.run.export:
+                updates = [learner.update(share, step, job.alarms.max_norm) for share in shares]
+            metrics = update_metrics(SFT, updates, mesh, job.alarms.max_norm)
+            metrics |= job.alarms.look(metrics, updates)
+            job.done = step + 1
+            job.checkpoint_if_due()
+            job.record(learner, updates, metrics)
+        if config.run.export and not job.stop.reason:
             learner.export(log.folder / "hf")
             log.say(f"trained model: {log.folder}/hf")
-    mesh.barrier()  # a rank that exits with a status ends the others
-    mesh.close()
-    stop.exit()
 
 
 class Demonstrations:

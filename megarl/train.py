@@ -1,180 +1,184 @@
-"""The training loop, which every rank runs. This is the only file that knows all the parts."""
+"""The RL training loop, which every rank runs. This is the only file that knows all the parts."""
 
 from __future__ import annotations
 
 import time
-from functools import partial
-from pathlib import Path
-from typing import Any
 
 from megarl.algorithms.credit import credit_groups
 from megarl.batch import Kept
 from megarl.config import Config
+from megarl.data.batching import Update
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import probe_agreement, probe_policy, step_agreement
-from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
-from megarl.learner.mesh import Mesh
-from megarl.learner.nodes import join_run
+from megarl.loop.job import Job, checked
+from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.find_checkpoint import step_of
 from megarl.models.weights import manifest
-from megarl.monitoring.alarms import Alarms
 from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, sample_metrics, update_metrics
-from megarl.monitoring.profiling import Profiler
 from megarl.monitoring.token_trace import record_tokens
-from megarl.planner.flops import speed_metrics
 from megarl.rollout.source import RolloutSource
-from megarl.run.stopping import Stop
-from megarl.runtime.files import read_json
-from megarl.runtime.memory import memory_of_ranks
-from megarl.types import Metrics
+from megarl.types import Metrics, Rollout
 
 
-def train(config: Config, problems: Splits, resume: bool = False) -> None:
-    """Run `config` to its last step on rank 0's problems. Collective.
+def train(config: Config, problems: Splits | bool | None = None, resume: bool = False) -> None:
+    """Run `config` to its last step, on rank 0's `problems` or else the config's. Collective.
 
-    Raises UserError before anything is generated, and Stopped after a save because of SIGTERM or a time limit.
+    `train(config, True)` resumes, too. Raises UserError before anything is generated, and Stopped after a save because
+    of SIGTERM or a time limit.
     """
-    started = time.time()
-    hf_config = read_hf_config(config.model.path)
-    mesh, store, checkpoint = join_run(config, resume)
-    start = step_of(checkpoint) if checkpoint else 0
-    recipe, tokenizer = config.recipe, load_tokenizer(config.model.path)
-    ends = ends_of_turn(config.data, config.model.path, tokenizer)  # for the trained model's files
-    # The metrics of a step that was saved without waiting for its evaluation.
-    unevaluated: Metrics | None = read_json(checkpoint / "state.json").get("unevaluated") if checkpoint else None
-    if checkpoint and start == config.run.steps and unevaluated is None:
-        _export_again(config, hf_config, mesh, store, checkpoint)
-        return
-
-    with (
-        Stop(Path(config.run.dir), Path(config.model.path), mesh) as stop,
-        RunLog(config, leads=mesh.rank == 0, start=start) as log,
-        RolloutSource(config, mesh, problems, tokenizer, manifest(architecture(hf_config)), log) as source,
-    ):
-        log.say(f"{mesh.layout}; {config.rollout.engines} vLLM engine(s), starting")
-        mesh.wait_for_rank_0()
-        source.claim_memory()
-        learner = Learner(config, recipe, hf_config, mesh, temperature=config.rollout.temperature)
-        source.give_up = stop.now
-
-        def sync_weights(version: int) -> None:
-            with log.phase("weight_sync"), learner.at_rest():
-                source.update_weights(learner.weight_rounds, version)
-
-        def evaluate(done: int) -> Metrics:
-            with learner.at_rest():
-                groups = source.evaluate(learner.weight_rounds)
-            if stop.reason:
-                return {}
-            log.samples(f"eval_{done:06d}", groups or [])
-            return (evaluation_metrics(groups) if groups else {}) | probe_policy(config, learner, groups)
-
-        def save(done: int) -> None:
-            state = {"evaluations": evaluations, "kl_coef": learner.kl_coef, "retired": source.retired}
-            with log.phase("checkpoint"):
-                store.write(done, learner.stored, config.model.path, state | {"unevaluated": unevaluated}, ends)
-
-        evaluations: dict[str, Metrics] = {"before": {}, "after": {}}
-        if resume and not checkpoint:
-            log.say(f"no checkpoint in {store.folder} yet: starting at the first step")
-        if checkpoint:
-            log.say(f"resuming from {checkpoint}")
-            state = store.load(checkpoint, learner.stored)
-            source.retired = state.get("retired", {})
-            evaluations, learner.kl_coef = state["evaluations"], state.get("kl_coef", recipe.kl_coef)
-        sync_weights(start)
-        if not checkpoint and config.data.eval:
-            evaluations["before"] = evaluate(0)
-            log.step(0, evaluations["before"])
-        if unevaluated is not None:
-            evaluations["after"] = evaluate(start)
-            log.amend(start, evaluations["after"])
-            learner.end_step(start, unevaluated)
-            unevaluated = None
-        log.take_times()
-        done = saved = start
-        alarms = Alarms(config, mesh, log, settle=partial(store.commit, wait=True))
-        profiler = Profiler(config, mesh.rank, source.profile)
-
-        stop.catch_sigterm()  # from here on there may be something to save
-        for step in range(start, config.run.steps):
-            profiler.begin(step + 1)
-            with learner.at_rest():
-                rollout = source.next_rollout(step, learner.weight_rounds)
-            if stop.reason:
-                break
-            kept = None
-            if rollout:
-                credit = credit_groups(recipe, rollout.groups, config.rollout.max_response_tokens)
-                kept = Kept(rollout.groups, credit)
-            with log.phase("scatter"):
-                sampled = learner.deal(kept, to_learn=True)
-            with log.phase("annotate"):
-                metrics = probe_agreement(config, learner, rollout)
-                learned = learner.annotate(sampled, defer_first=True)
-            if step == start and sampled.plan.tokens:
-                log.say(f"learner.share_prompts={config.learner.share_prompts}: {sampled.plan.saving}")
-            with log.phase("update"):
-                updates = [learner.update(share, step, alarms.max_norm) for share in learner.updates(learned)]
-            metrics |= update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
-            metrics |= step_agreement(config, mesh, step, sampled, learned, updates)
-            metrics |= alarms.look(metrics, updates)
-            record_tokens(learner, tokenizer, kept, updates)
-            if rollout:
-                metrics |= sample_metrics(rollout, learned.plan, step)
-            done = step + 1
-            if not stop.now():
-                sync_weights(done)
-
-            last = done == config.run.steps
-            if config.data.eval and (last or config.run.is_due(done, config.run.evaluate_every)):
-                if not stop.reason:
-                    evaluations["after"] = evaluate(done)
-                    metrics |= evaluations["after"]
-                unevaluated = dict(metrics) if stop.reason else None
-            if unevaluated is None:
-                learner.end_step(done, metrics)
-            if last or config.run.is_due(done, config.run.checkpoint_every):
-                save(saved := done)
-            metrics |= memory_of_ranks(mesh, learner.lent_bytes) | log.take_times()
-            log.step(done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
-            # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
-            store.commit(wait=saved < done)
-            if stop.after_step(metrics, last):
-                break
-        if saved < done:
-            save(done)
-        store.commit(wait=True)
-        profiler.end()
-
-        if stop.reason:
-            log.say(stop.message(done))
-        else:
-            if config.run.export:
-                with log.phase("export"):
-                    learner.export(log.folder / "hf", ends)
-            if mesh.rank == 0:
-                samples, seconds = log.total("samples/generated"), time.time() - started
-                log.show(summary(config, evaluations["before"], evaluations["after"], samples, seconds, start))
-    mesh.barrier()  # a rank that exits with a status ends the others
-    mesh.close()
-    stop.exit()
+    if isinstance(problems, bool):
+        problems, resume = None, problems
+    with checked(config, "train", problems, resume) as found:
+        job = Job(config, resume)
+        state = TrainState.read(job.checkpoint)
+        if job.start == config.run.steps and state.unevaluated is None:
+            return _export_again(job)
+        with job, Trainer(job, state, found) as trainer:
+            trainer.begin(resume)
+            for step in job.steps(trainer.save, trainer.source.profile):
+                rollout = trainer.rollout(step)
+                if job.stop.reason:
+                    continue
+                batch = trainer.advantages(rollout)
+                metrics, updates = trainer.update(step, rollout, batch)
+                job.done = step + 1
+                if not job.stop.now():
+                    trainer.sync_weights()
+                metrics |= trainer.evaluate_if_due(metrics)
+                job.checkpoint_if_due()
+                job.record(trainer.learner, updates, metrics, rollout)
+            if not job.stop.reason:
+                trainer.finish()
 
 
-def _export_again(config: Config, hf_config: Any, mesh: Mesh, store: CheckpointStore, checkpoint: Path) -> None:
+class Trainer:
+    """The phases of a step. All are collective; samples exist on rank 0 only, and are None elsewhere."""
+
+    learner: Learner
+
+    def __init__(self, job: Job, state: TrainState, problems: Splits) -> None:
+        self.job, self.state, self.config, self.log = job, state, job.config, job.log
+        self._started = time.time()
+        self._hf_config = read_hf_config(self.config.model.path)
+        self._tokenizer = load_tokenizer(self.config.model.path)
+        self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files
+        tensors = manifest(architecture(self._hf_config))
+        self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log)
+
+    def __enter__(self) -> Trainer:
+        self.source.__enter__()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.source.__exit__(*error)
+
+    def begin(self, resume: bool) -> None:
+        """Build the learner, restore the checkpoint, sync the weights, and run an evaluation that is outstanding."""
+        job, config, state = self.job, self.config, self.state
+        self.log.say(f"{job.mesh.layout}; {config.rollout.engines} vLLM engine(s), starting")
+        job.mesh.wait_for_rank_0()
+        self.source.claim_memory()
+        self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
+        self.source.give_up = job.stop.now
+        if resume and not job.checkpoint:
+            self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
+        job.restore(self.learner)
+        self.source.retired = state.retired
+        if state.kl_coef is not None:
+            self.learner.kl_coef = state.kl_coef
+        self.sync_weights()
+        if not job.checkpoint and config.data.eval:
+            state.evaluations["before"] = self._evaluate()
+            self.log.step(0, state.evaluations["before"])
+        if state.unevaluated is not None:
+            state.evaluations["after"] = self._evaluate()
+            self.log.amend(job.done, state.evaluations["after"])
+            self.learner.end_step(job.done, state.unevaluated)
+            state.unevaluated = None
+
+    def rollout(self, step: int) -> Rollout | None:
+        with self.learner.at_rest():
+            return self.source.next_rollout(step, self.learner.weight_rounds)
+
+    def advantages(self, rollout: Rollout | None) -> Kept | None:
+        if not rollout:
+            return None
+        limit = self.config.rollout.max_response_tokens
+        return Kept(rollout.groups, credit_groups(self.config.recipe, rollout.groups, limit))
+
+    def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
+        """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps."""
+        config, learner, mesh, alarms = self.config, self.learner, self.job.mesh, self.job.alarms
+        with self.log.phase("scatter"):
+            scattered = learner.deal(batch, to_learn=True)
+        with self.log.phase("annotate"):
+            metrics = probe_agreement(config, learner, rollout)
+            annotated = learner.annotate(scattered, defer_first=True)
+        if step == self.job.start and scattered.plan.tokens:
+            self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
+        with self.log.phase("update"):
+            updates = [learner.update(share, step, alarms.max_norm) for share in learner.updates(annotated)]
+        metrics |= update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
+        metrics |= step_agreement(config, mesh, step, scattered, annotated, updates)
+        metrics |= alarms.look(metrics, updates)
+        record_tokens(learner, self._tokenizer, batch, updates)
+        if rollout:
+            metrics |= sample_metrics(rollout, annotated.plan, step)
+        return metrics, updates
+
+    def sync_weights(self) -> None:
+        with self.log.phase("weight_sync"), self.learner.at_rest():
+            self.source.update_weights(self.learner.weight_rounds, self.job.done)
+
+    def evaluate_if_due(self, metrics: Metrics) -> Metrics:
+        """Return the evaluation's metrics, if any, and end the learner's step. A run that is being stopped leaves both
+        to its resume."""
+        job, state, evaluated = self.job, self.state, Metrics()
+        if self.config.data.eval and job.is_due(self.config.run.evaluate_every):
+            if not job.stop.reason:
+                evaluated = state.evaluations["after"] = self._evaluate()
+            state.unevaluated = metrics | evaluated if job.stop.reason else None
+        if state.unevaluated is None:
+            self.learner.end_step(job.done, metrics | evaluated)
+        return evaluated
+
+    def save(self) -> None:
+        self.state.kl_coef, self.state.retired = self.learner.kl_coef, self.source.retired
+        stored = self.state.as_json()
+        self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, stored, self._ends)
+
+    def finish(self) -> None:
+        """Export the model and show the summary."""
+        if self.config.run.export:
+            with self.log.phase("export"):
+                self.learner.export(self.log.folder / "hf", self._ends)
+        if self.job.mesh.rank == 0:
+            before, after = self.state.evaluations["before"], self.state.evaluations["after"]
+            samples, seconds = self.log.total("samples/generated"), time.time() - self._started
+            self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
+
+    def _evaluate(self) -> Metrics:
+        with self.learner.at_rest():
+            groups = self.source.evaluate(self.learner.weight_rounds)
+        if self.job.stop.reason:
+            return {}
+        self.log.samples(f"eval_{self.job.done:06d}", groups or [])
+        return (evaluation_metrics(groups) if groups else {}) | probe_policy(self.config, self.learner, groups)
+
+
+def _export_again(job: Job) -> None:
     """Repeat the export of a run that has all of its steps, as it may have ended before its export was complete."""
-    done = step_of(checkpoint)
-    with RunLog(config, leads=mesh.rank == 0, start=done) as log:
-        log.say(f"{log.folder} has all of its {done} steps; a higher run.steps goes on")
-        if config.run.export:
-            learner = Learner(config, config.recipe, hf_config, mesh)
-            store.load(checkpoint, learner.stored)
+    config = job.config
+    with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as log:
+        log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
+        if config.run.export and job.checkpoint:
+            learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
+            job.store.load(job.checkpoint, learner.stored)
             ends = ends_of_turn(config.data, config.model.path, load_tokenizer(config.model.path))
             learner.export(log.folder / "hf", ends)
             log.say(f"trained model: {log.folder / 'hf'}")
-    mesh.close()
+    job.mesh.close()

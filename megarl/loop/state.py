@@ -1,0 +1,27 @@
+"""The state of the RL loop that a checkpoint holds besides models and optimizers, in state.json."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any
+
+from megarl.runtime.files import read_json
+from megarl.types import Metrics
+
+
+@dataclass
+class TrainState:
+    evaluations: dict[str, Metrics] = field(default_factory=lambda: {"before": {}, "after": {}})  # first and latest
+    kl_coef: float | None = None  # of the adaptive controller; None: the recipe's
+    retired: dict[str, int] = field(default_factory=dict)  # prompt id -> the step at which recipe.retire_at retired it
+    unevaluated: Metrics | None = None  # the metrics of a step that was saved without waiting for its evaluation
+
+    @classmethod
+    def read(cls, checkpoint: Path | None) -> TrainState:
+        """Return the state of a checkpoint, or that of a new run. What an older checkpoint lacks has its default."""
+        stored = read_json(checkpoint / "state.json") if checkpoint else {}
+        return cls(**{one.name: stored[one.name] for one in fields(cls) if one.name in stored})
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
