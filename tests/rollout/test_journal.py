@@ -158,7 +158,9 @@ def test_every_field_of_a_response_is_kept_with_its_type(tmp_path):
     assert b"megarl.rollout" not in (tmp_path / "rollouts/step_000005").read_bytes()
 
 
-def test_records_of_earlier_versions_are_read_but_code_in_them_is_not_run(tmp_path):
+def test_records_of_earlier_versions_are_read_but_code_in_them_is_not_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(Response, "__module__", "megarl.rollout.messages")  # where those versions had it
+
     class Code:
         def __reduce__(self):
             return open, (str(tmp_path / "ran"), "w")
