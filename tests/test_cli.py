@@ -11,7 +11,7 @@ import sys
 import pytest
 import torch
 
-from megarl.cli import COMMANDS, RUNS, TOOLS, _parse, main
+from megarl.cli import COMMANDS, _parse, main
 from megarl.config import dump_config, load_config
 from megarl.config.overrides import apply_overrides
 from megarl.config.shipped import CONFIGS
@@ -326,7 +326,10 @@ def test_demonstrations_need_no_evaluation_data(project):
 
 @pytest.mark.parametrize(
     "command",
-    [[], *([name] for name in [*RUNS, *COMMANDS]), *(pytest.param([name], marks=pytest.mark.slow) for name in TOOLS)],
+    [
+        [],
+        *(pytest.param([name], marks=[pytest.mark.slow] * isinstance(one.run, str)) for name, one in COMMANDS.items()),
+    ],
     ids=str,
 )
 def test_help_fits_a_terminal_and_ends_with_examples(command, monkeypatch, capsys):
@@ -368,5 +371,5 @@ SHIPPED = [line[1:] for file in CONFIGS.values() for line in file.read_text().sp
 @pytest.mark.parametrize("line", [line.strip() for line in SHIPPED if line.startswith("   megarl ")])
 def test_the_commands_above_shipped_configs_can_be_pasted(line):
     _, command, *arguments = shlex.split(line, comments=True)
-    if command not in TOOLS:
+    if not isinstance(COMMANDS[command].run, str):
         apply_overrides({}, _parse([command, *arguments]).overrides)

@@ -88,7 +88,7 @@ def commands(page):
 
 def check(arguments):
     """Read by megarl's own parser, with the config that they name."""
-    if tool := cli.TOOLS.get(arguments[0]):
+    if isinstance(tool := cli.COMMANDS[arguments[0]].run, str):
         code = (ROOT / f"{tool.replace('.', '/')}.py").read_text()
         assert all(f'"{word}"' in code for word in arguments if word.startswith("--")), arguments
         return
@@ -98,7 +98,7 @@ def check(arguments):
     elif "config" in options:
         load_config(options.config, options.overrides)
     elif options.command in ("init", "recipes"):
-        cli.COMMANDS[options.command](options)
+        options.execute(options)
 
 
 def test_a_command_stands_in_a_block_of_shell():

@@ -21,6 +21,7 @@ from rich.table import Table
 from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
 from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.run.metrics_file import read_metrics
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.phases import VARIABLE
 from megarl.runtime.processes import python_command, python_path
@@ -129,7 +130,7 @@ def _samples(run: Path, keys: list[str] | None = None) -> dict[str, Any]:
 
 
 def _metrics(run: Path) -> dict[str, Any]:
-    rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    rows = read_metrics(run)
     return {
         f"{name} of step {row['step']}": value
         for row in rows

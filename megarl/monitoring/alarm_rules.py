@@ -1,17 +1,36 @@
-"""Find what needs attention in a run's metrics: a table of rules, each with what it means and what to try."""
+"""The table of alarms: each metric that needs attention, when, what that means and what to try.
+
+A running job checks the `Jump` rows at every step, and the failure rate of verdicts as they arrive. `megarl status` and
+`megarl report` check the `Rule` rows on the recorded metrics.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
+from typing import Any, Protocol
 
 import numpy as np
 
-from megarl.report.runs import Run
+from megarl.types import Metrics
 
 WINDOW = 10  # steps that are averaged, at the beginning and at the end
+GRAD_NORM = "optim/grad_norm_max"
+FAILED_VERDICTS = 0.01  # share of a step's verdicts that may be timeout or error
+
+
+class Run(Protocol):
+    """The recorded part of a run."""
+
+    @property
+    def settings(self) -> dict[str, Any]: ...
+
+    @property
+    def rows(self) -> list[Metrics]: ...
+
+    def measured(self, pattern: str) -> Collection[str]: ...
 
 
 def total(values: np.ndarray) -> float:
@@ -62,28 +81,41 @@ class Rule:
     unless: Callable[[Run], bool] = lambda run: False
 
 
-RULES = (
+@dataclass(frozen=True)
+class Jump:
+    """An alarm if a step's value is far from those of the steps before, and by at least `least`."""
+
+    metric: str
+    least: float
+    try_this: str
+
+
+ALARMS = (
+    Jump("optim/loss", 0.01, "inspect the step's samples, and lower optim.lr if it persists"),
+    Jump(GRAD_NORM, 0.01, "lower optim.lr if it persists; run.on_spike=skip skips such updates"),
+    Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef"),
+    Jump("mismatch/mean", 1e-4, "locate the mismatch with megarl diff, or correct it with recipe.mismatch"),
     Rule(
         "updates/refused",
         total,
         "Refused updates: {value:.0f}",
-        "Their gradient was no finite number, or a spike (run.on_spike=skip): nothing was learned from them.",
-        "Lower optim.lr; look at loss and gradient norm in the steps before.",
+        "Their gradient was NaN or Inf, or a spike (run.on_spike=skip), so they were skipped.",
+        "Lower optim.lr; check loss and gradient norm in the steps before.",
         above=0,
     ),
     Rule(
         "alarms/spikes",
         total,
-        "Times that loss, gradient norm, KL or mismatch were far from what they had been: {value:.0f}",
-        "A few rare answers can do it, or problems of another kind; many in a row are a run that breaks up.",
-        "Read the samples of the step; lower optim.lr, or have run.on_spike skip such updates.",
+        "Spikes of loss, gradient norm, KL or mismatch: {value:.0f}",
+        "A few outlier responses or a shift in the data can cause one; many in a row mean that the run diverges.",
+        "Read the step's samples; lower optim.lr, or set run.on_spike=skip.",
         above=0,
     ),
     Rule(
         "reward/alarm",
         total,
-        "Steps in which the verifier failed at over 1% of the answers: {value:.0f}",
-        "Answers without a verdict leave the loss, and count as not right.",
+        f"Steps in which the verifier failed on over {FAILED_VERDICTS:.0%} of the responses: {{value:.0f}}",
+        "Responses without a verdict are masked out of the loss, and count as not correct.",
         "Read samples with the status timeout or error; raise reward.cpu_seconds or reward.memory_mib.",
         above=0,
     ),
@@ -91,24 +123,25 @@ RULES = (
         "reward/no_answer",
         recent,
         "{value:.0%} of the responses have no answer that the verifier finds",
-        "They count as wrong, whatever they found out.",
-        "Ask for the form of the answer in data.prompt_template, or try reward.lenient=true.",
+        "They count as wrong, whatever their reasoning.",
+        "Ask for the answer format in data.prompt_template, or try reward.lenient=true.",
         above=0.3,
     ),
     Rule(
         "response/truncated",
         recent,
-        "{value:.0%} of the responses are cut off",
-        "They end before their answer and count as wrong: the policy learns to be brief, not to be right.",
-        "Raise rollout.max_response_tokens, or leave them out of the loss with recipe.overlong=mask.",
+        "{value:.0%} of the responses are truncated",
+        "They end before their answer and count as wrong: the policy learns to be brief, not to be correct.",
+        "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask.",
         above=0.2,
     ),
     Rule(
         "groups/mixed",
         recent,
-        "Only {value:.0%} of the groups have right and wrong answers",
-        "The others don't say which answers are better, so most of the sampling teaches nothing.",
-        "Take problems that the model solves now and then, raise schedule.samples_per_prompt, or use recipe.backfill.",
+        "Only {value:.0%} of the groups have correct and wrong responses",
+        "The others have zero advantage, so most of the rollout gives no gradient.",
+        "Use problems that the model sometimes solves, raise schedule.samples_per_prompt, or use dynamic sampling "
+        "(recipe.backfill).",
         below=0.1,
         unless=has_no_groups,
     ),
@@ -117,14 +150,14 @@ RULES = (
         recent,
         "{value:.0%} of the steps had nothing to learn from",
         "The recipe's filters dropped all of their samples.",
-        "Take easier problems or more samples, or a recipe that also learns from wrong answers.",
+        "Use easier problems or more samples, or a recipe that also learns from wrong responses.",
         above=0.2,
     ),
     Rule(
         "policy/entropy",
         of_beginning,
-        "Entropy has fallen to {value:.0%} of what it was",
-        "The policy gives nearly the same answers every time, and finds no better ones.",
+        "Entropy has fallen to {value:.0%} of its initial value",
+        "Entropy collapse: the policy repeats nearly the same responses and no longer explores.",
         "Raise recipe.clip_high, lower optim.lr, or end the run here.",
         below=0.2,
         unless=is_sft,
@@ -132,8 +165,8 @@ RULES = (
     Rule(
         "mismatch/mean",
         recent,
-        "Engine and learner differ by {value:.2g} a token",
-        "The samples come from another policy than the one that learns from them.",
+        "Engine and learner differ by {value:.2g} nats per token",
+        "Training is off-policy: the samples come from another policy than the one that is updated.",
         "Correct for it with recipe.mismatch=token_tis (seq_tis under ratio=sequence); lower schedule.max_staleness; "
         "compare them with megarl diff.",
         above=0.05,
@@ -142,7 +175,7 @@ RULES = (
         r"eval/avg@\d+",
         below_best,
         "Held-out accuracy is {value:.3f} below its best",
-        "What the policy learns last no longer helps it with new problems.",
+        "The latest updates don't generalise: overfitting, reward hacking or collapse.",
         "Go back to the checkpoint of the best step; lower optim.lr; read samples with high rewards.",
         above=0.05,
         bounds=("low", "high"),
@@ -150,20 +183,22 @@ RULES = (
     Rule(
         "engines/restarts",
         counted,
-        "Engines that died and were started again: {value:.0f}",
-        "No sample is lost, but the run waits each time.",
-        "See why they ended in logs/; often it is memory (rollout.gpu_memory_utilization).",
+        "Engine restarts: {value:.0f}",
+        "No sample is lost, but each restart costs time.",
+        "The cause is in logs/; often it is OOM (rollout.gpu_memory_utilization).",
         above=0,
     ),
     Rule(
         "experts/idle",
         recent,
         "{value:.0%} of the experts get no tokens",
-        "The model learns with a part of its parameters.",
+        "The MoE router is unbalanced, so only part of the parameters is trained.",
         "Raise learner.router_aux_loss.",
         above=0.2,
     ),
 )
+JUMPS = {alarm.metric: alarm for alarm in ALARMS if isinstance(alarm, Jump)}
+RULES = tuple(alarm for alarm in ALARMS if isinstance(alarm, Rule))
 
 
 def alarms(run: Run) -> list[dict[str, str]]:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
 from megarl.monitoring.logger import RunLog
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
 from megarl.runtime.processes import memory_left
@@ -25,13 +26,6 @@ WINDOW = 30  # earlier steps that a metric is compared with
 ENOUGH = 15  # of them that must have the metric before anything counts as a jump
 FAR = 15.0  # median absolute deviations: ten standard deviations of a normal distribution
 TIMES = 2.0  # times the median: a metric that hardly varies must change by this much to count as a jump
-GRAD_NORM = "optim/grad_norm_max"
-WATCHED = {  # metric -> (the smallest change that matters, what to try)
-    "optim/loss": (0.01, "look at the step's samples, and lower optim.lr if it goes on"),
-    GRAD_NORM: (0.01, "lower optim.lr if it goes on; run.on_spike=skip passes over such updates"),
-    "policy/kl_k1": (0.01, "lower optim.lr, or raise recipe.kl_coef"),
-    "mismatch/mean": (1e-4, "see with megarl diff where engine and learner part, or correct it with recipe.mismatch"),
-}
 
 SLOW = 1.5  # times as long as the other replicas: this makes a straggler
 SLOW_SECONDS = 0.5  # seconds per step that the others must at least wait for it
@@ -103,7 +97,7 @@ class Alarms:
 
     def _max_norm(self) -> float:
         """Return the gradient norm from which on updates of the next step are skipped; infinite if none are."""
-        expected = usual(_values(GRAD_NORM, self._past), WATCHED[GRAD_NORM][0])
+        expected = usual(_values(GRAD_NORM, self._past), JUMPS[GRAD_NORM].least)
         return expected[1] if expected and self._run.on_spike == "skip" else math.inf
 
     def _way_on(self) -> str:
@@ -176,12 +170,12 @@ def _memory(period: int) -> tuple[float, float]:
 
 def spikes(metrics: Metrics, past: Iterable[Metrics]) -> Iterable[str]:
     """Yield a line for each watched metric that is far from its values in the steps before."""
-    for name, (least, advice) in WATCHED.items():
+    for name, jump in JUMPS.items():
         before = _values(name, past)
-        expected = usual(before, least)
+        expected = usual(before, jump.least)
         if expected and name in metrics and not expected[0] < metrics[name] < expected[1]:
             tenths = quantiles(before, n=10)
-            yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {advice}"
+            yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {jump.try_this}"
 
 
 def usual(past: Sequence[float], least: float) -> tuple[float, float] | None:

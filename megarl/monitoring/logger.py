@@ -19,6 +19,7 @@ from rich.text import Text
 from megarl.config import Config, dump_config
 from megarl.data.prompts import stable_hash
 from megarl.monitoring.progress import Bars
+from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
 from megarl.runtime.files import write_whole
 from megarl.runtime.memory import give_back, gpu_used
@@ -69,7 +70,7 @@ class RunLog:
         (self.folder / "samples").mkdir(parents=True, exist_ok=True)
         for name, text in records.items():
             write_whole(self.folder / name, text)
-        self._metrics = (self.folder / "metrics.jsonl").open("a")
+        self._metrics = (self.folder / METRICS).open("a")
         from torch.utils.tensorboard import SummaryWriter
 
         self._board = SummaryWriter(str(self.folder / "tensorboard"), purge_step=start + 1)
@@ -152,8 +153,8 @@ class RunLog:
             return
         rows = [row | metrics if row["step"] == step else row for row in self.recorded()]
         self._metrics.close()
-        write_whole(self.folder / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in rows))
-        self._metrics = (self.folder / "metrics.jsonl").open("a")
+        write_whole(self.folder / METRICS, "".join(json.dumps(row) + "\n" for row in rows))
+        self._metrics = (self.folder / METRICS).open("a")
         self._publish(step, metrics)
 
     def _publish(self, step: int, metrics: Metrics) -> None:
@@ -166,8 +167,7 @@ class RunLog:
 
     def recorded(self) -> list[Metrics]:
         """Return the metrics of all recorded steps, including those before a resume; empty on ranks other than 0."""
-        rows = (self.folder / "metrics.jsonl").read_text().splitlines() if self._leads else []
-        return [json.loads(row) for row in rows]
+        return read_metrics(self.folder) if self._leads else []
 
     def total(self, name: str) -> float:
         """Return the sum of a metric over all recorded steps."""

@@ -15,7 +15,7 @@ from megarl.algorithms.reductions import Ranks, Sums
 from megarl.config.evaluation_sets import set_name
 from megarl.data.batching import Plan, Update
 from megarl.monitoring.pass_at_k import pass_at_k
-from megarl.rewards.alarm import is_alarming
+from megarl.monitoring.reward_alarms import is_alarming
 from megarl.types import Metrics, RewardStatus, Rollout, SampleGroup
 
 

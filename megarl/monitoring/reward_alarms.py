@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 
+from megarl.monitoring.alarm_rules import FAILED_VERDICTS
 from megarl.plugins.loader import gives_scores
 from megarl.rewards.format import EXAMPLE
 from megarl.rewards.pool import Verdict
 from megarl.types import RewardStatus
 
-ALARM_SHARE = 0.01  # share of verdicts that are timeout or error
 EXAMPLE_CHARACTERS = 80
 RECENT = 16  # steps that may be in progress at the same time
 FORMLESS = (RewardStatus.NO_ANSWER, RewardStatus.TRUNCATED)
@@ -19,7 +19,7 @@ FORMLESS = (RewardStatus.NO_ANSWER, RewardStatus.TRUNCATED)
 def is_alarming(statuses: Counter[RewardStatus]) -> bool:
     """Whether the verifier failed on over 1% of these."""
     failed = sum(count for status, count in statuses.items() if status.failed)
-    return failed > ALARM_SHARE * statuses.total()
+    return failed > FAILED_VERDICTS * statuses.total()
 
 
 def nothing_to_reward(

@@ -11,8 +11,8 @@ from typing import Any
 
 from plotly.offline import get_plotlyjs
 
+from megarl.monitoring.alarm_rules import alarms, is_sft
 from megarl.monitoring.pass_at_k import Estimate
-from megarl.report.alarms import alarms, is_sft
 from megarl.report.charts import charts
 from megarl.report.held_out import Result, add_intervals
 from megarl.report.runs import Run

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config.load import read_yaml
+from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
@@ -51,9 +53,9 @@ def read_run(folder: Path) -> Run:
 def read_so_far(folder: Path) -> Run:
     """Read whatever a run has written, which may be nothing."""
     remarks: list[str] = []
-    file = folder / "metrics.jsonl"
-    measured = map(_measured, read_lines(file, {"step"}, remarks)) if file.is_file() else ()
-    rows = {int(metrics["step"]): metrics for metrics in measured if "step" in metrics}
+    lines = metric_lines(folder)
+    _remark(folder / METRICS, [number for number, line in enumerate(lines, 1) if line.metrics is None], remarks)
+    rows = {line.metrics["step"]: _measured(line.metrics) for line in lines if line.metrics is not None}
     return Run(folder, _settings(folder, remarks), [rows[step] for step in sorted(rows)], remarks)
 
 
@@ -70,6 +72,10 @@ def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dic
                 yield row
             else:
                 skipped.append(number)
+    _remark(file, skipped, remarks)
+
+
+def _remark(file: Path, skipped: list[int], remarks: list[str]) -> None:
     if skipped:
         others = f", nor can {len(skipped) - 1} other lines" * (len(skipped) > 1)
         remarks.append(f"{file}:{skipped[0]} can't be read{others}: left out")
@@ -77,7 +83,7 @@ def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dic
 
 def _measured(row: dict[str, Any]) -> Metrics:
     """Return the numbers of a step, and those that follow from them."""
-    metrics = {name: value for name, value in row.items() if isinstance(value, int | float)}
+    metrics = {name: value for name, value in row.items() if isinstance(value, int | float) and math.isfinite(value)}
     if seconds := metrics.get("time/step"):
         metrics["time/other"] = max(seconds - sum(metrics.get(f"time/{phase}", 0.0) for phase in PHASES), 0.0)
         if "tokens/generated" in metrics:

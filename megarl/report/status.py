@@ -11,9 +11,9 @@ from pathlib import Path
 from statistics import mean
 
 from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.logger import SHOWN, in_short
 from megarl.monitoring.progress import RECENT, span
-from megarl.report.alarms import alarms
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
 from megarl.run.resume import HELD, held_by

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from megarl.config import Config, RewardConfig
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
-from megarl.rewards.alarm import Alarm, nothing_to_reward
+from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
 from megarl.rewards.pool import RewardPool, worker_count
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.hosts import Nodes

@@ -21,6 +21,7 @@ from megarl.config import Config, load_config
 from megarl.data.prompts import Splits, load_splits
 from megarl.models.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.run.fingerprints import inputs
+from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.types import UserError
@@ -176,9 +177,9 @@ def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None
 
     `records`: file name -> the text that this file of the run's folder is about to get.
     """
-    metrics = folder / "metrics.jsonl"
+    metrics = folder / METRICS
     text = _text(metrics) if metrics.is_file() else ""
-    kept = "".join(f"{row}\n" for row in text.split("\n") if (step := _step(row)) is not None and 0 < start >= step)
+    kept = "".join(f"{line}\n" for line, row in metric_lines(folder) if row and 0 < start >= row["step"])
     samples = (folder / "samples").glob("*.jsonl")
     beyond = [file for file in samples if (found := _RECORDED.fullmatch(file.name)) and not 0 < start >= int(found[1])]
     beyond += [path for path in step_folders(folder / "checkpoints") if step_of(path) > start]
@@ -261,14 +262,6 @@ def _record(folder: Path) -> dict[str, str] | None:
         return None
     except (OSError, ValueError, TypeError) as error:
         raise UserError(f"{folder / 'inputs.json'} is damaged ({error}); restore it, or name another run.dir") from None
-
-
-def _step(row: str) -> int | None:
-    """Return the step of a line of metrics.jsonl, or None if a crash cut the line short."""
-    try:
-        return int(json.loads(row)["step"])
-    except (ValueError, KeyError, TypeError):
-        return None
 
 
 def _is_filled(file: Path) -> bool:

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from megarl.run.metrics_file import read_metrics
 from megarl.study.config import Row, Study
-from megarl.study.runner import is_finished, read_metrics
+from megarl.study.runner import is_finished
 from megarl.types import UserError
 
 Metrics = dict[str, float]
@@ -131,7 +132,7 @@ def read_results(study: Study) -> Results:
 
 
 def _read(row: Row) -> Run:
-    rows = read_metrics(row)
+    rows = read_metrics(row.folder)
     totals = dict.fromkeys(SUMMED, 0.0)
     for metrics in rows:
         for name in SUMMED:

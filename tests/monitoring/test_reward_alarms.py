@@ -1,6 +1,6 @@
 import pytest
 
-from megarl.rewards.alarm import Alarm, nothing_to_reward
+from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
 from megarl.rewards.pool import RewardPool, Verdict
 from megarl.types import RewardStatus
 

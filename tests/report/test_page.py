@@ -10,9 +10,9 @@ from recorded_runs import STEP, K, record
 
 from megarl.cli import main
 from megarl.commands import report as command
+from megarl.monitoring.alarm_rules import RULES, alarms
 from megarl.monitoring.pass_at_k import estimate
 from megarl.report import samples
-from megarl.report.alarms import RULES, alarms
 from megarl.report.charts import charts
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_run
@@ -93,8 +93,8 @@ HEALTHY |= {"mismatch/mean": 0.01, "eval/avg@8": 0.5, "experts/idle": 0.0}
 HEALTHY |= dict.fromkeys(("updates/refused", "updates/skipped", "alarms/spikes", "reward/alarm", "engines/restarts"), 0)
 ALARMING = {  # metric -> its last values, and the beginning of what is said
     "updates/refused": (1, "Refused updates: 20"),
-    "alarms/spikes": (1, "Times that loss, gradient norm, KL or mismatch were far from what they had been: 20"),
-    "reward/alarm": (1, "Steps in which the verifier failed at over 1% of the answers: 20"),
+    "alarms/spikes": (1, "Spikes of loss, gradient norm, KL or mismatch: 20"),
+    "reward/alarm": (1, "Steps in which the verifier failed on over 1% of the responses: 20"),
     "reward/no_answer": (0.5, "50% of the responses"),
     "response/truncated": (0.4, "40% of the responses"),
     "groups/mixed": (0.02, "Only 2% of the groups"),
@@ -102,7 +102,7 @@ ALARMING = {  # metric -> its last values, and the beginning of what is said
     "policy/entropy": (0.03, "Entropy has fallen to 10%"),
     "mismatch/mean": (0.2, "Engine and learner differ by 0.2"),
     "eval/avg@8": (0.4, "Held-out accuracy is 0.100 below"),
-    "engines/restarts": (2, "Engines that died and were started again: 2"),
+    "engines/restarts": (2, "Engine restarts: 2"),
     "experts/idle": (0.5, "50% of the experts"),
 }
 

@@ -101,7 +101,7 @@ def test_what_went_wrong_is_counted(tmp_path):
 def test_a_run_that_cannot_learn_says_so_and_what_to_try(tmp_path):
     record(tmp_path, 2, **{"response/truncated": 0.9})
     (alarm,) = read_status(tmp_path).alarms
-    assert alarm.startswith("90% of the responses are cut off. Raise rollout.max_response_tokens")
+    assert alarm.startswith("90% of the responses are truncated. Raise rollout.max_response_tokens")
 
 
 @pytest.mark.parametrize(("problems", "alarms"), [(4, 0), (400, 1)])

@@ -11,7 +11,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rewards.alarm import Alarm
+from megarl.monitoring.reward_alarms import Alarm
 from megarl.rollout import episodes
 from megarl.rollout.episodes import Episodes, check_environment
 from megarl.rollout.sampler import Sampler, training_sampling

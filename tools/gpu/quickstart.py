@@ -5,7 +5,6 @@ Engine and learner take turns with the device; in bfloat16 the learner lends the
 
 from __future__ import annotations
 
-import json
 import shutil
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from typing import Any
 
 from gpu.report import Report
 from megarl.learner.agreement import LIMITS
+from megarl.run.metrics_file import read_metrics
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs/quickstart.yaml"
 STEPS, NEEDED = 30, 100
@@ -78,4 +78,4 @@ def _train(report: Report, what: str, precision: str, layout: tuple[str, ...]) -
     with suppress(subprocess.TimeoutExpired):
         done = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=report.seconds_left - 5)
         ended = done.returncode == 0
-    return ended, [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    return ended, read_metrics(folder)

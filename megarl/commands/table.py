@@ -1,0 +1,256 @@
+"""The table of commands: for each its help, its arguments and the function that runs it."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from megarl.config import Config, load_config
+from megarl.config.shipped import CONFIGS, copy_config
+from megarl.data.prompts import Splits
+from megarl.preflight import check_run
+from megarl.run.launcher import found_by_launch, launch
+from megarl.run.resume import run_folder
+from megarl.runtime.files import path
+from megarl.runtime.machine import raise_file_limit
+from megarl.runtime.rank import join_launcher, launched_by_megarl
+from megarl.types import UserError
+
+Parser = argparse.ArgumentParser
+
+
+@dataclass(frozen=True)
+class Command:
+    help: str
+    run: Callable[[argparse.Namespace], None] | str  # or a module whose `main` parses its own arguments
+    arguments: Callable[[Parser], None] = lambda parser: None
+    examples: tuple[str, ...] = ()
+    on_ranks: bool = False  # else it is one process, even inside a torchrun or Slurm job
+
+
+def _config(options: argparse.Namespace) -> Config:
+    config = load_config(options.config, options.overrides)
+    options.folder = Path(config.run.dir)  # the folder that the command writes to
+    raise_file_limit()
+    return config
+
+
+def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Namespace) -> None:
+    """Run a training loop as a rank, or else launch its ranks."""
+    is_rank = join_launcher()
+    config = _config(options)
+    problems: Splits = {}  # stays empty on ranks that don't need them
+    with ExitStack() as held:
+        if not is_rank or os.environ["RANK"] == "0":
+            problems = found_by_launch() if launched_by_megarl() else check_run(config, options.command, options.resume)
+            if not is_rank:
+                launch(config, options.arguments, problems)
+                return
+            held.enter_context(run_folder(config, options.command, options.resume, problems))
+        loop(config, problems, options.resume)
+
+
+def _train(config: Config, problems: Splits, resume: bool) -> None:
+    from megarl.train import train
+
+    train(config, problems, resume)
+
+
+def _sft(config: Config, problems: Splits, resume: bool) -> None:
+    from megarl.sft import sft
+
+    sft(config, problems, resume)
+
+
+def _eval(options: argparse.Namespace) -> None:
+    from megarl.evaluate import evaluate
+
+    evaluate(_config(options))
+
+
+def _plan(options: argparse.Namespace) -> None:
+    from megarl.planner.search import plan
+
+    plan(options, load_config(options.config, options.overrides))
+
+
+def _study(options: argparse.Namespace) -> None:
+    from megarl.study.study import study
+
+    study(options.config, options.scale, options.overrides, report_only=options.report)
+
+
+def _init(options: argparse.Namespace) -> None:
+    if options.data is None:
+        if options.out or options.subset or options.gpus is not None:
+            raise UserError(
+                "--out, --subset and --gpus are for megarl init MODEL DATA; they don't apply to built-in configs"
+            )
+        if path(options.name).is_dir():
+            raise UserError(f"megarl init {options.name} DATA: the problems to train it on are missing")
+        copy = copy_config(options.name)
+        command = next((command for command in ("study", "eval", "sft") if command in options.name), "train")
+        print(f"{copy} is here; edit it, then megarl {command} {copy}")
+        return
+    from megarl.commands.init import write_config
+
+    print(write_config(options.name, options.data, options.out or Path("mine.yaml"), options.gpus, options.subset))
+
+
+def _recipes(options: argparse.Namespace) -> None:
+    from rich.console import Console
+
+    from megarl.algorithms.listing import compare, list_all, show
+
+    console = Console(highlight=False)
+    match options.words:
+        case []:
+            console.print(list_all())
+        case ["diff", left, right]:
+            console.print(compare(left, right))
+        case [name] if name != "diff":
+            console.print(show(name))
+        case _:
+            raise UserError("expected megarl recipes, megarl recipes NAME, or megarl recipes diff NAME NAME")
+
+
+def _doctor(options: argparse.Namespace) -> None:
+    from megarl.commands.doctor import doctor
+
+    sys.exit(not doctor(options.config, options.overrides, options.json))
+
+
+def _status(options: argparse.Namespace) -> None:
+    from megarl.report.status import show_status
+
+    show_status(options.run, options.json)
+
+
+def _config_arguments(parser: Parser, optional: bool = False) -> None:
+    text = f"YAML file, or a built-in config: {', '.join(CONFIGS)}"
+    parser.add_argument("config", nargs="?" if optional else None, help=text)
+    text = "e.g. recipe=grpo optim.lr=2e-4"
+    parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value", help=text)
+
+
+def _json_argument(parser: Parser) -> None:
+    parser.add_argument("--json", action="store_true", help="output JSON")
+
+
+def _training_arguments(parser: Parser) -> None:
+    _config_arguments(parser)
+    parser.add_argument("--resume", action="store_true", help="resume from the run's latest checkpoint, if any")
+
+
+def _plan_arguments(parser: Parser) -> None:
+    from megarl.planner.flops import GPUS
+
+    _config_arguments(parser)
+    parser.add_argument("--gpus", type=int, default=8, metavar="N", help="number of GPUs; default: %(default)s")
+    parser.add_argument("--gpu", type=str.lower, default="h100", help=f"{', '.join(GPUS)}; default: %(default)s")
+    _json_argument(parser)
+
+
+def _study_arguments(parser: Parser) -> None:
+    _config_arguments(parser)
+    parser.add_argument("--scale", metavar="NAME", help="a size under study.scales, e.g. smoke")
+    parser.add_argument("--report", action="store_true", help="only write the report of the finished runs")
+
+
+def _doctor_arguments(parser: Parser) -> None:
+    _config_arguments(parser, optional=True)
+    _json_argument(parser)
+
+
+def _status_arguments(parser: Parser) -> None:
+    parser.add_argument("run", type=path, metavar="RUN", help="the run folder (run.dir)")
+    _json_argument(parser)
+
+
+def _recipes_arguments(parser: Parser) -> None:
+    parser.add_argument("words", nargs="*", metavar="NAME", help="e.g. grpo, or diff grpo grpo:minimal_rl")
+
+
+def _init_arguments(parser: Parser) -> None:
+    parser.add_argument("name", help=f"a model, or a built-in config: {', '.join(CONFIGS)}")
+    parser.add_argument("data", nargs="?", help="training data for that model: a file, a folder, or a hub data set")
+    parser.add_argument("--out", type=path, metavar="FILE", help="output file, with DATA; default: mine.yaml")
+    parser.add_argument("--subset", metavar="NAME", help="configuration name of a hub data set")
+    parser.add_argument("--gpus", type=int, metavar="N", help="number of GPUs; default: this machine's")
+
+
+COMMANDS = {
+    "train": Command(
+        "RL training with verifiable rewards; launches its ranks, or joins those of torchrun or srun",
+        partial(_on_ranks, _train),
+        _training_arguments,
+        ("megarl train quickstart recipe=grpo optim.lr=2e-4 run.dir=runs/grpo", "megarl train my.yaml --resume"),
+        on_ranks=True,
+    ),
+    "sft": Command(
+        "supervised fine-tuning on the demonstrations of data.train",
+        partial(_on_ranks, _sft),
+        _training_arguments,
+        ("megarl sft mine.yaml data.train=solved.jsonl data.answer_key=solution",),
+        on_ranks=True,
+    ),
+    "eval": Command(
+        "avg@k and pass@k of model.path (Hugging Face model or checkpoint) on data.eval; resumable",
+        _eval,
+        _config_arguments,
+        ("megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval",),
+    ),
+    "plan": Command(
+        "find the parallel layouts that fit a number of GPUs, and estimate their step time; needs no GPU",
+        _plan,
+        _plan_arguments,
+        ("megarl plan qwen3_32b --gpus 64 --gpu h100",),
+    ),
+    "study": Command(
+        "train every recipe of a study with every seed, then write its report; resumable",
+        _study,
+        _study_arguments,
+        ("megarl study study_minimal --scale smoke", "megarl study my_study.yaml study.recipes='[grpo, raft_pp]'"),
+    ),
+    "doctor": Command(
+        "check this machine's hardware and packages; with a config, also run the checks of train",
+        _doctor,
+        _doctor_arguments,
+        ("megarl doctor", "megarl doctor my.yaml learner.world_size=8"),
+    ),
+    "status": Command(
+        "show a run's step, time left, results and alarms, from its folder",
+        _status,
+        _status_arguments,
+        ("megarl status runs/x", "megarl status runs/x --json"),
+    ),
+    "recipes": Command(
+        "list the recipes (RL algorithms); NAME: show one; diff NAME NAME: compare two",
+        _recipes,
+        _recipes_arguments,
+        ("megarl recipes grpo", "megarl recipes diff grpo reinforce_rej"),
+    ),
+    "init": Command(
+        "write a config to edit: a copy of a built-in one, or one for your model and data",
+        _init,
+        _init_arguments,
+        ("megarl init quickstart", "megarl init models/qwen3-4b problems.jsonl --out mine.yaml"),
+    ),
+    "prepare-data": Command("deduplicate, decontaminate and split training data", "megarl.commands.prepare_data"),
+    "convert": Command("convert between a Hugging Face folder and a Megatron checkpoint", "megarl.commands.convert"),
+    "diff": Command(
+        "locate a log-prob mismatch between engine, learner and transformers, down to the layer", "megarl.commands.diff"
+    ),
+    "prove-resume": Command(
+        "kill and resume a short run twice, and compare it with an uninterrupted one", "megarl.commands.prove_resume"
+    ),
+    "report": Command(
+        "write an HTML page of runs: results, alarms, curves, settings, samples", "megarl.commands.report"
+    ),
+}
