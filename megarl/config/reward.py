@@ -10,7 +10,7 @@ from megarl.config.section import Section
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.types import UserError
 
-REWARDS = ("math", "countdown", "format")
+REWARDS = ("math", "math_verify", "countdown", "format")
 
 
 class RewardConfig(Section):
@@ -18,7 +18,8 @@ class RewardConfig(Section):
 
     name: str = Field(
         "math",
-        description="math | countdown | format | module:function of yours | a weighted sum: math + 0.2 * format",
+        description="math | math_verify (the plain library) | countdown | format | module:function of yours | "
+        "a weighted sum: math + 0.2 * format",
     )
     correct_at: float = Field(
         1.0,

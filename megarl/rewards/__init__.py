@@ -13,7 +13,7 @@ from functools import partial
 from megarl.plugins.loader import terms
 from megarl.rewards import countdown, extraction, math, user
 from megarl.rewards.format import EXAMPLE, has_layout
-from megarl.rewards.math import guards
+from megarl.rewards.math import guards, plain
 from megarl.rewards.math.restated import restates
 from megarl.types import Prompt, UserError
 
@@ -50,6 +50,16 @@ REWARDS = {
         guards.outweighs,
         restates,
         accepts=((r"\boxed{1}", "1"),),
+    ),
+    "math_verify": Reward(
+        str,
+        plain.fast_verdict,
+        lambda _: None,
+        plain.verdict,
+        plain.prepare,
+        outweighs=lambda *_: True,  # as in the library, a timeout is a wrong answer
+        whole_response=True,
+        accepts=((r"\boxed{1}", "1"), ("1", "1")),
     ),
     "countdown": Reward(
         countdown.extract_answer,

@@ -298,7 +298,7 @@ def test_worked_solutions_are_refused_as_references_before_the_run(answer, is_re
     [
         (
             {"name": "chess"},
-            "reward.name='chess': there is math, countdown, format, or a function of yours",
+            "reward.name='chess': there is math, math_verify, countdown, format, or a function of yours",
         ),
         ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is no reward"),
         (

@@ -1,0 +1,34 @@
+"""`reward.name=math_verify`: the library's own `parse` and `verify`, for scores comparable with published ones.
+
+Its alarm-based timeouts are off, because they don't interrupt C code; the worker's CPU budget replaces them.
+"""
+
+from __future__ import annotations
+
+import re
+
+_DELIMITED = re.compile(r"(?<!\\)\$.*(?<!\\)\$|(?<!\\)\\[(\[]|\\boxed", re.DOTALL)
+_INTEGER = re.compile(r"-?(?:0|[1-9][0-9]{0,30})")
+
+
+def fast_verdict(response: str, reference: str) -> bool | None:
+    """Return True if the response is just the reference, an integer, boxed or not; else leave it to the library."""
+    return (
+        True if _INTEGER.fullmatch(reference) and response.strip() in (reference, rf"\boxed{{{reference}}}") else None
+    )
+
+
+def verdict(response: str, reference: str) -> bool:
+    r"""Return math-verify's verdict on a whole response. May take unbounded time: run it where it can be killed.
+
+    A reference without math delimiters is boxed first; the library would read a bare `2\sqrt{3}` as 2.
+    """
+    from math_verify import parse, verify
+
+    gold = parse(reference if _DELIMITED.search(reference) else rf"\boxed{{{reference}}}", parsing_timeout=None)
+    return bool(verify(gold, parse(response, parsing_timeout=None), timeout_seconds=None))
+
+
+def prepare() -> None:
+    """Do the imports and set-up that the first answers would otherwise pay for."""
+    verdict(r"The answer is $\sqrt{8}\sin x^2$.", r"\frac{1}{2}\log_2 x")
