@@ -53,7 +53,11 @@ class Prompt:
     answer: str
     source: str
     turns: tuple[dict[str, Any], ...] = ()  # the messages, if the row is a conversation
-    columns: dict[str, Any] = field(default_factory=dict)  # the row's other columns, for a user's reward
+    columns: dict[str, Any] = field(default_factory=dict)  # those that data.columns names
+    ground_truth: Any = None  # this and the rest: as in megarl.data.problems.Problem
+    row: dict[str, Any] = field(default_factory=dict)
+    tools: tuple[dict[str, Any], ...] = ()
+    reply: tuple[dict[str, Any], ...] = ()
 
 
 @dataclass

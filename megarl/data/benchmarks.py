@@ -10,9 +10,11 @@ from __future__ import annotations
 import re
 import reprlib
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from megarl.data.columns import Row, Turn, has, names_of, scalar_of, turns_of, value_of
+from megarl.data.columns import ArrowRow, Row, answer_text, has, names_of, scalar_of, value_of
+from megarl.data.conversations import BadMessage, Turn, is_empty, messages_of, reply_of, tools_of, without_nulls
+from megarl.data.problems import Problem
 from megarl.rewards.extraction import boxed_answer
 from megarl.types import UserError
 
@@ -29,8 +31,8 @@ class Layout:
     """The columns that hold the problem and the answer, and the `rule` that finds the answer in its column.
 
     `rule` is None (the whole column), BOXED, LIST (its items, joined by commas) or a regular expression (its group 1).
-    Errors name the `..._setting` beside a column. The problem may be a conversation: all of it up to the user's last
-    turn. If the answer is in the same column, it is the assistant's reply to that turn.
+    Errors name the `..._setting` beside a column. The problem may be a conversation: it ends with a message of the
+    user or of a tool. If the answer is in the same column, it is the assistant's reply to that message.
     """
 
     problem: tuple[str, ...]  # joined by a space
@@ -49,56 +51,81 @@ class Layout:
 
     def read(self, where: str, row: Row) -> tuple[str, str]:
         """Return problem and reference answer. Raises UserError for a missing column, UnusableRow for an empty one."""
+        problem = self.problem_of(where, row)
+        return problem.text, problem.answer
+
+    def problem_of(self, where: str, row: Row) -> Problem:
+        """Return the row as a problem whose id is `where`, without a source. Raises as `read` does."""
         for column in self._columns:
             if not has(row, column):
                 setting = self.answer_setting if column == self.answer else self.problem_setting
                 raise UserError(f"{where} has no column '{column}'{setting}; it has: {', '.join(names_of(row))}")
-        problem = " ".join(self._problem(where, row, column) for column in self.problem)
-        if self.answer is None:
-            return problem, ""
-        answer = self._answer(where, row, self.answer)
-        if self.rule == BOXED:
-            found = boxed_answer(answer)
-        elif self.rule in (None, LIST):
-            found = answer
-        else:
-            match = re.search(str(self.rule), answer)
-            found = match[1] if match else None
-        if not (found or "").strip():
-            rule = f"{self.rule_setting}={self.rule!r}" if self.rule_setting else str(self.rule)
-            raise UnusableRow(f"{where}: {rule} finds nothing in column '{self.answer}'")
-        return problem, str(found).strip() if self.rule else str(found)
+        turns = self.turns(where, row)
+        text = " ".join(self._text(where, row, column, turns) for column in self.problem)
+        answer, truth, reply = ("", None, ()) if self.answer is None else self._answer(where, row, self.answer)
+        tools = tools_of(_as_written(row, "tools")) if "tools" in row else ()
+        return Problem(where, text, answer, "", turns, {}, truth, dict(row), tools, reply)
 
     def turns(self, where: str, row: Row) -> tuple[Turn, ...]:
-        """Return the problem's conversation, () for plain text. Raises UserError if its last turn isn't the user's."""
-        found = turns_of(value_of(row, self.problem[0])) if len(self.problem) == 1 else ()
-        if len(found) > 1 and self.problem[0] == self.answer and found[-1]["role"] == "assistant":
+        """Return the problem's conversation, () for plain text. Raises UserError if the assistant can't reply to it."""
+        column = self.problem[0]
+        found = _messages(where, row, column, self.problem_setting) if len(self.problem) == 1 else ()
+        if len(found) > 1 and column == self.answer and found[-1]["role"] == "assistant":
             found = found[:-1]
-        if found and found[-1]["role"] != "user":
+        if found and found[-1]["role"] not in ("user", "tool"):
             raise UserError(
-                f"{where}: column '{self.problem[0]}'{self.problem_setting} ends with a turn of the "
-                f"{found[-1]['role']}; a prompt ends with the user's"
+                f"{where}: column '{column}'{self.problem_setting} ends with a turn of the "
+                f"{found[-1]['role']:.40}; a prompt ends with the user's, or with a tool result"
             )
+        if found and found[-1]["role"] == "user" and is_empty(found[-1]):
+            raise UnusableRow(f"{where}: column '{column}'{self.problem_setting}: message {len(found)} is empty")
         return found
 
-    def _problem(self, where: str, row: Row, column: str) -> str:
-        text = scalar_of(value_of(row, column)) or "\n".join(turn["content"] for turn in self.turns(where, row))
+    def _text(self, where: str, row: Row, column: str, turns: tuple[Turn, ...]) -> str:
+        text = "\n".join(turn["content"] for turn in turns) if turns else scalar_of(value_of(row, column))
         return text or self._refuse(where, row, column, self.problem_setting)
 
-    def _answer(self, where: str, row: Row, column: str) -> str:
-        value = value_of(row, column)
-        turns = turns_of(value)
-        if turns and turns[-1]["role"] == "assistant":
-            return turns[-1]["content"]
-        is_list = self.rule == LIST and isinstance(value, list)
-        texts = [scalar_of(part) for part in value] if is_list else [scalar_of(value)]
-        if not all(texts) and texts:
+    def _answer(self, where: str, row: Row, column: str) -> tuple[str, Any, tuple[Turn, ...]]:
+        """Return the answer as text, as the row has it, and as messages if the column is a conversation."""
+        truth, reply = value_of(row, column), _messages(where, row, column, self.answer_setting)
+        if reply:
+            if reply[-1]["role"] != "assistant" or is_empty(reply[-1]):
+                what = "is empty" if reply[-1]["role"] == "assistant" else "is not the assistant's"
+                raise UnusableRow(f"{where}: column '{column}'{self.answer_setting}: the last message {what}")
+            reply = reply[-1:] if column == self.problem[0] else reply_of(reply)
+            text = truth = reply[-1]["content"]
+        elif not (text := answer_text(truth)) and self.rule != LIST:
             self._refuse(where, row, column, self.answer_setting)
-        return ", ".join(texts)
+        if self.rule is None:
+            return text, truth, reply
+        if self.rule == LIST:
+            found: str | None = text
+        elif self.rule == BOXED:
+            found = boxed_answer(text)
+        else:
+            match = re.search(self.rule, text)
+            found = match[1] if match else None
+        if not (found := (found or "").strip()):
+            rule = f"{self.rule_setting}={self.rule!r}" if self.rule_setting else str(self.rule)
+            raise UnusableRow(f"{where}: {rule} finds nothing in column '{self.answer}'")
+        return found, truth if self.rule == LIST else found, ()
 
     def _refuse(self, where: str, row: Row, column: str, setting: str) -> NoReturn:
         shown = reprlib.repr(value_of(row, column))
         raise UnusableRow(f"{where}: column '{column}'{setting} is empty or not text: {shown}")
+
+
+def _messages(where: str, row: Row, column: str, setting: str) -> tuple[Turn, ...]:
+    try:
+        return messages_of(_as_written(row, column))
+    except BadMessage as error:
+        raise UnusableRow(f"{where}: column '{column}'{setting}: {error}") from None
+
+
+def _as_written(row: Row, column: str) -> Any:
+    """Return a column without the null fields that a typed table adds, which a chat template would write out."""
+    value = value_of(row, column)
+    return without_nulls(value) if isinstance(row, ArrowRow) else value
 
 
 @dataclass(frozen=True)

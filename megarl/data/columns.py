@@ -7,10 +7,15 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
+from megarl.data.conversations import BadMessage, messages_of
+from megarl.data.conversations import Turn as Turn
 from megarl.types import UserError
 
 Row = dict[str, Any]
-Turn = dict[str, Any]  # a message of a conversation: role, content (a text) and any other keys that the row has
+
+
+class ArrowRow(dict[str, Any]):
+    """A row of a typed table. Its nested mappings have the keys of all rows, with null for those that it lacked."""
 
 
 def value_of(row: Row, column: str) -> Any:
@@ -74,19 +79,24 @@ def scalar_of(value: Any) -> str:
     return (digits.rstrip("0").rstrip(".") if "." in digits else digits) if exact.is_finite() else ""
 
 
+def answer_text(value: Any) -> str:
+    """Return a ground truth as text: a list of scalars joined by commas, a mapping or a nested list as JSON.
+
+    The text is empty for a value that is no answer: null, NaN, bytes, or a list that is empty or has such an item.
+    """
+    if isinstance(value, bool):
+        return str(value)
+    if not isinstance(value, list | dict):
+        return scalar_of(value)
+    if isinstance(value, list) and not any(isinstance(item, list | dict) for item in value):
+        texts = [answer_text(item) for item in value]
+        return ", ".join(texts) if all(texts) else ""
+    return json.dumps(value, ensure_ascii=False, default=str) if value else ""
+
+
 def turns_of(value: Any) -> tuple[Turn, ...]:
-    """Return a list of messages as turns with a role and a text each (text parts are joined), () for anything else."""
-    if not isinstance(value, list):
+    """Return a list of messages as turns, () for anything else."""
+    try:
+        return messages_of(value)
+    except BadMessage:
         return ()
-    turns = []
-    for message in value:
-        if not isinstance(message, dict) or not isinstance(message.get("role"), str):
-            return ()
-        content = message.get("content")
-        if isinstance(content, list) and all(isinstance(part, dict) and part.get("type") == "text" for part in content):
-            content = "".join(str(part.get("text") or "") for part in content)
-        if not isinstance(content, str) or not content.strip():
-            return ()
-        said = {key: kept for key, kept in message.items() if kept is not None}  # Parquet gives each message all keys
-        turns.append(said | {"content": content})
-    return tuple(turns)

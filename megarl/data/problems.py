@@ -15,7 +15,9 @@ from json.encoder import encode_basestring_ascii
 from pathlib import Path
 from typing import Any, overload
 
-from megarl.data.columns import Turn
+import numpy as np
+
+from megarl.data.conversations import Turn
 from megarl.runtime.files import writing
 from megarl.types import Prompt
 
@@ -32,7 +34,14 @@ class Problem:
     answer: str
     source: str  # data.train, or the name of an evaluation set
     turns: tuple[Turn, ...] = ()  # if the row is a conversation; `text` is then all that is said in it
-    columns: dict[str, Any] = field(default_factory=dict)  # further columns of the row, for a custom reward function
+    columns: dict[str, Any] = field(default_factory=dict)  # those that data.columns names, as JSON values
+    ground_truth: Any = None  # the answer with its type in the row (number, bool, list, mapping); None: there is none
+    row: dict[str, Any] = field(default_factory=dict)  # all columns, with their own names and types
+    tools: tuple[dict[str, Any], ...] = ()  # the tool definitions of the column `tools`
+    reply: tuple[Turn, ...] = ()  # the messages after `turns`, if the answer's column is a conversation
+
+    def as_prompt(self, token_ids: Sequence[int] = ()) -> Prompt:
+        return Prompt(token_ids=np.array(token_ids, dtype=np.int32), **vars(self))
 
 
 NAMES = tuple(field.name for field in fields(Problem))

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megarl.data.columns import Row
+from megarl.data.columns import ArrowRow, Row
 from megarl.runtime.files import refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 
@@ -156,7 +156,7 @@ class Rows:
                     for row in batch.to_pylist():
                         number += 1
                         self.done += 1
-                        yield f"{path}:{number}", row
+                        yield f"{path}:{number}", ArrowRow(row)
         except (pyarrow.ArrowException, OSError, ValueError) as error:  # ValueError: text that isn't UTF-8
             reason = (str(error).splitlines() or [type(error).__name__])[0]
             raise UserError(f"{path} is not a readable Parquet file: {reason} (behind row {number})") from None
@@ -172,7 +172,7 @@ class Rows:
             self.done, self.total = 0, splits[self.split].num_examples if self.split in splits else None
             for number, row in enumerate(rows):
                 self.done += 1
-                yield f"{self.name}[{self.split}]:{number}", row
+                yield f"{self.name}[{self.split}]:{number}", ArrowRow(row)
         except Exception as error:  # the hub client raises dozens of types; all mean that this name can't be had
             reason, *more = str(error).splitlines() or [type(error).__name__]
             if reason.startswith("Config name is missing"):

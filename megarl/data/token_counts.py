@@ -13,6 +13,16 @@ from unicodedata import normalize
 
 FORMS: tuple[Any, ...] = ("NFC", "NFD", "NFKC", "NFKD")  # normal forms that a tokenizer may apply
 PRINTABLE = [chr(i) for i in range(33, 127)]  # a byte-level vocabulary writes these characters as they are
+CHARACTERS_PER_TOKEN = 128  # no real text averages more; prose has about 4
+ALWAYS_TOKENISED = 100_000  # characters
+
+
+def is_overlong(text: str, limit: int) -> bool:
+    """Return whether a text is taken to exceed `limit` tokens by its length alone.
+
+    A tokenizer needs hundreds of bytes per character, so such a text must not be tokenised.
+    """
+    return len(text) > max(ALWAYS_TOKENISED, CHARACTERS_PER_TOKEN * limit)
 
 
 class TokenCounter:
@@ -29,9 +39,12 @@ class TokenCounter:
             self._token = re.compile(f"[{known}]" if known else r"(?!)")  # characters that are a token, or part of one
 
     def __call__(self, texts: Sequence[str], limit: int) -> list[int]:
-        """Return exact counts where a text may have no token or more than `limit`, upper bounds for the others."""
-        counts = [self._most(text) or limit + 1 for text in texts]
-        unsure = [i for i, count in enumerate(counts) if count > limit]
+        """Return exact counts where a text may have no token or more than `limit`, upper bounds for the others.
+
+        A text that is_overlong counts as its number of characters.
+        """
+        counts = [len(text) if is_overlong(text, limit) else self._most(text) or limit + 1 for text in texts]
+        unsure = [i for i, count in enumerate(counts) if count > limit and not is_overlong(texts[i], limit)]
         if unsure:
             encoded = self._encode([texts[i] for i in unsure], add_special_tokens=self._special)["input_ids"]
             for i, ids in zip(unsure, encoded, strict=True):

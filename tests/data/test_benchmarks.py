@@ -44,7 +44,7 @@ def test_a_training_set_knows_where_its_answer_is(name, row, answer):
         ("gsm8k", {"question": "p", "answer": "six"}, "here:1: #### (.*) finds nothing in column 'answer'"),
         ("minerva", {"problem": "p", "answer": "six"}, "here:1: \\boxed finds nothing in column 'answer'"),
         ("olympiadbench", {"problem": "p", "answer": []}, "here:1: list finds nothing in column 'answer'"),
-        ("math500", {"problem": "p", "answer": ["6"]}, "here:1: column 'answer' is empty or not text: ['6']"),
+        ("math500", {"problem": "p", "answer": []}, "here:1: column 'answer' is empty or not text: []"),
         ("math500", {"problem": " ", "answer": "6"}, "here:1: column 'problem' is empty or not text: ' '"),
     ],
 )

@@ -73,7 +73,7 @@ def test_only_texts_and_numbers_of_a_parquet_file_are_answers(tmp_path):
         return load_problems(DataConfig(train=str(path)), "train")
 
     assert problems(Decimal("2.50"))[0].answer == "2.5"
-    for answer, shown in ((b"3", "b'3'"), (float("inf"), "inf"), ({"a": "3"}, "{'a': '3'}")):
+    for answer, shown in ((b"3", "b'3'"), (float("inf"), "inf")):
         with pytest.raises(UserError) as caught:
             problems(answer)
         assert str(caught.value) == f"{path}:1: column 'answer' (data.answer_key) is empty or not text: {shown}"
