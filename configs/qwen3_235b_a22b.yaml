@@ -1,4 +1,4 @@
-# Qwen3-235B-A22B, a mixture of 128 experts, on 16 nodes of 8 GPUs of 80 GB.
+# Qwen3-235B-A22B, an MoE with 128 experts, on 16 nodes of 8 GPUs of 80 GB.
 #   sbatch --nodes=16 --gpus-per-node=8 launch/slurm.sbatch train qwen3_235b_a22b model.path=DIR data.train=FILE
 run:
   dir: runs/qwen3_235b_a22b

@@ -1,4 +1,4 @@
-# Qwen3-30B-A3B, a mixture of 128 experts, on 2 nodes of 8 GPUs of 80 GB.
+# Qwen3-30B-A3B, an MoE with 128 experts, on 2 nodes of 8 GPUs of 80 GB.
 #   sbatch --nodes=2 --gpus-per-node=8 launch/slurm.sbatch train qwen3_30b_a3b model.path=DIR data.train=FILE
 # On 4 nodes add learner.world_size=32 rollout.engines=16.
 run:
@@ -14,7 +14,7 @@ data:
   chat_template: true
   prompt_template: "{problem}\n\nPut your final answer within \\boxed{}."
   max_prompt_tokens: 1024
-# GSPO's ratio is of whole responses, so tokens that the engine routes to other experts change it less.
+# GSPO's sequence-level ratio is less sensitive to expert routing that differs between engine and learner.
 recipe: gspo
 schedule:
   prompts_per_step: 256

@@ -1,4 +1,4 @@
-# Adapters for Qwen3-32B on 8 GPUs of 80 GB: full training would need four times as many.
+# LoRA for Qwen3-32B on 8 GPUs of 80 GB: full training would need four times as many.
 #   megarl train qwen3_32b_lora model.path=DIR data.train=FILE
 run:
   dir: runs/qwen3_32b_lora

@@ -1,4 +1,4 @@
-# Qwen3-4B with long answers, on 8 GPUs of 80 GB.
+# Qwen3-4B with long responses, on 8 GPUs of 80 GB.
 #   megarl train qwen3_4b model.path=DIR data.train=FILE
 run:
   dir: runs/qwen3_4b

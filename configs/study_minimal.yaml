@@ -1,4 +1,4 @@
-# A small version of the paper's comparison: the recipes of its main table and component figure, from one base model.
+# A small version of the paper's comparison: the recipes of its main table and ablations, from one base model.
 #   make study                                               the cpu scale: 13 recipes x 3 seeds on two CPU cores
 #   megarl study configs/study_minimal.yaml --scale smoke   # minutes: shows that everything works, nothing more
 #   megarl study configs/study_minimal.yaml --report   # write the report again
@@ -14,7 +14,7 @@ study:
     - grpo
     - ppo
     - iterative_dpo
-    # the component figures
+    # the ablations
     - raft_pp_no_clip
     - raft_pp_clip_higher
     - reinforce_mean_zero

@@ -116,8 +116,8 @@ def check_precision(config: Config) -> None:
         check_precision(config.model.precision)
     if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):
         print(
-            "megarl: warning: model.precision=bf16: this CPU has no bf16 products (AMX or AVX-512) and computes them "
-            "in fp32: fp32 is as fast here, and more exact",
+            "megarl: warning: model.precision=bf16: this CPU has no native bf16 matmul (AMX or AVX-512) and "
+            "emulates it: fp32 is as fast here, and more exact",
             file=sys.stderr,
         )
 
@@ -143,7 +143,7 @@ def check_model(config: Config, command: str) -> None:
         print(f"megarl: model.path={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
     for file in model_files(path):
         if not os.access(file, os.R_OK):
-            raise UserError(f"{file} can't be read, so it can't be saved with the trained model; see to it")
+            raise UserError(f"{file} can't be read, so it can't be saved with the trained model; check its permissions")
     tokenizer = load_tokenizer(path)
     check_vocabulary(tokenizer, arch.vocab_size, path)
     if command != "sft":
@@ -151,8 +151,8 @@ def check_model(config: Config, command: str) -> None:
     if command != "eval":
         if config.model.precision == "fp8" and not arch.fits_transformer_engine:
             raise UserError(
-                "model.precision=fp8 needs Transformer Engine's layers, which "
-                f"{hf_config.model_type} can't have; use bf16"
+                f"model.precision=fp8 needs Transformer Engine's layers, which {hf_config.model_type} does not "
+                "support; use bf16"
             )
         arch.check_layout(
             learner.tensor_model_parallel_size,
@@ -172,7 +172,8 @@ def check_model(config: Config, command: str) -> None:
             )
         if learner.lora and config.optim.lr < 1e-5:
             print(
-                f"megarl: warning: optim.lr={config.optim.lr:g} hardly moves adapters (learner.lora), which need about "
+                f"megarl: warning: optim.lr={config.optim.lr:g} is too low for LoRA adapters (learner.lora), "
+                "which need about "
                 "ten times the rate of full training; 1e-4 is usual",
                 file=sys.stderr,
             )
@@ -184,14 +185,14 @@ def check_model(config: Config, command: str) -> None:
             )
         if arch.experts and learner.sequence_parallel is False and learner.tensor_model_parallel_size > 1:
             raise UserError(
-                "learner.sequence_parallel=false: Megatron trains experts under tensor parallelism with it; use auto"
+                "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"
             )
     if config.max_sequence_tokens > arch.max_position_embeddings:
         rope = getattr(hf_config, "rope_parameters", None) or {}
         longer = int(rope.get("factor", 1) * rope.get("original_max_position_embeddings", 0))
         if rope.get("rope_type") == "yarn" and longer > arch.max_position_embeddings:
             raise UserError(
-                f"model.path={config.model.path}: config.json scales its positions to {longer}, but says "
+                f"model.path={config.model.path}: config.json has RoPE scaling to {longer}, but says "
                 f"max_position_embeddings={arch.max_position_embeddings}; write {longer} there"
             )
         raise UserError(
@@ -222,8 +223,8 @@ def check_reference(config: Config) -> None:
     own, others = (load_tokenizer(folder, "").get_vocab() for folder in (config.model.path, path))
     if odd := [token for token, number in own.items() if others.get(token) != number]:
         raise UserError(
-            f"model.reference={path} has another tokenizer: {odd[0]!r} and {len(odd) - 1} more tokens are others "
-            "there; use a model of the same family"
+            f"model.reference={path} has another tokenizer: {odd[0]!r} and {len(odd) - 1} more tokens differ; use "
+            "a model of the same family"
         )
 
 
@@ -354,8 +355,8 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
             for source, place in first.items():
                 if worked[source] > counts[source] / 2:
                     raise UserError(
-                        f"{place} (data.{split}), as most of its source, has a worked solution for its answer, which "
-                        "no response equals; let data.answer_pattern say what counts ('#### (.*)' for GSM8K's), or run "
+                        f"{place} (data.{split}), like most of its source, has a worked solution as its ground "
+                        "truth; extract the answer with data.answer_pattern ('#### (.*)' for GSM8K's), or run "
                         "megarl prepare-data on it"
                     )
     if "countdown" in terms(config.reward.name):

@@ -73,7 +73,7 @@ MISTAKES = {
         "model.safetensors is not a readable safetensors file",
         "",
     ),
-    "run folder in use": (holds_a_run, [], "already holds a run", "name another folder, or go on with --resume"),
+    "run folder in use": (holds_a_run, [], "already holds a run", "name another folder, or continue with --resume"),
     "pipeline parallel size": (
         None,
         ["learner.pipeline_model_parallel_size=5"],
@@ -130,10 +130,10 @@ MISTAKES = {
         "quantization_config=",
         "only null",
     ),
-    "code of the model's own": (
+    "remote code": (
         lambda folder: edit_model_config(folder, auto_map={"AutoModelForCausalLM": "modeling.Mine"}),
         [],
-        "auto_map asks for code of the model's own",
+        "auto_map asks for remote code",
         "never run",
     ),
     "rotary part": (
@@ -300,7 +300,9 @@ def test_a_precision_that_gains_nothing_on_this_cpu_is_warned_of(
 ):
     monkeypatch.setattr("megarl.preflight.has_bf16_products", lambda: has_products)
     check_run(load_config(project / "config.yaml", [f"model.precision={precision}"]), "train", resume=False)
-    assert ("this CPU has no bf16 products" in capsys.readouterr().err) == (warns and not torch.cuda.is_available())
+    assert ("this CPU has no native bf16 matmul" in capsys.readouterr().err) == (
+        warns and not torch.cuda.is_available()
+    )
 
 
 def test_a_run_that_is_there_can_be_resumed(project):

@@ -51,7 +51,7 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
             formatter_class=HelpFormatter,
         )
         command.add_argument("source", type=path, metavar=source)
-        command.add_argument("out", type=path, metavar="OUT", help="folder to write; complete or absent")
+        command.add_argument("out", type=path, metavar="OUT", help="output folder, written atomically")
         command.add_argument("--dtype", choices=PRECISIONS.values(), help="precision to write (default: as stored)")
         if direction == "to-hf":
             text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"

@@ -43,8 +43,8 @@ def main(arguments: list[str] | None = None, name: str = "diff") -> None:
     """Run the command. Its error messages begin with `name`."""
     parser = argparse.ArgumentParser(prog=name, description=__doc__, epilog=EXAMPLES, formatter_class=HelpFormatter)
     parser.add_argument("model", help="Hugging Face folder, Megatron checkpoint or run folder")
-    parser.add_argument("--prompt", action="append", metavar="TEXT", help="to go on from; may be repeated")
-    parser.add_argument("--tokens", type=int, default=64, help="to sample behind each prompt (default: %(default)s)")
+    parser.add_argument("--prompt", action="append", metavar="TEXT", help="prompt text; may be repeated")
+    parser.add_argument("--tokens", type=int, default=64, help="tokens to sample per prompt (default: %(default)s)")
     parser.add_argument("--precision", choices=("fp32", "bf16"), default="fp32", help="default: %(default)s")
     options = parser.parse_args(arguments)
     try:
@@ -65,7 +65,7 @@ def compare(folder: Path, scratch: Path, prompts: list[str], tokens: int, precis
     tokenizer = load_tokenizer(folder)
     prompt_ids = [tokenizer(prompt)["input_ids"] for prompt in prompts]
     if not all(prompt_ids):
-        raise UserError(f"{folder}: its tokenizer makes nothing of {prompts[prompt_ids.index([])]!r}; set --prompt")
+        raise UserError(f"{folder}: its tokenizer yields no tokens for {prompts[prompt_ids.index([])]!r}; set --prompt")
     config = parse_config(
         {
             "model": {"path": str(folder), "precision": precision},
@@ -128,7 +128,7 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
     parted = next(filter(None, (first_parted(*pair, dtype) for pair in zip(ours, theirs, strict=True))), None)
     if parted:
         where, size = parted
-        console.print(f"learner and transformers part at the {where}: its output differs by {size:.1%} of its size")
+        console.print(f"learner and transformers diverge at the {where}: its output differs by {size:.1%} of its size")
     else:
         console.print("no part of the learner's model differs from transformers' by more than rounding")
     if not agree:

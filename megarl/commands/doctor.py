@@ -122,8 +122,10 @@ def shared_memory() -> Finding:
     check_shared_memory()
     size = shutil.disk_usage("/dev/shm").total / GIB
     if size < SHARED_GIB:
-        return Finding(f"{size:.2f} GiB, little for several GPUs", "warning", "in a container: --shm-size=1g or more")
-    return Finding(f"{size:.1f} GiB, semaphores can be made")
+        return Finding(
+            f"{size:.2f} GiB, too small for multi-GPU runs", "warning", "in a container: --shm-size=1g or more"
+        )
+    return Finding(f"{size:.1f} GiB, semaphores work")
 
 
 def open_files() -> Finding:
@@ -144,12 +146,10 @@ def network() -> Finding:
         socket.getaddrinfo(host, None)
         socket.create_server(("", PORT)).close()
     except socket.gaierror:
-        return Finding(
-            f"{host}, as this is called, has no address", "warning", "for several nodes: add it to /etc/hosts"
-        )
+        return Finding(f"hostname {host} does not resolve", "warning", "for several nodes: add it to /etc/hosts")
     except OSError:
         return Finding(f"port {PORT} is taken", "warning", "for several nodes: set MASTER_PORT to another")
-    return Finding(f"{host} has an address, ports are free")
+    return Finding(f"{host} resolves, ports are free")
 
 
 MACHINE: dict[str, Callable[[], Finding]] = {
@@ -181,7 +181,7 @@ def gpus() -> Finding:
         return Finding(f"{here}; CUDA_VISIBLE_DEVICES hides them")
     if torch.version.cuda is None:
         fix = f"to use them, install the GPU build as in {INSTALLATION}"
-        return Finding(f"{here}; this torch is built for CPUs alone", "warning", fix)
+        return Finding(f"{here}; this torch is a CPU-only build", "warning", fix)
     why = said[0].message if said else "torch finds none"
     fix = "install a newer driver; or for an A100 or H100 NVIDIA's cuda-compat-13-0, its folder in LD_LIBRARY_PATH"
     return Finding(f"{here}; {why}", "fails", fix)
@@ -288,7 +288,7 @@ PARTS: dict[str, tuple[str, Callable[[], Finding]]] = {  # part -> (what is used
     "layers": ("megarl's own", layers),
     "optimizer": ("torch's AdamW", optimizer),
     "token losses": ("torch's", token_losses),
-    "ranks talk by": ("gloo", collectives),
+    "distributed backend": ("gloo", collectives),
 }
 
 
@@ -305,9 +305,9 @@ def parts() -> dict[str, Finding]:
         found["between nodes"] = _finding(between_nodes)
     else:
         found["bf16"] = Finding(
-            "this CPU multiplies it"
+            "native bf16 matmul"
             if has_bf16_products()
-            else "this CPU computes it in fp32: model.precision=fp32 is as fast, and more exact"
+            else "this CPU emulates it in fp32: model.precision=fp32 is as fast, and more exact"
         )
     return found
 
@@ -321,7 +321,7 @@ def engine(kind: str) -> Finding:
     built_for = "cpu" if "cpu" in _listed(versions) else "gpu"
     if built_for != kind:
         if built_for == "gpu":
-            return Finding(f"{_listed(versions)} needs a GPU", "warning", "look again where there is one")
+            return Finding(f"{_listed(versions)} needs a GPU", "warning", "run doctor on a GPU node")
         return Finding(f"{_listed(versions)} is built for the CPU", "fails", lock)
     return Finding(_listed(versions))
 
@@ -356,7 +356,7 @@ def disk(folder: Path, needed: float) -> Finding:
         return Finding(f"{place} can't be written", "fails", "name another run.dir")
     free = shutil.disk_usage(place).free / GIB
     if free < needed:
-        fix = "make room, or name another run.dir; run.keep_checkpoints=1 needs least"
+        fix = "make room, or name another run.dir; run.keep_checkpoints=1 needs the least space"
         return Finding(f"{place}: {free:.1f} GiB free, a run takes {needed:.1f} or more", "fails", fix)
     return Finding(f"{place}: {free:.1f} GiB free")
 

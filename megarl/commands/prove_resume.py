@@ -43,11 +43,11 @@ def main(arguments: list[str], program: str) -> None:
     )
     parser.add_argument("config", help="as for megarl train")
     parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value")
-    parser.add_argument("--steps", type=int, default=3, help="between two checkpoints, of which there are three")
+    parser.add_argument("--steps", type=int, default=3, help="steps between checkpoints; the run has three checkpoints")
     parser.add_argument("--out", type=Path, default=Path("runs/prove_resume"), help="default: %(default)s")
     options = parser.parse_intermixed_args(arguments)
     if options.steps < 2:
-        raise UserError("--steps must be 2 or more: a run is killed in its second step behind a checkpoint")
+        raise UserError("--steps must be 2 or more: a run is killed in its second step after a checkpoint")
     if options.out.exists() or options.out.is_symlink():
         raise UserError(f"{options.out} exists; name another folder with --out")
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
@@ -106,7 +106,7 @@ def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
     else:
         before = {name: row for run in (other / "history").iterdir() for name, row in _samples(run).items()}
         now = _samples(other)
-        found["samples learned from again"] = _first(before, {name: now.get(name) for name in before})
+        found["replayed samples"] = _first(before, {name: now.get(name) for name in before})
     return found
 
 

@@ -33,7 +33,7 @@ def main(arguments: list[str], program: str) -> None:
     parser.add_argument("--out", type=path, metavar="FILE.html", help="default: report.html in the first of them")
     options = parser.parse_intermixed_args(arguments)
     if options.out and options.out.is_file() and options.out.suffix.lower() not in (".html", ".htm"):
-        raise UserError(f"--out {options.out} would replace a file that is no page; name one that ends in .html")
+        raise UserError(f"--out {options.out} would replace a file that is not HTML; name one that ends in .html")
     if importlib.util.find_spec("plotly") is None:
         raise UserError("the charts of a report need plotly; pip install plotly")
     from megarl.report.page import page

@@ -27,7 +27,7 @@ class Sections(Section):
     model: ModelConfig
     data: DataConfig
     setting: Literal["none", "paper", "minimal_rl"] = Field(
-        "none", description="published values for unset keys; paper: from its text; minimal_rl: from its scripts"
+        "none", description="preset for unset keys; paper: the paper's values; minimal_rl: its scripts'"
     )
     recipe: Recipe = RECIPES[DEFAULT_RECIPE]
     schedule: ScheduleConfig = ScheduleConfig()

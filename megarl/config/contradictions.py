@@ -20,13 +20,16 @@ def _weights(reward: RewardConfig, recipe: Recipe) -> Iterator[str]:
     if round(most, 9) < reward.correct_at:
         yield f"{name} gives {most:g} at most, so that nothing would be correct with {at}; lower that"
     elif round(most - max(weights), 9) >= reward.correct_at:
-        yield f"{name}: a response is correct from {at} on, without the weightiest of them; raise that, or lower others"
+        yield (
+            f"{name}: a response is correct from {at} on, even without the largest term; raise that, or lower "
+            "the other weights"
+        )
     if least and not reward.grade_truncated:
         yield f"{name} may give {least:g}, less than a truncated response; set reward.grade_truncated=true"
     if recipe.wrong_reward and (most > 1 or least):
         yield (
-            f"{name} gives {least:g} to {most:g}, but recipe {recipe.name} takes 0 to 1, of which recipe.wrong_reward="
-            f"{recipe.wrong_reward:g} says what 0 is worth; have the weights add up to 1, or set recipe.wrong_reward=0"
+            f"{name} gives {least:g} to {most:g}, but recipe {recipe.name} takes 0 to 1 and maps 0 to "
+            f"recipe.wrong_reward={recipe.wrong_reward:g}; make the weights add up to 1, or set recipe.wrong_reward=0"
         )
 
 
@@ -41,7 +44,7 @@ def contradictions(config: Sections) -> Iterator[str]:
     if recipe.samples_per_round and recipe.samples_per_round * recipe.backfill_rounds < n:
         yield (
             f"recipe.samples_per_round={recipe.samples_per_round} in recipe.backfill_rounds="
-            f"{recipe.backfill_rounds} rounds never make schedule.samples_per_prompt={n}; raise one, or lower that"
+            f"{recipe.backfill_rounds} rounds cannot reach schedule.samples_per_prompt={n}; raise one, or lower that"
         )
     truncated = config.rollout.top_p < 1 or config.rollout.top_k > 0
     if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
@@ -54,8 +57,8 @@ def contradictions(config: Sections) -> Iterator[str]:
     if truncated and recipe.kl_coef and recipe.kl_in != "loss":
         yield (
             f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: recipe.kl_in="
-            f"{recipe.kl_in} compares the reference with what the sampler has renormalised, which every token would "
-            "pay for; use top_p=1 and top_k=0, or recipe.kl_in=loss"
+            f"{recipe.kl_in} compares the reference with what the sampler has renormalised, which penalises every "
+            "token; use top_p=1 and top_k=0, or recipe.kl_in=loss"
         )
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
     if recipe.overlong == "soft" and cache is not None and cache > limit:
@@ -77,8 +80,8 @@ def contradictions(config: Sections) -> Iterator[str]:
     others = [played for played in (config.data.train, config.data.eval) if played not in ("arithmetic", None)]
     if config.environment.name == "calculator" and others:
         yield (
-            "environment.name=calculator knows the problems of data.train=arithmetic and data.eval=arithmetic alone; "
-            "name one of yours"
+            "environment.name=calculator knows only the problems of data.train=arithmetic and "
+            "data.eval=arithmetic; use a custom environment"
         )
     yield from _weights(reward, recipe)
     if recipe.reward_coef == 0 and config.model.reference is None:
@@ -92,7 +95,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             "above 0, or run.track_kl=true to measure it"
         )
     if config.learner.share_prompts is True and not config.learner.packing:
-        yield "learner.share_prompts=true packs responses behind their prompt, but learner.packing=false; use true"
+        yield "learner.share_prompts=true needs sequence packing, but learner.packing=false; use true"
     if config.critic.head_start_steps and not recipe.needs_critic:
         yield (
             f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; use "
@@ -100,7 +103,7 @@ def contradictions(config: Sections) -> Iterator[str]:
         )
     if config.critic.head_start_steps >= config.run.steps:
         yield (
-            f"critic.head_start_steps={config.critic.head_start_steps} leaves the policy none of run.steps="
+            f"critic.head_start_steps={config.critic.head_start_steps} leaves no policy updates in run.steps="
             f"{config.run.steps}; use less"
         )
     yield from _renewed(config)
@@ -111,8 +114,8 @@ def contradictions(config: Sections) -> Iterator[str]:
         if config.rollout.placement != "colocated":
             cause = f"rollout.placement={config.rollout.placement}"
         yield (
-            f"learner.offload={config.learner.offload} lends the learner's memory to engines that take turns with it, "
-            f"but under {cause} none do; use offload=none, or colocated engines with max_staleness=0"
+            f"learner.offload={config.learner.offload} frees memory for colocated engines that sleep, but under "
+            f"{cause} none do; use offload=none, or colocated engines with max_staleness=0"
         )
     if (m := config.schedule.minibatch_prompts) is not None and m > config.schedule.prompts_per_step:
         yield (
@@ -130,12 +133,13 @@ def _renewed(config: Sections) -> Iterator[str]:
         yield f"schedule.reference_every={every}: DPO compares with the policy that begins each step; use 0"
     elif not config.recipe.needs_reference:
         yield (
-            f"schedule.reference_every={every} renews what recipe {config.recipe.name} has no KL to; use "
+            f"schedule.reference_every={every} updates the reference model, but recipe {config.recipe.name} has "
+            "no KL to it; use "
             "recipe.kl_coef above 0, or reference_every=0"
         )
     if other or config.learner.lora:
         what = f"model.reference={other}" if other else "the model without its adapters, under learner.lora,"
-        yield f"schedule.reference_every={every}: {what} stays the reference; use reference_every=0, or not that"
+        yield f"schedule.reference_every={every}: {what} stays the reference; use reference_every=0"
 
 
 def _replayed(config: Sections) -> Iterator[str]:
@@ -144,12 +148,12 @@ def _replayed(config: Sections) -> Iterator[str]:
         return
     if config.updates_per_step == 1:
         yield (
-            "learner.replay_routes=true has further updates of a step choose experts as its first pass did, but a step "
+            "learner.replay_routes=true replays expert routing in a step's later updates, but a step "
             "has one update; use false, or schedule.minibatch_prompts or epochs for several"
         )
     if not learner.packing or learner.recompute == "selective":
         other = "recompute=selective" if learner.packing else "packing=false"
-        yield f"learner.replay_routes=true follows packed tokens through whole layers, so learner.{other} can't be"
+        yield f"learner.replay_routes=true is incompatible with learner.{other}"
 
 
 def _stale(config: Sections) -> Iterator[str]:

@@ -16,12 +16,12 @@ MegatronFields = dict[str, bool | int | float | str | list[int] | list[str] | No
 class LoraConfig(Section):
     """Low-rank adapters, trained instead of the model: a weight is W + alpha / rank * B A, and only A and B learn."""
 
-    rank: int = Field(32, ge=1, description="columns of B and rows of A")
-    alpha: float = Field(32, gt=0, description="scale of what the adapters add, before the division by rank")
+    rank: int = Field(32, ge=1, description="LoRA rank")
+    alpha: float = Field(32, gt=0, description="adapters are scaled by alpha / rank")
     targets: list[Literal["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"]] = Field(
         ["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"],
         min_length=1,
-        description="layers that get an adapter, by Megatron's names: attention's in and out, the MLP's in and out",
+        description="Megatron linear layers that get an adapter",
     )
 
     @property
@@ -33,76 +33,60 @@ class LearnerConfig(Section):
     """How the policy is split over ranks, and a batch into micro-batches."""
 
     world_size: int | None = Field(
-        None, ge=1, description="ranks; null: the launcher's, else one per GPU, else as few as the parallel sizes allow"
+        None, ge=1, description="ranks; null: the launcher's, else one per GPU, else the minimum for the layout"
     )
-    tensor_model_parallel_size: int = Field(1, ge=1, description="ranks over which each layer's matrices are split")
-    pipeline_model_parallel_size: int = Field(1, ge=1, description="stages of layers, each on one or more ranks")
+    tensor_model_parallel_size: int = Field(1, ge=1, description="tensor-parallel (TP) size")
+    pipeline_model_parallel_size: int = Field(1, ge=1, description="pipeline-parallel (PP) size")
     virtual_pipeline_model_parallel_size: int = Field(
         1,
         ge=1,
-        description="runs of consecutive layers in each pipeline stage; with more of them, stages wait less for each "
-        "other and send more",
+        description="virtual stages per pipeline stage (interleaved schedule)",
     )
-    context_parallel_size: int = Field(
-        1, ge=1, description="ranks over which each sequence's tokens are split, to save activations of long ones"
-    )
-    expert_model_parallel_size: int = Field(
-        1, ge=1, description="ranks, of those with the same layers, over which a mixture's experts are split"
-    )
+    context_parallel_size: int = Field(1, ge=1, description="context-parallel (CP) size")
+    expert_model_parallel_size: int = Field(1, ge=1, description="expert-parallel (EP) size")
     expert_tensor_parallel_size: int | None = Field(
         None,
         ge=1,
-        description="ranks over which each expert's matrices are sharded, a divisor of tensor_model_parallel_size; "
-        "null: that size; 1 keeps small experts' GEMMs efficient",
+        description="TP size of the experts, a divisor of the TP size; null: the TP size",
     )
     sequence_parallel: Literal["auto", True, False] = Field(
         "auto",
-        description="tensor-parallel ranks also split the tokens between the matrix products, which saves activations; "
-        "auto: on a GPU, and for models with experts, which need it",
+        description="sequence parallelism under TP; auto: on GPUs, and for MoE",
     )
     packing: bool = Field(True, description="pack sequences without padding; false: pad each micro-batch")
-    micro_batch_tokens: int = Field(16384, ge=1, description="most tokens of a micro-batch, padding included")
+    micro_batch_tokens: int = Field(16384, ge=1, description="token limit of a micro-batch, padding included")
     share_prompts: Literal["auto", True, False] = Field(
         "auto",
-        description="compute a prompt once for all of its responses in a micro-batch; auto: if it saves tokens, but "
-        "not in Transformer Engine's attention, where it takes true",
+        description="compute a prompt once per micro-batch; auto: if it saves tokens, except with Transformer "
+        "Engine's attention",
     )
-    lora: LoraConfig | None = Field(
-        None, description="train low-rank adapters instead of the model: rank, alpha, targets; null: train the model"
-    )
-    fp32_logits: bool = Field(
-        True, description="keep logits in fp32; false: round them to bf16 if the model is bf16, which is faster"
-    )
+    lora: LoraConfig | None = Field(None, description="LoRA: rank, alpha, targets; null: full fine-tuning")
+    fp32_logits: bool = Field(True, description="keep a bf16 model's logits in fp32; false is faster")
     recompute: Literal["none", "selective", "full"] = Field(
-        "none", description="activations that the backward pass recomputes; selective: the MLPs'; full: all"
+        "none", description="activation checkpointing; selective: MLPs; full: whole layers"
     )
     replay_routes: bool = Field(
         False,
-        description="mixture of experts: in steps of several updates, route each token to the experts that it had when "
-        "the step began",
+        description="MoE routing replay (R2): a step's updates reuse the trainer's first routing",
     )
     router_aux_loss: float = Field(
         0.0,
         ge=0,
-        description="mixture of experts: coefficient of the loss that balances the experts' load, averaged over the "
-        "layers; router_aux_loss_coef in transformers",
+        description="MoE load-balancing loss coefficient, averaged over layers",
     )
     offload: Literal["none", "optimizer", "all"] = Field(
         "none",
-        description="learner memory that moves to the host while colocated engines generate; optimizer: optimizer "
-        "state and gradients; all: the weights too",
+        description="CPU offload while colocated engines generate; optimizer: its state and gradients; all: "
+        "weights too",
     )
     fp8_recipe: Literal["tensorwise", "blockwise"] = Field(
         "tensorwise",
-        description="scaling under model.precision=fp8; tensorwise: one scale per tensor; blockwise: per 128 features "
-        "of a token and per 128 x 128 weights, so that a token's log-prob doesn't depend on its micro-batch",
+        description="FP8 scaling; blockwise makes log-probs independent of the micro-batch",
     )
     attention_backend: Literal["auto", "flash", "fused"] = Field(
         "auto", description="Transformer Engine's attention kernel; flash: flash-attn; fused: cuDNN"
     )
-    overlap_grad_reduce: bool = Field(
-        False, description="reduce gradients over data-parallel ranks during the last micro-batch's backward pass"
-    )
+    overlap_grad_reduce: bool = Field(False, description="overlap gradient reduction with the backward pass")
     overlap_param_gather: bool = Field(
         False, description="all-gather updated weights during the next forward pass; needs overlap_grad_reduce"
     )
@@ -139,13 +123,13 @@ class LearnerConfig(Section):
             )
         if self.context_parallel_size > 1 and not self.packing:
             raise UserError(
-                f"learner.context_parallel_size={self.context_parallel_size} shares out packed sequences, but "
+                f"learner.context_parallel_size={self.context_parallel_size} shards packed sequences, but "
                 "learner.packing=false; use true"
             )
         if self.context_parallel_size > 1 and self.share_prompts is True:
             raise UserError(
-                f"learner.context_parallel_size={self.context_parallel_size} cuts every sequence with its own prompt, "
-                "so learner.share_prompts=true can't be; use auto"
+                f"learner.context_parallel_size={self.context_parallel_size} is incompatible with "
+                "learner.share_prompts=true; use auto"
             )
         return self
 

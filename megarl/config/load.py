@@ -101,7 +101,7 @@ def _resolve_recipe(value: Any, variant: str) -> dict[str, Any]:
             "(for a recipe of your own: recipe={name: ..., base: none or a recipe, fields})"
         )
     if (name := fields.get("name", base)) in RECIPES and name != base:
-        raise UserError(f"recipe: {name} is a recipe of megarl's, but base={base}; give yours a name of its own")
+        raise UserError(f"recipe: {name} is a built-in recipe, but base={base}; give yours a name of its own")
     return compose(RECIPES[base], fields, variant_fields(variant, base))
 
 
@@ -177,7 +177,7 @@ def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> st
         elsewhere = [f"{name}.{location[-1]}" for name in SECTIONS if location[-1] in _keys(model, name)]
         hint = nearest(location[-1], known) or f"; known keys: {', '.join(known)}"
         if location[-1] in ELSEWHERE:
-            hint = f"; what TRL or verl call so is {ELSEWHERE[location[-1]]} here"
+            hint = f"; this TRL or verl key is {ELSEWHERE[location[-1]]} here"
         elif key == "study":
             hint = "; with a study section a config is for megarl study"
         elif elsewhere and len(location) == 1:

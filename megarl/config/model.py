@@ -16,16 +16,14 @@ class ModelConfig(Section):
     """The policy's starting point."""
 
     path: PathText = Field(
-        description="Hugging Face folder of a Llama, Mistral, Qwen, Gemma 3, GLM-4 or gpt-oss model, with its "
-        "tokenizer; built-in: the quick start's model"
+        description="Hugging Face model of a supported family, with its tokenizer; built-in: the quick start's model"
     )
     precision: Precision = Field(
         "fp32", description="precision of learner and engines; fp8: in the learner only, the rest is bf16"
     )
     reference: PathText | None = Field(
         None,
-        description="reference model of the KL: a Hugging Face folder with the same tokenizer, e.g. a teacher's; null: "
-        "the policy that the run starts from",
+        description="KL reference or teacher, with the same tokenizer; null: the initial policy",
     )
 
     @field_validator("path", "reference")

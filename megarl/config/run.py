@@ -14,35 +14,31 @@ class RunConfig(Section):
 
     dir: PathText = Field("runs/default", description="run folder: checkpoints, metrics, samples, logs, config")
     seed: int = Field(0, ge=0, lt=1 << 32, description="seeds the prompt order and every rollout")
-    steps: int = Field(100, ge=1, description="training steps; one step is one batch of fresh rollouts")
+    steps: int = Field(100, ge=1, description="training steps, each on one batch of rollouts")
     checkpoint_every: int = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
-    keep_checkpoints: int = Field(2, ge=1, description="how many of the newest checkpoints to keep")
+    keep_checkpoints: int = Field(2, ge=1, description="latest checkpoints to keep")
     checkpoint_format: Literal["auto", "fully_reshardable", "dp_reshardable"] = Field(
         "auto",
         description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "
         "dp_reshardable: each rank writes its own shard, TP sizes are fixed; auto: the first if it fits in RAM",
     )
     evaluate_every: int = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
-    track_kl: bool = Field(
-        False, description="measure the KL to model.reference or, if null, to the policy that the run starts from"
-    )
-    export: bool = Field(True, description="write the trained model as a Hugging Face folder at the end")
-    stall_minutes: float = Field(
-        50, gt=0, description="minutes without progress after which the run ends, with a stack trace of every rank"
-    )
+    track_kl: bool = Field(False, description="measure the KL to model.reference or the initial policy")
+    export: bool = Field(True, description="export the final model in Hugging Face format")
+    stall_minutes: float = Field(50, gt=0, description="watchdog timeout: dump stack traces and exit")
     on_spike: Literal["warn", "skip", "stop"] = Field(
         "warn",
-        description="if loss, KL, gradient norm or mismatch jumps far from recent steps; warn: say so; skip: also skip "
-        "policy updates whose gradient norm jumps; stop: end the run without saving that step",
+        description="on a spike in loss, KL, gradient norm or mismatch; skip: skip updates with a gradient "
+        "spike; stop: exit without saving the step",
     )
     profile_steps: list[Annotated[int, Field(ge=1)]] | None = Field(
         None,
         min_length=2,
         max_length=2,
-        description="[first, last] step that every rank and engine traces, into profile/, for Perfetto",
+        description="[first, last] step to trace into profile/",
     )
     prometheus_port: int | None = Field(
-        None, ge=1, lt=65536, description="port on rank 0's node that serves the last step's metrics to Prometheus"
+        None, ge=1, lt=65536, description="port of the Prometheus exporter on rank 0's node"
     )
     prometheus_address: str | None = Field(
         None, description="address that the exporter listens on; null: loopback on one node, all interfaces on several"

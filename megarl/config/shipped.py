@@ -23,7 +23,8 @@ def find_config(path: str | Path) -> Path:
         return CONFIGS[str(path)]
     names = ", ".join(CONFIGS)
     raise UserError(
-        f"config file {path} does not exist{nearest(path.stem, CONFIGS)}; megarl brings {names}, and `megarl init "
+        f"config file {path} does not exist{nearest(path.stem, CONFIGS)}; the built-in configs are {names}, and "
+        "`megarl init "
         "NAME` copies one here"
     )
 
@@ -31,9 +32,9 @@ def find_config(path: str | Path) -> Path:
 def copy_config(name: str) -> Path:
     """Copy one of megarl's configs into the working folder. Raises UserError."""
     if name not in CONFIGS:
-        raise UserError(f"{name} is not one of megarl's configs: {', '.join(CONFIGS)}")
+        raise UserError(f"{name} is not a built-in config: {', '.join(CONFIGS)}")
     copy = Path(CONFIGS[name].name)
     if copy.exists() or copy.is_symlink():
-        raise UserError(f"{copy} is here already; move it away, or edit and use it")
+        raise UserError(f"{copy} already exists; move it away, or edit and use it")
     shutil.copyfile(CONFIGS[name], copy)
     return copy

@@ -30,8 +30,8 @@ def check_agreement(config: Config, metrics: Metrics) -> Metrics:
     renormalised = config.rollout.top_p < 1 or config.rollout.top_k > 0  # only by the engine, so log-probs differ
     if metrics and math.isnan(metrics["mismatch/mean"]):
         raise MismatchError(
-            "log-probs of the rollout engine or of the learner are no numbers: the weights have diverged, or a GPU "
-            "fails; begin another run from an earlier checkpoint with a lower optim.lr"
+            "log-probs of the rollout engine or of the learner are NaN or Inf: the weights have diverged, or a "
+            "GPU is faulty; start another run from an earlier checkpoint with a lower optim.lr"
         )
     if metrics and not renormalised and not metrics["mismatch/mean"] <= limit:
         raise MismatchError(

@@ -82,9 +82,9 @@ class CheckpointStore:
             if damage is None:
                 return path
             if self.mesh.rank == 0:
-                print(f"megarl: {path} is damaged ({damage}): it is passed over", file=sys.stderr)
+                print(f"megarl: {path} is damaged ({damage}): it is skipped", file=sys.stderr)
         if found:
-            raise UserError(f"{found[0]} is damaged, like all before it: restore one, or begin another run")
+            raise UserError(f"{found[0]} is damaged, like all before it: restore one, or start another run")
         return None
 
     def write(
@@ -161,8 +161,8 @@ class CheckpointStore:
         if free >= needed:
             return None
         return (
-            f"{self.folder} has {free >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make room and go "
-            f"on with --resume, from {last.name}"
+            f"{self.folder} has {free >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make room "
+            f"and continue with --resume, from {last.name}"
         )
 
     def commit(self, wait: bool = False) -> None:

@@ -74,7 +74,7 @@ def how_verified(checkpoint: Path) -> str:
 def _hash_damage(checkpoint: Path, written: dict[str, list[Any]], mesh: Mesh) -> str | None:
     for name, expected in written.items():
         if _writer(name) % mesh.world_size == mesh.rank and (found := digest(checkpoint / name)) != expected:
-            return f"{name} {found[1] if found[0] is None else 'is not what was written'}"
+            return f"{name} {found[1] if found[0] is None else 'fails its checksum'}"
     return None
 
 
@@ -82,7 +82,7 @@ def _crc_damage(checkpoint: Path, mesh: Mesh) -> str | None:
     for folder in (checkpoint, *(file.parent for file in sorted(checkpoint.glob("*/.metadata")))):
         try:
             if name := Shards(folder).first_crc_error(mesh.rank, mesh.world_size):
-                return f"{(folder / name).relative_to(checkpoint)} is not what was written"
+                return f"{(folder / name).relative_to(checkpoint)} fails its checksum"
         except Unreadable as error:
             return str(error)
     return None

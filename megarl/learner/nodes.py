@@ -76,7 +76,7 @@ def check_ranks(config: Config, mesh: Mesh) -> None:
         for name in [*expected, *found]:
             if found.get(name) != expected.get(name):
                 if fix := FIXES.get("a file" if "/" in name else name):
-                    raise UserError(f"rank {rank} on {host}: {name} is another one than on {first}; {fix}")
+                    raise UserError(f"rank {rank} on {host}: {name} differs from that on {first}; {fix}")
                 raise UserError(
                     f"rank {rank} on {host}: {name} is {found.get(name)}, but {expected.get(name)} on {first}; install "
                     "the same environment on every node"

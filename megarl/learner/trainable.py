@@ -103,8 +103,8 @@ class Trainable:
         self.refused += 1
         if self.refused > self.optim.max_refused_updates:
             raise Diverged(
-                f"the gradients of {self.refused} updates in a row were not finite; the weights are those of before: "
-                "begin another run from an earlier checkpoint with a lower optim.lr, or look for a GPU that fails"
+                f"the gradients of {self.refused} updates in a row were NaN or Inf, and the updates were skipped: "
+                "start another run from an earlier checkpoint with a lower optim.lr, or check for a faulty GPU"
             )
         return grad_norm
 

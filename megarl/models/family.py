@@ -64,7 +64,7 @@ class Architecture:
         tp, pp, ep = tensor_model_parallel_size, pipeline_model_parallel_size, expert_model_parallel_size
         if self.sinks and tp > 1:
             raise UserError(
-                f"learner.tensor_model_parallel_size={tp}, but Megatron can't cut this model's experts, which have "
+                f"learner.tensor_model_parallel_size={tp}, but Megatron can't shard this model's experts, which have "
                 "biases; use 1, and learner.expert_model_parallel_size"
             )
         chunks = virtual_pipeline_model_parallel_size
@@ -125,8 +125,7 @@ def read_hf_config(path: str | Path) -> Any:
         keys = read_json(folder / "config.json")
         if keys.get("auto_map"):
             raise UserError(
-                "auto_map asks for code of the model's own, which is never run; remove it where transformers' own "
-                "class fits"
+                "auto_map asks for remote code, which is never run; remove it where transformers' own class fits"
             )
         corrections = config_corrections(folder)
         keys |= corrections

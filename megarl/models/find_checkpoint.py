@@ -58,9 +58,11 @@ def passed_over(chosen: Path) -> str | None:
     """Say why `chosen` is used although LATEST names another checkpoint, or a newer one exists."""
     pointer, named, newest = chosen.parent / "LATEST", _named(chosen.parent), step_folders(chosen.parent)[-1]
     if named and named != chosen:
-        return f"{pointer} names {named.name}, which is no complete checkpoint ({_lacks(named)}); {chosen.name} counts"
+        return (
+            f"{pointer} names {named.name}, which is not a complete checkpoint ({_lacks(named)}); using {chosen.name}"
+        )
     if not named and newest != chosen:
-        return f"{newest} is no complete checkpoint ({_lacks(newest)}); {chosen.name} counts"
+        return f"{newest} is not a complete checkpoint ({_lacks(newest)}); using {chosen.name}"
     return None
 
 

@@ -137,7 +137,7 @@ def check_keys(config: Mapping[str, Any], family: Family) -> None:
     for key, value in config.items():
         if key not in known and not key.startswith("_"):
             raise UserError(
-                f"config.json: {key}={_shown(value)} is not understood of a {family.model_type} model; "
+                f"config.json: {key}={_shown(value)} is an unknown key for a {family.model_type} model; "
                 "remove it if it doesn't change what the model computes"
             )
     _check_rope_spelling(config)
@@ -173,7 +173,7 @@ def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
             instead = f"understood: {', '.join(sorted(ROPE[kind]))}"
             if key == "attn_factor":  # in DeepSeek-R1-0528-Qwen3-8B
                 instead = 'if it undoes yarn\'s own factor, write "attention_factor": 1 in its place'
-            raise UserError(f"config.json: {key}={_shown(value)} is not understood of rope_type {kind}; {instead}")
+            raise UserError(f"config.json: {key}={_shown(value)} is an unknown key for rope_type {kind}; {instead}")
 
 
 def check_sizes(hf_config: Any) -> None:

@@ -104,8 +104,8 @@ class Alarms:
         checkpoint = latest_checkpoint(Path(self._run.dir) / "checkpoints")
         ended = "run.on_spike=stop ended the run, and nothing of this step is saved"
         if checkpoint is None:
-            return f"{ended}; there is no checkpoint yet: begin again with other settings"
-        go_on = f"{ended}; go on from {checkpoint} with --resume run.on_spike=skip"
+            return f"{ended}; there is no checkpoint yet: restart with other settings"
+        go_on = f"{ended}; continue from {checkpoint} with --resume run.on_spike=skip"
         if self._has_adapters:  # megarl convert can't convert adapters alone
             return go_on
         return (
@@ -132,7 +132,7 @@ class Alarms:
             who, need = ("rank", "needs") if len(ranks) == 1 else ("ranks", "need")
             yield (
                 f"{who} {', '.join(map(str, ranks))} (node {nodes}) {need} {times:.1f} times as long as the others for "
-                "update, and all wait; look there for a hot GPU or other work, or go on without that node"
+                "update (straggler); check for a throttled GPU or other load, or resume without that node"
             )
 
     def _leaks(self, reports: list[Report]) -> Iterable[str]:
@@ -146,7 +146,7 @@ class Alarms:
             left = min(report.left for report in here)
             yield (
                 f"this run's memory on {host} grows by {1024 * slope:.0f} MiB a step: the {left:.1f} GiB left there "
-                f"last for {left / slope:.0f} steps; touch {self._log.stop_file} before, and go on with --resume"
+                f"last for {left / slope:.0f} steps; touch {self._log.stop_file} before OOM, and continue with --resume"
             )
 
 

@@ -62,7 +62,7 @@ class RunLog:
         versions = json.dumps(package_versions(), indent=2) + "\n"
         records = {config_name(self.folder): dump_config(config), "versions.json": versions}
         if aside := set_aside(self.folder, start, records):
-            self.say(f"how this run came to step {start}, and what lay beyond it, is in {aside}")
+            self.say(f"continuing at step {start}; earlier settings and later metrics are in {aside}")
             if (aside / "versions.json").is_file() and (aside / "versions.json").read_text() != versions:
                 self.say(
                     f"alarm: packages have changed since then, and numbers may, too: compare {aside / 'versions.json'}"

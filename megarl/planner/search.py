@@ -94,7 +94,7 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     if options.gpu not in GPUS or options.gpus < 1:
         raise UserError(f"--gpus {options.gpus} --gpu {options.gpu}: expected one or more of {', '.join(GPUS)}")
     if config.rollout.placement != "colocated":
-        raise UserError("megarl plan has engines on the learner's GPUs; use rollout.placement=colocated")
+        raise UserError("megarl plan only covers colocated engines; use rollout.placement=colocated")
     gpu, arch = GPUS[options.gpu], architecture(read_hf_config(config.model.path))
     found = list(layouts(config, arch, options.gpus, gpu))
     best: dict[str, Layout] = {}  # by name; the first layout of each name has the best engines
@@ -225,7 +225,7 @@ def refusal_of(config: Config, of: Budget) -> str | None:
     except UserError as error:
         return str(error)
     if (generating := of_rollout(config, of)) > of.total - SPARE_GIB:
-        return f"engines, the resting learner and NCCL take {generating:.0f} GiB of a GPU's {of.total:.0f}"
+        return f"engines, the idle learner and NCCL take {generating:.0f} GiB of a GPU's {of.total:.0f}"
     return None
 
 

@@ -28,7 +28,9 @@ def terms(reward: str) -> dict[str, float]:
     for part in reward.split("+"):
         match = TERM.fullmatch(part.strip())
         if match is None or match[2] in found:
-            raise ValueError(f"{part.strip()!r} is no reward, or there twice; a sum is written as math + 0.2 * format")
+            raise ValueError(
+                f"{part.strip()!r} is an unknown or duplicate reward; a sum is written as math + 0.2 * format"
+            )
         found[match[2]] = float(match[1] or 1)
     return found
 
@@ -82,7 +84,7 @@ def number_of(result: Any) -> float:
         raise TypeError(f"the function returned {result!r:.60}, not a number, True or False")
     number = float(result)
     if not math.isfinite(number):
-        raise TypeError(f"the function returned {number}, which is no finite number")
+        raise TypeError(f"the function returned {number}, which is not finite")
     return number
 
 

@@ -21,38 +21,38 @@ SECTIONS = {
     "Results": (
         Chart(
             "Held-out accuracy",
-            "Share of right answers to problems that are never trained on; bars are 95% intervals over problems.",
-            {r"eval/avg@(\d+)": "average of {}"},
+            "avg@k on held-out problems; error bars are 95% confidence intervals over problems.",
+            {r"eval/avg@(\d+)": "avg@{}"},
             "share",
         ),
         Chart(
-            "Held-out problems solved at all",
-            "At least one of the samples is right.",
-            {r"eval/pass@(\d+)": "any of {}"},
+            "Held-out pass@k",
+            "Share of problems with at least one correct sample.",
+            {r"eval/pass@(\d+)": "pass@{}"},
             "share",
         ),
         Chart("Held-out accuracy by set", "The average of each set.", {r"eval/(.+)/avg@\d+": "{}"}, "share"),
         Chart(
-            "Training answers that are right",
-            "Of the samples of each prompt, on average.",
+            "Training accuracy",
+            "Mean share of correct samples per prompt.",
             {"reward/pass_rate": "right", r"reward/pass_rate/(.+)": "{}"},
             "share",
         ),
         Chart(
             "Reward",
-            "What the reward function gave, on average; of all samples of the step.",
+            "Mean reward over all samples of the step.",
             {"reward/mean": "reward", r"reward/part/(.+)": "{}"},
         ),
         Chart(
             "Groups",
-            "A group is all samples of one prompt. Only mixed ones say which answers are better.",
-            {"groups/all_correct": "all right", "groups/mixed": "mixed", "groups/all_wrong": "all wrong"},
+            "A group is all samples of one prompt. Only mixed groups have non-zero group advantages.",
+            {"groups/all_correct": "all correct", "groups/mixed": "mixed", "groups/all_wrong": "all wrong"},
             "share",
             stacked=True,
         ),
         Chart(
             "Verdicts",
-            "What the verifier said of the samples.",
+            "Share of samples by verifier status.",
             {
                 "reward/correct": "correct",
                 "reward/wrong": "wrong",
@@ -69,26 +69,26 @@ SECTIONS = {
     "Policy": (
         Chart(
             "Entropy",
-            "How open the choice of the next token is, in nats. Near 0 nothing new is tried any more.",
+            "Policy entropy in nats per token. A fall towards 0 is entropy collapse.",
             {"policy/entropy": "learned from", "eval/entropy": "held out"},
         ),
         Chart(
             "KL to the reference",
-            "How far the policy has moved away, in nats a token.",
+            "In nats per token.",
             {"policy/kl_k1": "learned from", "eval/kl_k1": "held out"},
         ),
         Chart(
             "Clipped tokens",
-            "Tokens whose update the clip holds back, as the policy has moved too far since they were sampled.",
+            "Share of tokens whose importance ratio is clipped.",
             {"ratio/clipped_low": "below", "ratio/clipped_high": "above"},
             "share",
         ),
-        Chart("Loss", "Of the recipe's objective; no measure of quality.", {"optim/loss": "loss"}),
+        Chart("Loss", "The recipe's objective; not a measure of quality.", {"optim/loss": "loss"}),
         Chart("Gradient norm", "Before clipping.", {"optim/grad_norm": "norm"}),
         Chart("Learning rate", "Of the policy.", {"optim/lr": "rate"}),
         Chart(
             "Critic: explained variance",
-            "1: it knows the returns beforehand; 0: it might as well say their mean.",
+            "1: the critic predicts returns exactly; 0: no better than their mean.",
             {"critic/explained_variance": "explained"},
         ),
         Chart(
@@ -97,27 +97,27 @@ SECTIONS = {
             {"experts/busiest": "busiest"},
         ),
     ),
-    "Engine and learner": (
+    "Training-inference mismatch": (
         Chart(
             "Mismatch",
-            "Mean difference of the log-probs that engine and learner give the same tokens. Rounding alone makes "
-            "about 1e-6 in fp32 and 1e-2 in bf16.",
-            {"mismatch/mean": "samples", "mismatch/probe": "by the same weights"},
+            "Mean absolute log-prob difference of engine and learner. Rounding gives about 1e-6 in fp32 and 1e-2 "
+            "in bf16.",
+            {"mismatch/mean": "samples", "mismatch/probe": "on-policy tokens"},
         ),
         Chart(
-            "Mismatch by age",
-            "The same, by how many versions the weights were behind that sampled the token.",
+            "Mismatch by staleness",
+            "By the token's staleness, in weight versions.",
             {r"mismatch/lag_(\d+)": "{} behind"},
         ),
         Chart(
-            "Age of the samples",
-            "Versions that the weights were behind which sampled a token.",
+            "Staleness",
+            "Weight versions between sampling a token and training on it.",
             {"staleness/mean": "mean", "staleness/max": "oldest"},
         ),
-        Chart("Engine restarts", "Engines that died and were started again, so far.", {"engines/restarts": "restarts"}),
+        Chart("Engine restarts", "Cumulative restarts of failed engines.", {"engines/restarts": "restarts"}),
         Chart(
             "Refused updates",
-            "Their gradient was no finite number, or a spike; nothing moved.",
+            "Skipped for a NaN or Inf gradient, or a spike.",
             {"updates/refused": "refused"},
         ),
     ),
@@ -135,25 +135,25 @@ SECTIONS = {
         ),
         Chart(
             "Samples",
-            "Of each step; the recipe's filters leave some of them out.",
+            "Per step; the recipe's filters drop some.",
             {"samples/generated": "generated", "samples/kept": "learned from"},
         ),
-        Chart("Turns", "How often it was the policy's turn in a response.", {"response/turns": "turns"}),
+        Chart("Turns", "Policy turns per episode.", {"response/turns": "turns"}),
     ),
     "Speed and memory": (
         Chart(
-            "Time of a step",
-            "By what it was spent on.",
+            "Step time",
+            "By phase.",
             {f"time/{phase}": phase.replace("_", " ") for phase in (*PHASES, "other")},
             "s",
             stacked=True,
         ),
-        Chart("Generated tokens a second", "Over the whole step, learning included.", {"tokens/second": "tokens"}),
-        Chart("TFLOP/s", "Of a rank during updates, without padding and recomputation.", {"speed/tflops": "TFLOP/s"}),
-        Chart("MFU", "The same as a share of the GPU's dense bf16 peak.", {"speed/mfu": "MFU"}, "share"),
+        Chart("Generated tokens per second", "Over the whole step, training included.", {"tokens/second": "tokens"}),
+        Chart("TFLOP/s", "Per rank during updates, without padding and recomputation.", {"speed/tflops": "TFLOP/s"}),
+        Chart("MFU", "Model FLOPs as a share of the GPU's dense bf16 peak.", {"speed/mfu": "MFU"}, "share"),
         Chart(
             "Memory",
-            "Of all processes, in the machines' main memory.",
+            "Host RAM of all processes.",
             {"memory/ranks": "ranks", "memory/engines": "engines", "memory/graders": "graders"},
             "GiB",
         ),

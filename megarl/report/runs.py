@@ -38,7 +38,7 @@ class Run:
 def read_run(folder: Path) -> Run:
     """Read a run. Raises UserError if the folder holds no run, or one that has no finished step yet."""
     if not folder.is_dir():
-        raise UserError(f"{folder} is no folder; name that of a run (run.dir)")
+        raise UserError(f"{folder} is not a folder; expected a run folder (run.dir)")
     held = held_by(folder)
     if held in ("eval", "study"):
         instead = f"; its runs are {folder}/*/seed_*" if held == "study" else ", which has its numbers in eval.json"
@@ -101,5 +101,5 @@ def _settings(folder: Path, remarks: list[str]) -> dict[str, Any]:
         remarks.append(f"{error}: the {'versions' if settings else 'settings'} of {folder} are left out")
     made, here = settings.get("versions.megarl"), package_versions(["megarl"]).get("megarl")
     if made and here and made != here:
-        remarks.append(f"{folder} is of megarl {made}: what this version, {here}, doesn't know is left out")
+        remarks.append(f"{folder} was written by megarl {made}: what version {here} doesn't know is left out")
     return settings

@@ -52,7 +52,7 @@ def show_status(folder: Path, as_json: bool) -> None:
 def read_status(folder: Path) -> Status:
     """Return the status of a run of train or sft. Raises UserError if there is none."""
     if not folder.is_dir():
-        raise UserError(f"{folder} is not a folder; expected that of a run (run.dir)")
+        raise UserError(f"{folder} is not a folder; expected a run folder (run.dir)")
     try:
         state = "running" if (who := holder(folder)) is not None else "dead"
     except OSError:
@@ -61,12 +61,12 @@ def read_status(folder: Path) -> Status:
     if held == "eval":
         results = folder / "problems.jsonl"
         done = results.read_bytes().count(b"\n") if results.is_file() else 0
-        raise UserError(f"{folder} holds {HELD[held]}, {done} problems so far; the same megarl eval again goes on")
+        raise UserError(f"{folder} holds {HELD[held]}, {done} problems so far; rerun megarl eval to resume")
     if held == "study":
         rows = sorted(file.parent for file in folder.glob("*/seed_*/config.yaml"))
         raise UserError(f"{folder} holds {HELD[held]}; name one of its runs{f', such as {rows[-1]}' if rows else ''}")
     if not (folder / "config.yaml").is_file():
-        hint = "it is just beginning: ask again" if state == "running" else "a run writes config.yaml when it begins"
+        hint = "it is starting: try again" if state == "running" else "a run writes config.yaml when it begins"
         raise UserError(f"{folder} holds no run yet; {hint}")
     return _of_run(folder, held or "train", state)
 
@@ -115,7 +115,7 @@ def _alarms(run: Run) -> list[str]:
     found = [f"{alarm['says']}. {alarm['try']}" for alarm in alarms(run)]
     stalled = run.folder / "logs/stalled"
     if any(stalled.glob("rank_*.txt")) or (stalled.is_dir() and not any(stalled.iterdir())):  # empty on a full disk
-        found.append(f"The run stalled. {stalled} says where every rank stood.")
+        found.append(f"The run stalled. {stalled} has the stack traces of all ranks.")
     return found
 
 

@@ -107,7 +107,7 @@ class EvaluationFolder:
             self.write("inputs.json", json.dumps(made_from, indent=2) + "\n")
         self._total = len(prompts) * self.config.eval.samples_per_prompt
         if self.rows:
-            self.say(f"{len(self.rows)} of {len(prompts)} problems are in {self.path}, going on behind them")
+            self.say(f"{len(self.rows)} of {len(prompts)} problems are in {self.path}, resuming")
         if self.console.is_terminal and len(self.rows) < len(prompts):
             self._progress = Progress(
                 TextColumn("samples"),
@@ -156,13 +156,13 @@ class EvaluationFolder:
         n = self.config.eval.samples_per_prompt
         right = sum(row["correct"] for row in self.rows) / (len(self.rows) * n)
         if self._progress:
-            note = f"{right:.3f} right so far"
+            note = f"{right:.3f} correct so far"
             self._progress.update(self._progress.task_ids[0], completed=self._finished, note=note)
             return
         elapsed = time.monotonic() - self._started
         left = elapsed / (self._finished - self._reported) * (self._total - self._finished)
         self.say(
-            f"{len(self.rows)}/{self._total // n} problems  {right:.3f} right so far  "
+            f"{len(self.rows)}/{self._total // n} problems  {right:.3f} correct so far  "
             f"{_duration(elapsed)}, about {_duration(left)} left"
         )
 
@@ -204,9 +204,9 @@ class EvaluationFolder:
             statuses = [sample["status"] for sample in row["samples"]]
             if len(statuses) == n and statuses.count(RewardStatus.CORRECT) == row["correct"]:
                 return row
-            what = f"{len(statuses)} samples, {statuses.count(RewardStatus.CORRECT)} of them right"
+            what = f"{len(statuses)} samples, {statuses.count(RewardStatus.CORRECT)} of them correct"
         raise UserError(
-            f"{self.path}:{number} is damaged ({what}); remove this line and all behind it, to do them again, or name "
+            f"{self.path}:{number} is damaged ({what}); remove this line and all after it to redo them, or name "
             "another run.dir"
         )
 
@@ -225,8 +225,8 @@ class EvaluationFolder:
             keys = [*now, *before.keys() - now.keys()]
         except (OSError, ValueError, AttributeError):
             raise UserError(
-                f"{self.folder / name} is missing or damaged: what the rows of problems.jsonl were made from can't be "
-                "checked; restore it, or name another run.dir"
+                f"{self.folder / name} is missing or damaged: the inputs of problems.jsonl can't be verified; "
+                "restore it, or name another run.dir"
             ) from None
         for key in keys:
             if not also or key not in also or before.get(key) != also[key]:

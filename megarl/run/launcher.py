@@ -74,7 +74,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
             sys.stderr.write(words.with_suffix(".details").read_text())
         if code == USER_ERROR and said:
             raise UserError(said)
-        resume = ", go on with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
+        resume = ", continue with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
         why = f": {said}" if said else f" {describe_exit(code)}"
         raise RunFailed(f"rank {rank}{why}; logs are in {logs}{resume}")
 

@@ -93,7 +93,7 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
             check_records(folder, ["adapter/adapter_model.safetensors"])
         return
     if not resume or held != command:
-        instead = ", or go on with --resume" if held == command in ("train", "sft") else ""
+        instead = ", or continue with --resume" if held == command in ("train", "sft") else ""
         raise UserError(f"run.dir={folder} already holds {HELD[held]}; name another folder{instead}")
     before = recorded_config(folder)
     has_records = any((folder / name).exists() for name in ("inputs.json", "versions.json"))
@@ -107,11 +107,11 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     if config.run.steps != before.run.steps and schedule != "constant":
         raise UserError(
             f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, over which its "
-            f"optim.lr_schedule={schedule} falls; keep it, or start another run"
+            f"optim.lr_schedule={schedule} decays; keep it, or start another run"
         )
     checkpoint = latest_checkpoint(folder / "checkpoints")
     if checkpoint and config.run.steps < step_of(checkpoint):
-        raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is behind that; use at least its step")
+        raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is past that; use at least its step")
 
 
 def check_unclaimed(folder: Path, command: str) -> None:
@@ -143,7 +143,7 @@ def check_inputs(
         return now
     record = _record(folder)
     if record is None:
-        print(f"megarl: {folder} has no inputs.json: whether what it reads is the same is not checked", file=sys.stderr)
+        print(f"megarl: {folder} has no inputs.json: its inputs are not checked for changes", file=sys.stderr)
         return now
     now = now or _inputs(config, held, problems)
     for name in [*now, *record.keys() - now.keys() - {"command"}]:
@@ -151,7 +151,7 @@ def check_inputs(
             what = "is new" if name not in record else "is gone" if name not in now else "has changed"
             was, found = (values.get(name, "nothing") for values in (record, now))
             raise UserError(
-                f"{name} {what} since {folder} was begun ({found:.40}, not {was:.40}); restore it, or start another "
+                f"{name} {what} since {folder} was started ({found:.40}, not {was:.40}); restore it, or start another "
                 "run in another run.dir"
             )
     return now

@@ -90,7 +90,7 @@ class Stop:
         """Return why the run has stopped after step `done`."""
         if self.reason is Reason.FILE:
             file = next((file for file in self._files if file.exists()), self._files[0])
-            return f"stopped by {file} after step {done}; remove it and go on with --resume"
+            return f"stopped by {file} after step {done}; remove it and continue with --resume"
         cause = "by SIGTERM" if self.reason is Reason.SIGTERM else "before the job's time limit"
         return f"stopped {cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
 

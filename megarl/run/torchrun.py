@@ -132,7 +132,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(TERMINATED)
     except DistError as error:
-        sys.exit(f"megarl: error: the nodes have not met: {str(error).splitlines()[0]}")
+        sys.exit(f"megarl: error: rendezvous failed: {str(error).splitlines()[0]}")
     if failed:
         rank, code = failed
         sys.exit(code if code > 0 else f"megarl: error: rank {rank} {describe_exit(code)}")

@@ -27,16 +27,16 @@ REFUSALS = {
     errno.ENOSPC: "free some space",
     errno.EDQUOT: "free some of your quota",
     errno.EFBIG: "raise the limit of a file's size (ulimit -f)",
-    errno.EROFS: "name a place that can be written",
-    errno.EACCES: "see to its permissions, or name another place",
-    errno.EPERM: "see to its permissions, or name another place",
+    errno.EROFS: "use a writable path",
+    errno.EACCES: "check its permissions, or use another path",
+    errno.EPERM: "check its permissions, or use another path",
     errno.EMFILE: "raise the limit of open files (ulimit -n)",
-    errno.ENFILE: "close other programs: the machine has no open file left",
-    errno.EIO: "look at the disk",
-    errno.ELOOP: "look at where its links lead",
+    errno.ENFILE: "close other programs: the system's open-file limit is reached",
+    errno.EIO: "check the disk",
+    errno.ELOOP: "check its symlinks",
     errno.ENAMETOOLONG: "use a shorter name",
-    errno.ESTALE: "look at the network file system",
-    errno.ENOMEM: "leave more memory to it",
+    errno.ESTALE: "check the network file system",
+    errno.ENOMEM: "free some memory",
 }
 COMMON = (errno.EACCES, errno.EPERM, errno.ENOMEM)  # programs often ignore these: not the cause of a later error
 # Messages of torch's and Megatron's writers, which lose the system's error.
@@ -181,7 +181,7 @@ def refusal(error: BaseException, folder: Path | None = None) -> str | None:
             named = getattr(cause, "filename", None) or folder
             return f"{f'{without_scratch(named)}: ' if named else ''}{os.strerror(number)}; {REFUSALS[number]}"
         if folder and _WRITERS.search(str(cause)):
-            return _try_to_write(folder) or f"{folder}: a file could not be written whole; see whether the disk is full"
+            return _try_to_write(folder) or f"{folder}: a write was incomplete; check whether the disk is full"
     return None
 
 

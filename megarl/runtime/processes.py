@@ -110,7 +110,7 @@ def why_killed(code: int) -> str:
         return ""
     return (
         f", probably out of memory (of {memory_limit() / 2**30:.1f} GiB): lower learner.micro_batch_tokens, "
-        "rollout.engines or rollout.kv_cache_gib, or give it more"
+        "rollout.engines or rollout.kv_cache_gib, or request more memory"
     )
 
 

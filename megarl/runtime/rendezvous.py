@@ -88,7 +88,7 @@ def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
     deadline = time.monotonic() + store.timeout.total_seconds()  # type: ignore[attr-defined]  # not in torch's stubs
     while (joined := fresh.add("joined", 0)) < size - 1:
         if time.monotonic() > deadline:
-            raise UserError(f"only {joined + 1} of WORLD_SIZE={size} ranks have started; look at the others' output")
+            raise UserError(f"only {joined + 1} of WORLD_SIZE={size} ranks have started; check the other ranks' output")
         drawn = store.add("megarl/tickets", 0)
         for ticket in range(answered + 1, drawn + 1):
             store.set(f"megarl/ticket/{ticket}", prefix)

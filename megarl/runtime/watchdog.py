@@ -55,7 +55,7 @@ class Watchdog:
                     self._sign.touch()
                 phase, silent = silence()
                 if silent > self._seconds:
-                    self._end(f"{phase} has not got on for {silent:.0f} s")
+                    self._end(f"{phase} made no progress for {silent:.0f} s")
                 continue
             asked = self._is_asked()
             if asked and not old:
@@ -63,7 +63,7 @@ class Watchdog:
                 return
             old = asked
             if self._rank == self._ranks - 1 and (silent := self._silence_of_rank_0()) > self._seconds + ANSWER_SECONDS:
-                self._end(f"rank 0 has given no sign of life for {silent:.0f} s")
+                self._end(f"rank 0 sent no heartbeat for {silent:.0f} s")
 
     def _is_asked(self) -> bool:
         """Return whether one of the two ranks that watch has found a stall."""
@@ -91,7 +91,7 @@ class Watchdog:
         while (missing := self._missing()) and time.monotonic() - began < ANSWER_SECONDS:
             time.sleep(LOOK_SECONDS / 4)
         who = f"; no answer from rank {', '.join(map(str, missing))}" if missing else ""
-        say_last_words(f"{stuck}{who}; where every rank stood is in {self._folder}", "")
+        say_last_words(f"{stuck}{who}; stack traces of all ranks are in {self._folder}", "")
         os._exit(STALLED)
 
     def _missing(self) -> list[int]:

@@ -149,7 +149,7 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
         if recipe not in RECIPES and "recipe.base" not in section.overrides.get(recipe, {}):
             raise UserError(
                 f"study: recipe {recipe!r} is unknown{nearest(recipe, RECIPES)}; one of your own needs "
-                f"study.overrides.{recipe} with its recipe.base, and what it has otherwise"
+                f"study.overrides.{recipe} with its recipe.base, and the fields that differ"
             )
     for recipe, settings in section.overrides.items():
         _check_settings(f"study.overrides.{recipe}", settings, of=recipe)
@@ -180,10 +180,10 @@ def _check_settings(where: str, settings: Settings, of: str | None = None) -> No
         section, _, field = key.partition(".")
         if section == "study":
             place = f"name study.{field}" if of else f"give {field} beside set"
-            raise UserError(f"{where}.{key}: it is of the study, not of a run; {place}")
+            raise UserError(f"{where}.{key}: it applies to the study, not to a run; {place}")
         if section == "recipe" and not of:
             place = OF_THE_ROW.get(key, f"study.overrides, as <recipe>: {{{key}: value}}")
-            raise UserError(f"{where}.{key}: it would be of every recipe; name it in {place}")
+            raise UserError(f"{where}.{key}: it would apply to every recipe; name it in {place}")
         if key in OF_THE_ROW and not (key == "recipe.base" and of not in RECIPES):
             raise UserError(f"{where}.{key}: a study sets it for each run; name {OF_THE_ROW[key]}")
 

@@ -28,12 +28,12 @@ class Plot:
 
 PLOTS = (
     Plot("avg", "avg@{k} on held-out problems", "eval/avg@{k}", True),
-    Plot("entropy", "entropy on held-out problems, nats a token", "eval/entropy", True),
-    Plot("kl", "KL to the start on held-out problems, nats a token", "eval/kl_k1", True),
-    Plot("all_correct", "training prompts answered all right", "groups/all_correct", False),
-    Plot("mixed", "training prompts answered partly right", "groups/mixed", False),
-    Plot("all_wrong", "training prompts answered all wrong", "groups/all_wrong", False),
-    Plot("reward", "training responses that are right", "reward/pass_rate", False),
+    Plot("entropy", "entropy on held-out problems, nats per token", "eval/entropy", True),
+    Plot("kl", "KL to the initial policy on held-out problems, nats per token", "eval/kl_k1", True),
+    Plot("all_correct", "all-correct training groups", "groups/all_correct", False),
+    Plot("mixed", "mixed training groups", "groups/mixed", False),
+    Plot("all_wrong", "all-wrong training groups", "groups/all_wrong", False),
+    Plot("reward", "training accuracy", "reward/pass_rate", False),
 )
 X_AXES = {
     "step": "steps",

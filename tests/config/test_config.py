@@ -59,11 +59,11 @@ def test_what_is_not_set_has_the_papers_defaults(tmp_path):
         ("learner: {lora: {rnk: 16}}", "learner.lora.rnk is not a known key, did you mean rank?"),
         (
             "recipe: {name: grpo, beta: 0.1}",
-            "known key; what TRL or verl call so is recipe.kl_coef here",
+            "known key; this TRL or verl key is recipe.kl_coef here",
         ),
         (
             "rollout: {n: 8}",
-            "known key; what TRL or verl call so is schedule.samples_per_prompt",
+            "known key; this TRL or verl key is schedule.samples_per_prompt",
         ),
     ],
 )
@@ -429,7 +429,7 @@ def test_the_critic_has_its_own_rate_and_shares_the_rest_of_the_optimizer(tmp_pa
     ("text", "words"),
     [
         ("recipe: grpo\ncritic: {head_start_steps: 3}", "critic.head_start_steps=3, but recipe grpo has no critic"),
-        ("recipe: ppo\nrun: {steps: 3}\ncritic: {head_start_steps: 3}", "leaves the policy none of run.steps=3"),
+        ("recipe: ppo\nrun: {steps: 3}\ncritic: {head_start_steps: 3}", "leaves no policy updates in run.steps=3"),
     ],
 )
 def test_a_head_start_needs_a_critic_and_steps_left_for_the_policy(tmp_path, text, words):
@@ -502,7 +502,7 @@ def test_the_script_of_ppo_drew_one_sample_a_prompt_and_had_no_kl(tmp_path, reci
 def test_rounds_that_never_fill_a_group_are_refused(tmp_path):
     message = refusal(tmp_path, "recipe: reinforce_ada\nschedule: {samples_per_prompt: 33}")
     assert message == (
-        "recipe.samples_per_round=8 in recipe.backfill_rounds=4 rounds never make schedule.samples_per_prompt=33; "
+        "recipe.samples_per_round=8 in recipe.backfill_rounds=4 rounds cannot reach schedule.samples_per_prompt=33; "
         "raise one, or lower that"
     )
     assert load(tmp_path, "recipe: reinforce_ada\nschedule: {samples_per_prompt: 32}").recipe.samples_per_round == 8
@@ -606,9 +606,9 @@ def test_megarls_own_configs_and_model_are_there_from_any_folder(tmp_path, monke
     assert load_config(copy) == config and "path: built-in" in dump_config(config)
     (tmp_path / "again.yaml").write_text(dump_config(config))
     assert load_config("again.yaml") == config
-    with pytest.raises(UserError, match=r"quickstart.yaml is here already"):
+    with pytest.raises(UserError, match=r"quickstart.yaml already exists"):
         copy_config("quickstart")
-    with pytest.raises(UserError, match=r"config file mine does not exist; megarl brings .*quickstart"):
+    with pytest.raises(UserError, match=r"config file mine does not exist; the built-in configs are .*quickstart"):
         load_config("mine")
 
 
@@ -633,7 +633,7 @@ OFF_POLICY = "recipe: {name: raft_pp, old_policy: rollout}"
             "recipe: grpo",
             ["learner.replay_routes=true", "schedule.epochs=2", "learner.recompute=selective"],
             "learner.replay_routes=true",
-            "learner.recompute=selective can't be",
+            "incompatible with learner.recompute=selective",
         ),
         ("recipe: kimi_k2", ["schedule.max_staleness=3"], "schedule.max_staleness=3", "recipe.mismatch"),
         (
@@ -650,7 +650,7 @@ OFF_POLICY = "recipe: {name: raft_pp, old_policy: rollout}"
         ),
         ("environment: {name: calculator}", ["data.eval=mine.jsonl"], "environment.name=calculator", "data.eval=arith"),
         ("recipe: {name: mine, base: raft}", ["recipe.name=grpo"], "override 'recipe.name=grpo'", "use recipe=grpo"),
-        ("recipe: {name: grpo, base: raft}", [], "grpo is a recipe of megarl's, but base=raft", "a name of its own"),
+        ("recipe: {name: grpo, base: raft}", [], "grpo is a built-in recipe, but base=raft", "a name of its own"),
         ("run: {profile_steps: [5, 3]}", [], "run.profile_steps=[5, 3]: ends before it begins", "use [3, 5]"),
         ("recipe: grpo", ["schedule.reference_every=9"], "schedule.reference_every=9", "recipe.kl_coef above 0"),
         (

@@ -284,7 +284,7 @@ DAMAGED = "is damaged ("
         ({"id": 7}, DAMAGED + "id: Input should be a valid string)"),
         ({"correct": "1"}, DAMAGED + "correct: Input should be a valid integer)"),
         ({"samples": None}, DAMAGED + "samples: Input should be a valid array)"),
-        ({"samples": []}, DAMAGED + "0 samples, 0 of them right)"),
+        ({"samples": []}, DAMAGED + "0 samples, 0 of them correct)"),
         ({"correct": 99}, DAMAGED + "4 samples,"),
         ({"more": 1}, DAMAGED + "more: Extra inputs are not permitted)"),
         ({"answer": "other"}, "is problem arithmetic/2, but data.eval has arithmetic/2 there, or another text or"),

@@ -118,7 +118,8 @@ def test_a_killed_run_resumes_to_the_uninterrupted_one(uninterrupted, tmp_path):
     (tmp_path / "checkpoints/LATEST").unlink()  # the newest complete one is found without
     output = run(tmp_path, *RESUMED, "learner.offload=all", "--resume").stdout
     assert (
-        "resuming from" in output and f"to step 2, and what lay beyond it, is in {tmp_path / 'history/001'}" in output
+        "resuming from" in output
+        and f"at step 2; earlier settings and later metrics are in {tmp_path / 'history/001'}" in output
     )
     assert (tmp_path / "history/001/samples/step_000003.jsonl").exists()
     assert metrics(tmp_path) == metrics(uninterrupted)
@@ -150,7 +151,7 @@ def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends
     settings = ["run.steps=3", "optim.lr=0", "run.evaluate_every=1", "run.profile_steps=[1,1]"]
     output = run(tmp_path, *settings, *ONE_RANK).stdout
     rows = metrics(tmp_path)
-    assert sorted(rows) == [0, 1] and "go on with --resume" in output
+    assert sorted(rows) == [0, 1] and "continue with --resume" in output
     assert (tmp_path / "checkpoints/LATEST").read_text().strip() == "step_000001"
     before, after = ({k: v for k, v in row.items() if k.startswith("eval/")} for row in (rows[0], rows[1]))
     assert before == after and rows[1]["updates/count"] == 2

@@ -51,7 +51,9 @@ def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_a
     done = subprocess.run(command, cwd=elsewhere, env=environment, capture_output=True, text=True, timeout=300)
     assert done.stdout.splitlines()[0] == str(installed / "megarl/__init__.py"), done.stderr
     assert (elsewhere / "quickstart.yaml").is_file() and done.returncode == 2
-    assert "config file nowhere does not exist; megarl brings" in done.stderr and done.stderr.count("\n") == 1
+    assert (
+        "config file nowhere does not exist; the built-in configs are" in done.stderr and done.stderr.count("\n") == 1
+    )
 
 
 def test_every_package_that_megarl_imports_is_declared():

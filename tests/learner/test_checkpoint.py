@@ -266,7 +266,7 @@ def test_a_checkpoint_that_is_not_as_it_was_written_is_passed_over_by_name(qwen2
     with pytest.raises(UserError, match=rf"it is damaged \(__0_0.distcp .*; restore it, or name {one}$"):
         convert("to-hf", tmp_path, tmp_path / "exported", None, mesh)
     assert store.latest() == one
-    reason = "can't be read" if change == "missing" else "is not what was written"
+    reason = "can't be read" if change == "missing" else "fails its checksum"
     assert f"{two} is damaged (__0_0.distcp {reason}" in capsys.readouterr().err
 
 
@@ -276,7 +276,9 @@ def test_what_will_not_fit_the_disk_is_refused_before_it_is_written(qwen2, mesh,
     one = save(store, 1, learner, qwen2)
     size = sum(file.stat().st_size for file in one.rglob("*") if file.is_file())
     monkeypatch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=size // 2))
-    with pytest.raises(NotWritten, match=r"MiB left, and a checkpoint takes .* go on with --resume, from step_000001"):
+    with pytest.raises(
+        NotWritten, match=r"MiB left, and a checkpoint takes .* continue with --resume, from step_000001"
+    ):
         save(store, 2, learner, qwen2)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["LATEST", one.name] and store.latest() == one
 

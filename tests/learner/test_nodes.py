@@ -24,5 +24,5 @@ def test_a_rank_that_is_of_another_run_is_named_with_what_differs(run_ranks, qwe
         ("another model", "model.path/model.safetensors", "the same files"),
         ("another config", "the config", "the same file and arguments"),
     ):
-        assert f": {name} is another one than on " in first[case] and first[case].endswith(fix)
+        assert f": {name} differs from that on " in first[case] and first[case].endswith(fix)
         assert first[case].startswith("rank 1 on ")

@@ -62,7 +62,7 @@ def test_a_damaged_checkpoint_is_passed_over_with_the_reason_and_refused_where_i
             (tmp_path / "LATEST").write_text(pointer)
         assert latest_checkpoint(tmp_path) == two
         words = passed_over(two)
-        assert "step_000004" in words and f"({why}" in words and "step_000002 counts" in words
+        assert "step_000004" in words and f"({why}" in words and "using step_000002" in words
         (tmp_path / "LATEST").unlink(missing_ok=True)
     (tmp_path / "LATEST").write_text("step_000002")
     assert latest_checkpoint(tmp_path) == two and passed_over(two) is None

@@ -82,9 +82,9 @@ def test_there_are_charts_of_what_was_measured_and_one_line_of_what_never_change
     first = run_of({"policy/entropy": 1.0, "optim/lr": 0.1}, {"policy/entropy": 0.5, "optim/lr": 0.1})
     second = run_of({"policy/entropy": 2.0, "mismatch/lag_0": 0.1}, {"mismatch/lag_1": 0.2})
     found = drawn([first, second])
-    assert found.keys() == {"Entropy", "Mismatch by age"}
+    assert found.keys() == {"Entropy", "Mismatch by staleness"}
     assert [(line["run"], line["y"]) for line in found["Entropy"]["lines"]] == [(0, [1.0, 0.5]), (1, [2.0, None])]
-    assert [line["label"] for line in found["Mismatch by age"]["lines"]] == ["0 behind", "1 behind"]
+    assert [line["label"] for line in found["Mismatch by staleness"]["lines"]] == ["0 behind", "1 behind"]
     assert charts([first])[0]["constant"] == {"Learning rate": 0.1}
 
 
@@ -154,7 +154,7 @@ def test_what_is_damaged_or_of_another_version_is_said_and_the_rest_is_shown(run
     main(["report", str(folder)])
     said = capsys.readouterr()
     assert (folder / "report.html").is_file() and str(folder / "report.html") in said.out
-    assert "metrics.jsonl:5 can't be read: left out" in said.err and "is of megarl 0.0.1" in said.err
+    assert "metrics.jsonl:5 can't be read: left out" in said.err and "was written by megarl 0.0.1" in said.err
     assert len(said.err.splitlines()) == 2
 
 
@@ -175,7 +175,7 @@ def test_a_folder_without_a_run_that_got_anywhere_is_refused_in_one_line(run, tm
     (tmp_path / "evaluation/problems.jsonl").write_text("{}\n")
     (tmp_path / "evaluation/inputs.json").touch()
     for name, reason in {
-        "nowhere": "is no folder",
+        "nowhere": "is not a folder",
         "empty": "holds no run",
         "begun": "has no finished step yet",
         "evaluation": "holds an evaluation, not a run",
@@ -189,7 +189,7 @@ def test_a_folder_without_a_run_that_got_anywhere_is_refused_in_one_line(run, tm
 
 def test_a_report_replaces_nothing_but_a_page(run):
     before = (run / "metrics.jsonl").read_bytes()
-    with pytest.raises(UserError, match="metrics.jsonl would replace a file that is no page"):
+    with pytest.raises(UserError, match="metrics.jsonl would replace a file that is not HTML"):
         command.main([str(run), "--out", str(run / "metrics.jsonl")], "megarl report")
     assert (run / "metrics.jsonl").read_bytes() == before
 

@@ -125,16 +125,16 @@ def test_a_run_of_another_version_has_a_status(tmp_path):
     (tmp_path / "versions.json").write_text('{"megarl": "0.0.1"}')
     (tmp_path / "config.yaml").write_text("run: {steps: 3}\nold_section: {key: 1}\n")
     status = read_status(tmp_path)
-    assert (status.step, status.steps) == (2, 3) and "is of megarl 0.0.1" in status.remarks[0]
+    assert (status.step, status.steps) == (2, 3) and "was written by megarl 0.0.1" in status.remarks[0]
 
 
 @pytest.mark.parametrize(
     ("files", "says"),
     [
-        ([], "is not a folder; expected that of a run"),
+        ([], "is not a folder; expected a run folder"),
         (["logs/rollout_0.log"], "holds no run yet; a run writes config.yaml when it begins"),
         (["config.yaml"], "config.yaml is damaged, or not a run's"),
-        (["config.yaml", "problems.jsonl"], "holds an evaluation, 1 problems so far; the same megarl eval again"),
+        (["config.yaml", "problems.jsonl"], "holds an evaluation, 1 problems so far; rerun megarl eval"),
         (["raft/seed_0/config.yaml", "results.json"], "holds a study; name one of its runs, such as .*/raft/seed_0"),
     ],
 )

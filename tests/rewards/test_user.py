@@ -164,7 +164,7 @@ def test_whatever_it_does_costs_its_own_verdict_only(folder):
     assert re.fullmatch(r"RuntimeError \(grader.py, line \d+\): no idea", verdicts["raise"].reason)
     assert verdicts["memory"].reason == "out of memory"
     assert verdicts["text"].reason == "TypeError: the function returned 'yes', not a number, True or False"
-    assert verdicts["endless"].reason == "TypeError: the function returned inf, which is no finite number"
+    assert verdicts["endless"].reason == "TypeError: the function returned inf, which is not finite"
     assert verdicts["program"].score == 0.25
     assert verdicts["half"].score == 0.5 and verdicts["no"].score == 0 and verdicts["number"].score == 1
 
@@ -289,7 +289,7 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
 def test_worked_solutions_are_refused_as_references_before_the_run(answer, is_refused):
     others = [Problem("other:1", "?", "1", "other")] * 9
     problems = {"train": [*others, Problem("set:1", "?", "1", "set"), *[Problem("set:2", "?", answer, "set")] * 2]}
-    with pytest.raises(UserError, match=r"set:2 \(data.train\), as most of its so") if is_refused else nullcontext():
+    with pytest.raises(UserError, match=r"set:2 \(data.train\), like most of its so") if is_refused else nullcontext():
         check_reward(config("math"), "train", problems)
 
 
@@ -300,15 +300,15 @@ def test_worked_solutions_are_refused_as_references_before_the_run(answer, is_re
             {"name": "chess"},
             "reward.name='chess': there is math, math_verify, countdown, format, or a function of yours",
         ),
-        ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is no reward"),
+        ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is an unknown or duplicate reward"),
         (
             {"name": "countdown", "lenient": True},
             "reward.lenient=true is for reward.name=math, not for countdown",
         ),
         ({"name": "0.7 * math + 0.2 * format"}, "gives 0.9 at most, so that nothing would be correct"),
-        ({"name": "math + format"}, "a response is correct from reward.correct_at=1 on, without the weightiest"),
+        ({"name": "math + format"}, "a response is correct from reward.correct_at=1 on, even without the largest term"),
         ({"name": "math + -0.5 * format"}, "may give -0.5, less than a truncated response"),
-        ({"name": "math + math"}, "'math' is no reward, or there twice; a sum is written as math + 0.2 * format"),
+        ({"name": "math + math"}, "'math' is an unknown or duplicate reward; a sum is written as math + 0.2 * format"),
         ({"memory_mib": 16}, "reward.memory_mib=16: should be greater than or equal to 512"),
         (
             {"correct_at": 0.5},

@@ -159,7 +159,9 @@ def test_layout_length_and_cadence_may_change(project):
 def test_the_length_may_not_change_under_a_schedule_that_depends_on_it_nor_below_what_is_done(project):
     folder = begin(project, "optim.lr_schedule=cosine")
     message = refusal(load(project, "optim.lr_schedule=cosine", "run.steps=9"))
-    assert message.startswith("run.steps=9, but the run to resume has 8, over which its optim.lr_schedule=cosine falls")
+    assert message.startswith(
+        "run.steps=9, but the run to resume has 8, over which its optim.lr_schedule=cosine decays"
+    )
     shutil.rmtree(folder)
     begin(project)
     assert refusal(load(project, "run.steps=3")).startswith("run.steps=3, but ")
@@ -235,7 +237,7 @@ def test_a_run_of_before_the_record_is_gone_on_with_and_recorded_then(project, c
     folder = begin(project)
     (folder / "inputs.json").unlink()
     check_inputs(load(project))
-    assert "whether what it reads is the same is not checked" in capsys.readouterr().err
+    assert "its inputs are not checked for changes" in capsys.readouterr().err
     with run_folder(load(project), "train", resume=True):
         pass
     flip("model/model.safetensors", -1)(project)
@@ -255,7 +257,7 @@ def test_a_fresh_start_is_refused_wherever_there_is_a_trace_of_a_run(project):
         path = project / "run" / trace
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("{}")
-        assert "already holds a run; name another folder, or go on with --resume" in refusal(config, resume=False)
+        assert "already holds a run; name another folder, or continue with --resume" in refusal(config, resume=False)
         shutil.rmtree(project / "run")
     (project / "run/logs").mkdir(parents=True)
     (project / "run/config.yaml").write_text("a start that failed")

@@ -39,9 +39,9 @@ def test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks(tmp_pa
     ranks[0].kill()
     ranks[0].communicate()
     assert speaker.returncode == STALLED
-    stuck = r"rank 0 has given no sign of life for \d s" if stopped == 0 else "update has not got on for [23] s"
+    stuck = r"rank 0 sent no heartbeat for \d s" if stopped == 0 else "update made no progress for [23] s"
     blamed = "" if stopped is None else f"; no answer from rank {stopped}"
-    where = re.escape(f"{blamed}; where every rank stood is in {tmp_path / 'stalled'}")
+    where = re.escape(f"{blamed}; stack traces of all ranks are in {tmp_path / 'stalled'}")
     assert re.search(stuck + where, said), said
     stacks = {file.name: file.read_text() for file in (tmp_path / "stalled").glob("*.txt")}
     assert stacks.keys() == {f"rank_{rank}.txt" for rank in (0, 1) if rank != stopped}
@@ -61,7 +61,9 @@ def test_a_run_ends_so_too(qwen2, tmp_path):
     )
     assert done.returncode == 1
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("megarl: error:")]
-    assert re.search(r"rank 0 [a-z ]+ has not got on for 5[45] s; no answer from rank 1; where every rank stood", line)
+    assert re.search(
+        r"rank 0 [a-z ]+ made no progress for 5[45] s; no answer from rank 1; stack traces of all ranks", line
+    )
 
 
 def test_an_earlier_runs_stacks_are_removed_and_a_users_files_beside_them_stay(tmp_path):

@@ -99,7 +99,7 @@ REFUSED = {
     "a seed of a recipe": (["study.overrides.grpo.run.seed=1"], "sets it for each run; name study.seeds"),
     "a study of a recipe": (
         ["study.overrides.grpo.study.seeds=[1]"],
-        "it is of the study, not of a run; name study.seeds",
+        "it applies to the study, not to a run; name study.seeds",
     ),
     "a section that is a number": (["run=4"], "run=4: should be a section of keys"),
     "a section that is nothing": (["optim="], "optim=None: should be a section of keys"),
@@ -124,11 +124,12 @@ def test_a_mistake_is_refused_by_its_key(tmp_path, name):
 
 
 REFUSED_OF_A_SCALE = {
-    "recipe.clip_high: 0.3": "tiny.set.recipe.clip_high: it would be of every recipe; name it in study.overrides",
-    "recipe: grpo": "set.recipe: it would be of every recipe; name it in study.recipes",
+    "recipe.clip_high: 0.3": "tiny.set.recipe.clip_high: it would apply to every recipe; name it in study.overrides",
+    "recipe: grpo": "set.recipe: it would apply to every recipe; name it in study.recipes",
     "run.seed: 3": "study.scales.tiny.set.run.seed: a study sets it for each run; name study.seeds",
     "run: {dir: x}": "study.scales.tiny.set.run.dir: a study sets it for each run; name study.dir",
-    "study.seeds: [4]": "study.scales.tiny.set.study.seeds: it is of the study, not of a run; give seeds beside set",
+    "study.seeds: [4]": "study.scales.tiny.set.study.seeds: it applies to the study, not to a run; give seeds "
+    "beside set",
 }
 
 

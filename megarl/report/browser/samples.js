@@ -77,7 +77,7 @@ function showSamples({ step, ...others }) {
 function showPage(number) {
   page = number;
   const pages = Math.ceil(found.length / PAGE);
-  const chosen = samples.total > rows.length ? `, chosen by chance from ${count(samples.total)}` : "";
+  const chosen = samples.total > rows.length ? `, sampled at random from ${count(samples.total)}` : "";
   const prompt = fields.prompt.value ? "one prompt: " : "";
   $("count").textContent = `${prompt}${count(found.length)} of ${count(rows.length)}${chosen}`;
   $("pages").hidden = pages < 2;
@@ -109,7 +109,7 @@ function marked(text) {
 
 function showSample(row) {
   for (const button of $("list").children) button.ariaCurrent = String(button.value === String(row?.id));
-  if (!row) return $("sample").replaceChildren(rows.length ? "No sample is like that." : "No samples were recorded.");
+  if (!row) return $("sample").replaceChildren(rows.length ? "No sample matches." : "No samples were recorded.");
   const [id, prompt, answer] = samples.prompts[row.prompt];
   const versions = `weights of step ${[...new Set(row.weight_versions)].join(" to ")}`;
   const end = row.finish_reason === "length" ? "cut off" : "";
@@ -119,7 +119,7 @@ function showSample(row) {
     factLine([`reward ${row.reward}`, `${count(row.tokens)} tokens`, end, versions, id]),
     make("h3", {}, "Prompt"), make("pre", {}, marked(prompt)),
     ...(row.by_token ? shadedResponse(row) : [make("h3", {}, "Response"), make("pre", {}, marked(row.response))]),
-    make("h3", {}, "Answer found, and the right one"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),
+    make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),
     make("h3", {}, "All responses to this prompt ", make("button", { onclick: onlyThese }, "list them")),
     make("div", { className: "responses" }, responses(row)));
 }
