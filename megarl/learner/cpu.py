@@ -1,8 +1,8 @@
 """Device layer: Megatron-Core's `cuda` references resolve to the CPU where there is no GPU.
 
-Call `install()` before megatron.core is imported and `patch_megatron()` after. It patches torch process-wide, so it
+Call `install()` before megatron.core is imported. It patches torch process-wide, so it
 must never run in a process that holds a vLLM engine. Packages whose kernels need a GPU can't be imported afterwards, so
-Megatron falls back to its own or torch's versions of them. With a GPU present both functions do nothing.
+Megatron falls back to its own or torch's versions of them. With a GPU present it does nothing.
 """
 
 # mypy: ignore-errors
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -66,15 +65,10 @@ def install() -> None:
 
 
 def patch_megatron() -> None:
-    """Patch the places where Megatron keeps CUDA and CPU random states apart: here they are the same."""
-    if not _installed:
-        return
-    import megatron.core.tensor_parallel.random as megatron_random
+    """Apply megarl's patches to Megatron, as creating a Mesh does."""
+    from megarl.learner import megatron_patches
 
-    megatron_random._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
-    megatron_random._get_cuda_rng_state = lambda device="cuda", clone=False, graph_safe=False: torch.get_rng_state()
-    # fork() warns that the CPU state moved with the CUDA state, which is the point.
-    logging.getLogger(megatron_random.__name__).addFilter(lambda r: "CPU RNG state changed" not in r.getMessage())
+    megatron_patches.apply()
 
 
 def _uncompiled(function: Any = None, **_: Any) -> Any:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
-from megatron.core.tensor_parallel import layers
 from megatron.core.transformer.enums import AttnBackend
 
 from megarl.config import LearnerConfig
+from megarl.learner.megatron_patches import has_apex
 from megarl.models.family import Architecture
 from megarl.ops.implementation import has_flash_attention, uses_transformer_engine
 from megarl.types import UserError
@@ -37,21 +35,6 @@ def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -
     }
 
 
-def has_apex() -> bool:
-    """Whether Apex's kernel for gradient accumulation is installed. Transformer Engine's layers have their own."""
-    return bool(layers._grad_accum_fusion_available)
-
-
-@contextmanager
-def without_apex_check() -> Iterator[None]:
-    """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
-    before, layers._grad_accum_fusion_available = layers._grad_accum_fusion_available, True
-    try:
-        yield
-    finally:
-        layers._grad_accum_fusion_available = before
-
-
 def check_attention_backend(learner: LearnerConfig, dtype: torch.dtype) -> None:
     """Raise UserError if Transformer Engine can't use learner.attention_backend here."""
     backend = learner.attention_backend
@@ -71,18 +54,3 @@ def free_fp8_weights(model: torch.nn.Module) -> None:
     """Free the FP8 copies of the weights that Transformer Engine caches for a pass; the next pass casts them anyway."""
     for module in model.modules():
         getattr(module, "_fp8_workspaces", {}).clear()
-
-
-def forget_routing(dispatcher: Any) -> None:
-    """Have an MoE layer's dispatcher drop its routing, which holds the layer's autograd graph, after each use.
-
-    A forward hook of the layer would miss selective recomputation, which doesn't call the layer.
-    """
-    combine = dispatcher.combine_postprocess
-
-    def combine_and_forget(*args: Any, **kwargs: Any) -> Any:
-        output = combine(*args, **kwargs)
-        dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
-        return output
-
-    dispatcher.combine_postprocess = combine_and_forget

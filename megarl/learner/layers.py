@@ -13,7 +13,6 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.parallel_state import get_context_parallel_group
 from megatron.core.tensor_parallel.mappings import all_to_all
 from megatron.core.transformer.module import MegatronModule
-from megatron.core.transformer.moe import moe_utils
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -24,10 +23,6 @@ from torch import Tensor
 from megarl.learner.packed import PackedSequences as PackedSequences
 from megarl.learner.packed import Rectangle as Rectangle
 from megarl.ops.transfer import upload
-
-# Switch off Transformer Engine's product for routers, which reads a 16-bit bias as 32-bit and rounds float32 to TF32.
-# Megatron's own product computes in float32. It looks this name up even where Transformer Engine isn't installed.
-moe_utils.te_general_gemm = None
 
 
 def local_block_spec(config: TransformerConfig, virtual_stage: int | None = None) -> TransformerBlockSubmodules:

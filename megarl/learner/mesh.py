@@ -14,7 +14,7 @@ from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
 from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 
 from megarl.config import LearnerConfig
-from megarl.learner import cpu
+from megarl.learner import megatron_patches
 from megarl.runtime.rendezvous import init_process_group
 from megarl.types import UserError
 
@@ -76,7 +76,7 @@ class Mesh:
             expert_tensor_parallel_size=config.expert_tp_size,
             distributed_timeout_minutes=TIMEOUT_MINUTES,
         )
-        cpu.patch_megatron()
+        megatron_patches.apply()
         model_parallel_cuda_manual_seed(MODEL_SEED)
 
         self.tp_group = parallel_state.get_tensor_model_parallel_group()

@@ -15,8 +15,9 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.learner.experts import group_experts
-from megarl.learner.fast_paths import check_attention_backend, fast_paths, forget_routing, has_apex, without_apex_check
+from megarl.learner.fast_paths import check_attention_backend, fast_paths
 from megarl.learner.layers import RMSNorm, local_block_spec
+from megarl.learner.megatron_patches import forget_routing, freeze_expert_bias, has_apex, without_apex_check
 from megarl.learner.mesh import Mesh
 from megarl.learner.pass_through import megatron_config
 from megarl.learner.shared_prompts import support_shared_prompts
@@ -294,8 +295,7 @@ def _build_chunk(
         if hasattr(module, "token_dispatcher"):
             forget_routing(module.token_dispatcher)
         if getattr(module, "expert_bias", None) is not None:
-            module.expert_bias.data = module.expert_bias.data.float()  # whatever the layers' dtype
-            module._apply_expert_bias = _nothing  # it would compile, only to count tokens for bias updates
+            freeze_expert_bias(module)
     return model
 
 
@@ -313,10 +313,6 @@ def _as_gemma(model: GPTModel, config: TransformerConfig) -> None:
 
 def _normed(norm: torch.nn.Module, _: Any, __: Any, output: tuple[torch.Tensor, Any]) -> tuple[torch.Tensor, Any]:
     return norm(output[0]), output[1]
-
-
-def _nothing(*_: Any, **__: Any) -> None:
-    pass
 
 
 def output_weight(model: Stage) -> torch.Tensor:

@@ -3,32 +3,25 @@
 from __future__ import annotations
 
 import logging
-import queue
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from multiprocessing import dummy
 from pathlib import Path
 from textwrap import shorten
-from types import SimpleNamespace
 from typing import Any
 
 from megatron.core import dist_checkpointing, parallel_state
 from megatron.core.dist_checkpointing.dict_utils import nested_values
-from megatron.core.dist_checkpointing.strategies import filesystem_async
 from megatron.core.dist_checkpointing.strategies.fully_parallel import FullyParallelSaveStrategyWrapper
 from megatron.core.dist_checkpointing.strategies.torch import TorchDistSaveShardedStrategy
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
 from megarl.config.checkpoint_format import GATHERED, Format
+from megarl.learner.megatron_patches import tensor_lists
 from megarl.runtime.files import NotWritten, refusal
 
-# Threads of this process write: Megatron's own writer processes would outlive a killed rank, and hold its run folder.
-filesystem_async._results_queue = queue.Queue()
-filesystem_async.mp = SimpleNamespace(get_context=lambda _: dummy, Queue=queue.Queue)
-filesystem_async.logger.setLevel(logging.CRITICAL)  # failures are raised
 CAUSE_LENGTH = 300
 # Passed as a copy: Megatron adds the current layout's process group to it.
 METADATA = {
@@ -71,7 +64,7 @@ class Saving:
                     async_sharded_save=True,
                     async_strategy="mcore",
                 )
-            for tensors in _tensor_lists(request):
+            for tensors in tensor_lists(request):
                 for i, (item, tensor) in enumerate(tensors):
                     # Not Megatron's preloading: torch rounds pinned memory up to powers of two, and never frees it.
                     tensors[i] = item, tensor.to("cpu", copy=tensor.untyped_storage().data_ptr() in changing)
@@ -96,7 +89,7 @@ class Saving:
         for request in self._requests.values():
             if request.async_fn:
                 request.async_fn(*request.async_fn_args, **request.async_fn_kwargs)
-            for tensors in _tensor_lists(request):
+            for tensors in tensor_lists(request):
                 tensors.clear()
         return then()
 
@@ -105,11 +98,6 @@ def _storages(state: dict[str, Any]) -> set[int]:
     """Return the addresses of a sharded state's tensors. Megatron copies the views among them, but no others."""
     tensors = (getattr(part, "data", None) for part in nested_values(state))
     return {tensor.untyped_storage().data_ptr() for tensor in tensors if isinstance(tensor, Tensor)}
-
-
-def _tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
-    """Return the request's own lists of the tensors that this rank writes, one for each file."""
-    return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []
 
 
 @contextmanager

@@ -18,7 +18,8 @@ ON_GPU = re.compile(
 )
 ON_CPU = re.compile(r"is_cpu|== 'cpu'|not .*(is_cuda|transformer_engine|config\.fp8|is_available)")
 FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
-    "learner/fast_paths.py": "free_fp8_weights|has_apex",
+    "learner/fast_paths.py": "free_fp8_weights",
+    "learner/megatron_patches.py": "has_apex",
     "learner/packed.py": "keys",
     "learner/shared_prompts.py": ".*",
     "learner/trainable.py": "_give_placeholder_grad",

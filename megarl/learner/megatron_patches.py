@@ -1,0 +1,79 @@
+"""All replacements of Megatron-Core's module globals and layer methods, and the reading of its private save request.
+
+Check each against the source when megatron-core is upgraded. `cpu.py` adapts torch, and `optimizer_state.py` wraps the
+optimizers that megarl builds.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from multiprocessing import dummy
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.tensor_parallel import layers, random
+from megatron.core.transformer.moe import moe_utils
+from torch import Tensor
+
+
+@cache
+def apply() -> None:
+    """Apply the patches that hold for the whole process."""
+    # Transformer Engine's router GEMM reads a 16-bit bias as 32-bit and rounds float32 to TF32; Megatron's own computes
+    # in float32. Megatron looks this name up even where Transformer Engine isn't installed.
+    moe_utils.te_general_gemm = None
+    # Threads write checkpoints: Megatron's writer processes would outlive a killed rank, and hold its run folder.
+    filesystem_async._results_queue = queue.Queue()
+    filesystem_async.mp = SimpleNamespace(get_context=lambda _: dummy, Queue=queue.Queue)
+    filesystem_async.logger.setLevel(logging.CRITICAL)  # failures are raised
+    if not torch.cuda.is_available():  # then the CUDA and CPU RNG states are the same, which Megatron would warn of
+        random._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
+        random._get_cuda_rng_state = lambda device="cuda", clone=False, graph_safe=False: torch.get_rng_state()
+        logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
+
+
+def has_apex() -> bool:
+    """Whether Apex's kernel for gradient accumulation is installed. Transformer Engine's layers have their own."""
+    return bool(layers._grad_accum_fusion_available)
+
+
+@contextmanager
+def without_apex_check() -> Iterator[None]:
+    """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
+    before, layers._grad_accum_fusion_available = layers._grad_accum_fusion_available, True
+    try:
+        yield
+    finally:
+        layers._grad_accum_fusion_available = before
+
+
+def forget_routing(dispatcher: Any) -> None:
+    """Have an MoE layer's dispatcher drop its routing, which holds the layer's autograd graph, after each use.
+
+    A forward hook of the layer would miss selective recomputation, which doesn't call the layer.
+    """
+    combine = dispatcher.combine_postprocess
+
+    def combine_and_forget(*args: Any, **kwargs: Any) -> Any:
+        output = combine(*args, **kwargs)
+        dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
+        return output
+
+    dispatcher.combine_postprocess = combine_and_forget
+
+
+def freeze_expert_bias(router: Any) -> None:
+    """Keep the router's bias in float32, and skip the compiled function that only counts tokens to update it."""
+    router.expert_bias.data = router.expert_bias.data.float()
+    router._apply_expert_bias = lambda *args, **kwargs: None
+
+
+def tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
+    """Return an async save request's own lists of the tensors that this rank writes, one for each file."""
+    return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []
