@@ -10,7 +10,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base docs clean
+.PHONY: help env programs quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -19,6 +19,7 @@ help:
 	@echo "make test-faults  cause every fault that megarl promises to survive, with a table of the results"
 	@echo "make test-gpu-emulated   run the learner's GPU branch on an emulated H100, in all layouts"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
+	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make lint         run ruff and mypy"
 	@echo "make study        compare the paper's recipes, three seeds each, with a report (CPU, about two hours)"
 	@echo "make base-model   rebuild the built-in model"
@@ -54,8 +55,15 @@ test-fast: env
 test: env
 	@$(PYTEST) -m "not full" $(ARGS)
 
-test-full: env
-	@$(PYTEST) $(ARGS)
+test-full: env programs
+	@CI=true $(PYTEST) --require-programs $(ARGS)
+
+# System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.
+PROGRAMS := bwrap:bubblewrap chromium:chromium slurmctld:slurm-wlm munged:munge ip:iproute2
+programs:
+	@missing=$$(for one in $(PROGRAMS); do command -v $${one%:*} >/dev/null || echo $${one#*:}; done); \
+		[ -z "$$missing" ] || { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y $$missing >/dev/null; } \
+		|| { echo "The tests need these packages; install them as root:" $$missing; exit 1; }
 
 test-faults: env
 	@$(VENV)/bin/python tests/fault_table.py

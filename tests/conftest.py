@@ -1,6 +1,7 @@
 """Shared by all tests: tiny models made on the spot, a way to run a rank program, and what is quick."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 torch.set_num_threads(1)
 if not torch.cuda.is_available():
     os.environ.setdefault("TRITON_INTERPRET", "1")  # before Triton is imported: kernels run on CPU tensors
+
+if hasattr(os, "SCHED_BATCH"):  # else gloo's polling thread preempts the one whose lock it then spins on
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 os.environ["CXX"] = "none"  # megarl needs no C++ compiler
 os.environ["NO_VCS_VERSION"] = "1"  # or Megatron asks git for one as it is first imported
@@ -87,6 +91,19 @@ def run_ranks():
         return done.stdout
 
     return run
+
+
+def pytest_addoption(parser):
+    parser.addoption("--require-programs", action="store_true", help="fail a test that lacks what it `needs`")
+
+
+def pytest_runtest_setup(item):
+    for mark in item.iter_markers("needs"):
+        missing = [name for name in mark.args if not shutil.which(name)]
+        missing += ["root"] * (mark.kwargs.get("root", False) and os.geteuid() != 0)
+        if missing:
+            end = pytest.fail if item.config.getoption("require_programs") else pytest.skip
+            end(f"needs {', '.join(missing)}; `make programs` installs the programs")
 
 
 def pytest_configure(config):

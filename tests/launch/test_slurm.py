@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -23,10 +22,7 @@ DAEMONS = ("munged", "slurmctld", "slurmd")
 pytestmark = [
     pytest.mark.full,
     pytest.mark.processes,
-    pytest.mark.skipif(
-        os.geteuid() != 0 or not all(map(shutil.which, DAEMONS)),
-        reason="needs root and Slurm's daemons: apt-get install slurm-wlm munge",
-    ),
+    pytest.mark.needs(*DAEMONS, root=True),
 ]
 CONF = """
 ClusterName=test
@@ -251,7 +247,7 @@ def test_a_study_goes_on_across_its_time_limit(cluster, tmp_path):
 
 
 def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, undisturbed, tmp_path):
-    pytest.importorskip("ray", reason="ray is not installed: pip install 'megarl[cluster]'")
+    pytest.importorskip("ray", reason="ray is not installed: pip install ray")
     run = tmp_path / "run"
     job = cluster.submit(*LIMITS, "launch/slurm_ray.sbatch", "train", *QUICKSTART, f"run.dir={run}", ranks=2)
     cluster.reach_limit(job)

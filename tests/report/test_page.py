@@ -36,7 +36,7 @@ def drawn(runs):
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(CHROMIUM is None, reason="needs the browser chromium")
+@pytest.mark.needs("chromium")
 def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text_for_html(run, tmp_path):
     metrics = {"policy/entropy": lambda step: 1 / step, "groups/mixed": lambda step: step / 4, "updates/refused": 1}
     other = record(tmp_path / "<img src=x>", text=HOSTILE, **metrics)
