@@ -10,10 +10,11 @@ from small_runs import gone, processes_of, start, write_config
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.full  # test_train.py kills a rank too
 @pytest.mark.parametrize(
     ("failpoint", "said"),
     [
-        pytest.param("rank 1 update 1", "rank 1 was killed by SIGKILL", marks=pytest.mark.full),
+        ("rank 1 update 1", "rank 1 was killed by SIGKILL"),
         ("rank 1 update 1 raise", "rank 1: RuntimeError: MEGARL_FAILPOINT=rank 1 update 1 raise"),
     ],
 )

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -174,7 +175,7 @@ def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends
             ],
             {"updates/count": 2},
         ),
-        ("iterative_dpo", ["schedule.epochs=2", *ONE_RANK], {"updates/count": 2}),
+        pytest.param("iterative_dpo", ["schedule.epochs=2", *ONE_RANK], {"updates/count": 2}, marks=pytest.mark.full),
         pytest.param("dapo", ONE_RANK, {"updates/count": 2}, marks=pytest.mark.full),
         pytest.param("remax", ONE_RANK, {"samples/generated": 64 + 16}, marks=pytest.mark.full),
         pytest.param("reinforce_ada", ONE_RANK, {"samples/kept": 64}, marks=pytest.mark.full),
@@ -210,3 +211,20 @@ def test_steps_that_the_recipe_filters_away_entirely_move_nothing_and_are_logged
     assert [(rows[step]["samples/kept"], rows[step]["updates/skipped"]) for step in (1, 2)] == [(0, 1)] * 2
     trained, start = (load_file(f / "model.safetensors") for f in (tmp_path / "hf", ROOT / "megarl/data/base_model"))
     assert all(torch.equal(trained[name], start[name]) for name in start)
+
+
+def test_distillation_moves_the_policy_towards_a_teacher_of_another_architecture(qwen3, tmp_path):
+    settings = ["recipe=on_policy_distillation", f"model.reference={qwen3}", "optim.lr=1e-3", "data.eval=null"]
+    run(tmp_path, "run.steps=5", "run.export=false", *settings, *ONE_RANK)
+    kl = [row["policy/kl_k1"] for row in metrics(tmp_path).values()]
+    assert len(kl) == 5 and 0 < sum(kl[-2:]) < 0.96 * sum(kl[:2]), kl
+
+
+@pytest.mark.full
+def test_prove_resume_finds_a_twice_killed_run_equal_to_an_undisturbed_one(tmp_path):
+    proof = [sys.executable, "-m", "megarl.cli", "prove-resume", "quickstart", *SETTINGS, *ONE_RANK]
+    done = subprocess.run([*proof, "--steps", "2", "--out", tmp_path / "out"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    verdicts = dict(re.findall(r"│ (\w[\w ]*?) +│ (\w+)", done.stdout))
+    assert verdicts == dict.fromkeys(["prompts", "samples", "metrics", "weights and optimizer"], "yes")
+    assert len(list((tmp_path / "out/killed/history").iterdir())) >= 1

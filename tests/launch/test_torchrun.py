@@ -178,6 +178,7 @@ def test_torchruns_restart_after_a_killed_rank_finishes_the_run(config, tmp_path
     assert len(metrics_of(tmp_path)) == 5
 
 
+@pytest.mark.full
 def test_ranks_end_with_the_torchrun_that_started_them(config, tmp_path):
     run, log = tmp_path / "run", tmp_path / "log"
     torchrun = start("sft", str(config), f"run.dir={run}", "run.steps=1000000", log=log, NPROC_PER_NODE=2)

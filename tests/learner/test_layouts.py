@@ -96,7 +96,7 @@ pytestmark = pytest.mark.processes
 
 
 def others(*kinds: str) -> pytest.MarkDecorator:
-    """What isn't a recipe's: under each layout for one model, in turns; for the others in the full suite."""
+    """What isn't a recipe's: under every second layout for one model, in turns; the rest in the full suite."""
     chosen = []
     for i, layout in enumerate(dict.fromkeys(layout for _, layout, _ in CASES)):
         for j, what in enumerate(kinds):
@@ -104,7 +104,7 @@ def others(*kinds: str) -> pytest.MarkDecorator:
             if what == "replay":
                 models = [] if "padded" in layout else [model for model in models if model not in (*MODELS, SCALED)]
             for k, model in enumerate(models):
-                marks = () if (i + j) % len(models) == k else pytest.mark.full
+                marks = () if (i + j) % 2 == 0 and (i + j) // 2 % len(models) == k else pytest.mark.full
                 chosen.append(pytest.param(model, layout, what, marks=marks))
     return pytest.mark.parametrize(("model", "layout", "what"), chosen)
 
