@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from megarl.config.section import Section
+from megarl.config.vllm_arguments import VllmArguments, check_not_owned
+from megarl.types import UserError
 
 
 class RolloutConfig(Section):
@@ -20,6 +22,26 @@ class RolloutConfig(Section):
         "cluster (RAY_ADDRESS)",
     )
     tensor_parallel_size: int = Field(1, ge=1, description="GPUs per engine")
+    expert_parallel: bool = Field(
+        False, description="mixture of experts: give each GPU of an engine whole experts, not a shard of every expert"
+    )
+    nodes_per_engine: int = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
+    load_balancing: Literal["auto", "queue", "round_robin"] = Field(
+        "auto",
+        description="queue: engines take groups as they have room; round_robin: groups are dealt in advance, which is "
+        "reproducible; auto: queue for several engines on GPUs or with schedule.max_staleness",
+    )
+    quantization: Literal["none", "fp8_per_block", "fp8_per_channel", "fp8_per_tensor"] = Field(
+        "none", description="engines quantize the synced weights to FP8; needs a mismatch correction (GPU only)"
+    )
+    kv_cache_dtype: Literal["auto", "fp8"] = Field(
+        "auto", description="auto: that of the model; fp8 needs a mismatch correction (GPU only)"
+    )
+    routing_replay: bool = Field(
+        False,
+        description="mixture of experts: the learner routes each token to the experts that the engine chose (R3; GPU "
+        "only)",
+    )
     temperature: float = Field(1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs")
     top_p: float = Field(1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
@@ -56,6 +78,41 @@ class RolloutConfig(Section):
     max_logprob_difference: float | None = Field(
         None, gt=0, description="stop above this mean |log-prob difference| of engine and learner; null: by precision"
     )
+    vllm: VllmArguments = Field({}, description="further arguments of vllm.LLM, such as max_num_batched_tokens")
+
+    @model_validator(mode="after")
+    def _engines_fit(self) -> RolloutConfig:
+        check_not_owned(self.vllm)
+        size = f"rollout.tensor_parallel_size={self.tensor_parallel_size}"
+        if self.tensor_parallel_size % self.nodes_per_engine:
+            raise UserError(f"rollout.nodes_per_engine={self.nodes_per_engine} does not divide {size}; change one")
+        if self.expert_parallel and self.tensor_parallel_size == 1:
+            raise UserError(f"rollout.expert_parallel=true shards experts over an engine's GPUs, but {size}; raise it")
+        if "quantization_config" in self.vllm and self.quantization == "none":
+            raise UserError("rollout.vllm.quantization_config refines rollout.quantization, which is none; set that")
+        if self.routing_replay and self.vllm.get("enable_prefix_caching") is False:
+            raise UserError(
+                "rollout.routing_replay=true: vLLM keeps routes in its prefix cache; remove "
+                "rollout.vllm.enable_prefix_caching=false"
+            )
+        return self
+
+    @property
+    def gpus_per_node(self) -> int:
+        """The GPUs that an engine uses on each of its nodes."""
+        return self.tensor_parallel_size // self.nodes_per_engine
+
+    @property
+    def engine_nodes(self) -> int:
+        """The most nodes that engines can use."""
+        return self.engines * self.nodes_per_engine
+
+    @property
+    def fp8_setting(self) -> str | None:
+        """The setting that makes engines compute in FP8, as key=value; None if they don't."""
+        if self.quantization != "none":
+            return f"rollout.quantization={self.quantization}"
+        return "rollout.kv_cache_dtype=fp8" if self.kv_cache_dtype == "fp8" else None
 
 
 class EvalConfig(Section):

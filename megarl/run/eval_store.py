@@ -38,6 +38,7 @@ Row = dict[str, Any]  # a line of problems.jsonl
 INDIFFERENT: tuple[str, ...] = ("run.", "learner.", "recipe.", "schedule.", "optim.", "critic.", "reward.workers")
 INDIFFERENT += ("model.path", "data.train", "rollout.temperature", "rollout.top_", "rollout.allow_")
 INDIFFERENT += ("rollout.max_logprob", "rollout.engines", "rollout.placement", "rollout.gpu_memory_utilization")
+INDIFFERENT += ("rollout.load_balancing", "rollout.nodes_per_engine", "rollout.routing_replay", "rollout.vllm")
 INDIFFERENT += ("rollout.enforce_eager", "rollout.stall_seconds", "rollout.bucket_mib", "rollout.verify_every")
 
 

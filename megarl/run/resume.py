@@ -65,6 +65,10 @@ CHANGEABLE = (
     "rollout.engines",
     "rollout.placement",
     "rollout.tensor_parallel_size",
+    "rollout.expert_parallel",
+    "rollout.nodes_per_engine",
+    "rollout.load_balancing",
+    "rollout.vllm",  # accepts only arguments of speed, memory and rounding
     "rollout.max_sequences",
     "rollout.gpu_memory_utilization",
     "rollout.enforce_eager",

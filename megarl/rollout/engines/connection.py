@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 KNOCK_SECONDS = 10.0  # for whoever connects to prove that it knows the secret
+DELIVERY_SECONDS = 30.0
 HOST, RANK_0 = b"host", b"rank 0"  # which end gives a proof: none can be sent back to the end that gave it
 
 
@@ -121,9 +122,17 @@ async def _read(connected: socket.socket, size: int) -> bytes:
 
 
 def _watch(connected: socket.socket) -> None:
-    """Have the kernel notice within half a minute that the other machine is gone, and send small messages at once."""
+    """Send small messages at once. While the connection is idle, notice a lost peer within half a minute."""
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
         connected.setsockopt(socket.IPPROTO_TCP, option, value)
-    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)  # ms, for data not acknowledged
+
+
+def limit_delivery(connected: socket.socket) -> None:
+    """Also drop the connection if sent data isn't acknowledged for half a minute.
+
+    Only for a host's connection, whose messages are small. The limit also applies to a live peer that doesn't read, so
+    it would drop an engine that is busy while a large message waits for it.
+    """
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(DELIVERY_SECONDS * 1000))

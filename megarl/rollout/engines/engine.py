@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import stat
 import subprocess
+import tempfile
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,6 +17,7 @@ from typing import Any, Protocol
 import torch
 
 from megarl.config import Config
+from megarl.config.vllm_arguments import check_known
 from megarl.models.family import config_corrections
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.messages import Broken
@@ -29,6 +33,7 @@ from megarl.types import UserError
 KILL_SECONDS = 5  # to wait for a killed engine's end
 END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
 PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts
+CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
 
 class EngineDied(RuntimeError):
@@ -115,8 +120,32 @@ def start_worker(
     config: Config, index: int, life: int, log_path: Path, connected: socket.socket, nodes: int = 1
 ) -> subprocess.Popen[bytes]:
     """Start the process of an engine, connected by this socket. It lives as long as the thread that starts it."""
-    variables = engine_environment(config, index // nodes) | {PROCESS: f"engine {index}.{life}"}
+    places = nodes // config.rollout.nodes_per_engine
+    variables = engine_environment(config, index // places) | {PROCESS: f"engine {index}.{life}"}
+    if nodes > 1 and torch.cuda.is_available():
+        variables |= local_caches()
     return start_child("megarl.rollout.engines.worker", connected=connected, log=log_path, variables=variables)
+
+
+def check_node_count(config: Config, nodes: int) -> None:
+    """Raises UserError if engines can't be laid over this many nodes."""
+    if nodes % (each := config.rollout.nodes_per_engine):
+        raise UserError(
+            f"rollout.nodes_per_engine={each} does not divide the {nodes} node(s) of this run; change it, or use "
+            "rollout.placement=ray"
+        )
+
+
+def local_caches() -> dict[str, str]:
+    """Return the variables that keep compiled kernels on this node, unless the user has set them. By default they go
+    to the home folder, which all nodes of a cluster would compile into at once."""
+    folder = Path(tempfile.gettempdir()) / f"megarl-kernels-{os.getuid()}"
+    with suppress(OSError):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        found = folder.lstat()
+        if stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o022:  # it holds code
+            return {name: str(folder / part) for name, part in CACHES.items() if name not in os.environ}
+    return {}
 
 
 def engine_environment(config: Config, index: int) -> dict[str, str]:
@@ -125,13 +154,13 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_LOGGING_COLOR": "0",
-        "VLLM_HOST_IP": LOOPBACK,  # an engine stays on one node, however many the run has
-        **loopback_interfaces(),
+        "VLLM_HOST_IP": LOOPBACK,  # a multi-node engine replaces it when it starts
+        **(loopback_interfaces() if config.rollout.nodes_per_engine == 1 else {}),
         "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     }
     if torch.cuda.is_available():
-        size, gpus = config.rollout.tensor_parallel_size, engine_gpus(config, ranks_here())
+        size, gpus = config.rollout.gpus_per_node, engine_gpus(config, ranks_here())
         environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[(index * size + i) % len(gpus)] for i in range(size))
         # FlashInfer's sampler gives no processed log-probs and takes no seeds: it would be loaded and never used.
         environment["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
@@ -153,13 +182,13 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
 def start_waves(config: Config, nodes: int = 1) -> list[list[int]]:
     """Return the engines in waves, in the order of their start. The engines of a wave start side by side.
 
-    vLLM measures a GPU's free memory when it starts, so no two engines of a wave share a GPU. On a CPU, all are in
-    one wave. Engine i belongs to node i % nodes; every node has as many GPUs as this one.
+    vLLM measures a GPU's free memory when it starts, so no two engines of a wave share a GPU. On CPUs and under
+    Ray, all are in one wave. Engine i belongs to node (or node group) i % nodes, which has as many GPUs as this one.
     """
     count = config.rollout.engines
     size = count
-    if torch.cuda.is_available():
-        size = max(1, len(engine_gpus(config, ranks_here())) // config.rollout.tensor_parallel_size) * nodes
+    if torch.cuda.is_available() and config.rollout.placement != "ray":
+        size = max(1, len(engine_gpus(config, ranks_here())) // config.rollout.gpus_per_node) * nodes
     return [list(range(start, min(start + size, count))) for start in range(0, count, size)]
 
 
@@ -182,7 +211,7 @@ def engine_gpus(config: Config, ranks: int | None) -> list[str]:
             "use colocated"
         )
     left = gpus[ranks:]
-    if len(left) < config.rollout.tensor_parallel_size:
+    if len(left) < config.rollout.gpus_per_node:
         raise UserError(
             f"rollout.placement=disaggregated: {ranks} ranks leave {len(left)} of this node's {len(gpus)} GPUs to "
             f"engines of rollout.tensor_parallel_size={config.rollout.tensor_parallel_size}; start fewer ranks, or use "
@@ -192,14 +221,19 @@ def engine_gpus(config: Config, ranks: int | None) -> list[str]:
 
 
 def weights_dtype(config: Config) -> torch.dtype:
-    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products."""
-    bf16 = config.model.precision != "fp32" and (torch.cuda.is_available() or has_bf16_products())
-    return torch.bfloat16 if bf16 else torch.float32
+    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products.
+    This machine says nothing about the nodes of a Ray cluster."""
+    has_bf16 = config.rollout.placement == "ray" or torch.cuda.is_available() or has_bf16_products()
+    return torch.bfloat16 if has_bf16 and config.model.precision != "fp32" else torch.float32
 
 
-def engine_options(config: Config) -> dict[str, Any]:
-    """Return the arguments of vllm.LLM. Weights start as dummies: the learner's first update brings the real ones."""
-    on_gpu, model = torch.cuda.is_available(), Path(config.model.path)
+def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]:
+    """Return the arguments of vllm.LLM. Weights start as dummies: the learner's first update brings the real ones.
+
+    `on_gpu`: whether the engines have GPUs; None: if this machine has.
+    """
+    on_gpu = torch.cuda.is_available() if on_gpu is None else on_gpu
+    rollout, model = config.rollout, Path(config.model.path)
     options: dict[str, Any] = {
         "model": str(model.absolute()),  # an engine may have another working folder
         "load_format": "dummy",
@@ -218,6 +252,17 @@ def engine_options(config: Config) -> dict[str, Any]:
         "disable_log_stats": True,
         "hf_overrides": config_corrections(model) if (model / "config.json").is_file() else {},
     }
+    if rollout.expert_parallel:
+        options["enable_expert_parallel"] = True
+    if rollout.quantization != "none":
+        options["quantization"] = rollout.quantization
+    if rollout.kv_cache_dtype != "auto":
+        options["kv_cache_dtype"] = rollout.kv_cache_dtype
+    if rollout.routing_replay:
+        options["enable_return_routed_experts"] = True
+    if rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None:
+        # vLLM delivers the in-flight token of a preempted request even after a weight sync, as one of the new version.
+        options["async_scheduling"] = False
     if config.run.profile_steps:
         folder = (Path(config.run.dir) / FOLDER).resolve()
         options["profiler_config"] = {
@@ -234,4 +279,22 @@ def engine_options(config: Config) -> dict[str, Any]:
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False
         options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
-    return options
+    return options | rollout.vllm
+
+
+def check_engine_options(config: Config, on_gpu: bool) -> None:
+    """Raises UserError if engines on this hardware can't run as the config says."""
+    rollout = config.rollout
+    if rollout.vllm:
+        check_known(rollout.vllm)
+    if on_gpu:
+        return
+    if setting := rollout.fp8_setting:
+        raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
+    if rollout.routing_replay:
+        raise UserError(
+            "rollout.routing_replay=true: vLLM captures routes only on GPUs, but the engines run on CPUs; use false, "
+            "or learner.replay_routes"
+        )
+    if rollout.vllm.get("enable_chunked_prefill"):
+        raise UserError("rollout.vllm.enable_chunked_prefill=true fails with seeded requests on CPUs; remove it")

@@ -15,7 +15,16 @@ import torch
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import Engine, EngineDied, Here, Place, engine_options, start_waves
+from megarl.rollout.engines.engine import (
+    Engine,
+    EngineDied,
+    Here,
+    Place,
+    check_engine_options,
+    check_node_count,
+    engine_options,
+    start_waves,
+)
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State, Work
 from megarl.rollout.engines.messages import (
@@ -32,8 +41,11 @@ from megarl.rollout.engines.messages import (
     Submit,
     Wake,
 )
+from megarl.rollout.engines.scheduling import Affinity, RequestQueue, uses_queue
+from megarl.rollout.engines.usage import usage_metrics
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.runtime.phases import get_on
+from megarl.types import Metrics
 
 OnResponse = Callable[[int, Response], object]  # called with the place of a request in the list, and its response
 Receivers = dict[Member, Engine]  # of a command: member -> its process at that time
@@ -41,6 +53,8 @@ START_SECONDS = 1800  # for an engine to load its model, from a disk whose files
 RESTARTS = 3  # of an engine that finishes no response in between
 BACK_OFF_SECONDS = 1.0  # before the first restart, and double before each further one
 POLL_SECONDS = 0.1  # between two looks at whether engines have started
+# Beginnings of the reasons for which a second attempt at the first start would fail too.
+LASTING = ("ValueError", "ValidationError", "TypeError", "NotImplementedError", "not ready within")
 
 
 class RolloutError(RuntimeError):
@@ -69,17 +83,25 @@ class Fleet:
         """`ends`: tokens that end a response, besides those that the model's files name."""
         self.config, self.say = config, say
         self._ends = tuple(ends)
+        self.on_gpu = torch.cuda.is_available()  # whether the engines have GPUs
         if config.rollout.placement == "ray":
             from megarl.rollout.engines.ray import RayNodes
 
-            nodes = RayNodes(config, say)
+            nodes = cluster = RayNodes(config, say)
+            self.on_gpu = cluster.on_gpu
+        else:
+            check_engine_options(config, self.on_gpu)
+        if not nodes:
+            check_node_count(config, 1)
         self._nodes = nodes
         self._places: list[Place] = nodes.places if nodes else [Here(config)]
         self.members = [Member(i, log_dir / f"rollout_{i}.log") for i in range(config.rollout.engines)]
         self.version: int | None = None  # of the weights served; None: none yet, or the last ones were refused
         self.restarts = 0
         self._manifest = manifest
-        self._homeless: list[Work] = []  # requests that no engine can take now
+        queued = uses_queue(config, self.on_gpu)
+        self._queue = RequestQueue(self.members, config.rollout.max_sequences if queued else None)
+        self._is_reproducible = not queued and not config.schedule.max_staleness
         self._numbers = itertools.count()
         self._stale_again: Future[None] = Future()  # done when a restarted engine waits for weights
         self._lives: list[asyncio.Task[None]] = []
@@ -87,7 +109,10 @@ class Fleet:
         self._awake = asyncio.Event()  # cleared while engines sleep: none is restarted, for want of a GPU
         self._awake.set()
         # vLLM measures a GPU's free memory when it starts: two engines that share one must not start together.
-        self._restart: AbstractAsyncContextManager[Any] = asyncio.Lock() if torch.cuda.is_available() else nullcontext()
+        share_gpus = len(start_waves(config, len(self._places))) > 1
+        self._restart: list[AbstractAsyncContextManager[Any]] = [
+            asyncio.Lock() if share_gpus else nullcontext() for _ in self._places
+        ]
 
     # Requests.
 
@@ -99,12 +124,14 @@ class Fleet:
         on_response: OnResponse = lambda place, response: None,
         on: int | None = None,
         first: int = 0,
+        affinity: Affinity | None = None,
     ) -> list[Response]:
         """Return one response per request, in order. `on_response` gets each with its place as it arrives.
 
-        Every `group` requests share a prompt and go to one engine, which processes the prompt once. Which engine
-        depends only on the group's place, counted from `first`, and on which engines serve; `on` names one, used as
-        long as it serves. If no engine serves, the requests wait for the next weights.
+        Every `group` requests share a prompt and go to one engine, which processes the prompt once. Under round robin,
+        which engine depends only on the group's place, counted from `first`, and on which engines serve. `on` names an
+        engine, and `affinity` that of earlier requests; it is used as long as it serves. If no engine serves, the
+        requests wait for the next weights.
         """
         if not self._awake.is_set():
             raise RolloutError("the engines sleep: wake them first")
@@ -113,45 +140,54 @@ class Fleet:
             work = Work(next(self._numbers), request, sampling, loop.create_future())
             work.response.add_done_callback(_telling(on_response, place))
             works.append(work)
-        self._hand_out([works[i : i + group] for i in range(0, len(works), group)], on, first)
+        groups = [works[i : i + group] for i in range(0, len(works), group)]
+        self._hand_out(groups, first, affinity if on is None else Affinity(on))
         try:
             return await asyncio.gather(*(work.response for work in works))
         finally:
             self._give_up([work for work in works if not work.response.done() or work.response.cancelled()])
 
-    def _hand_out(self, groups: list[list[Work]], on: int | None = None, first: int = 0) -> None:
-        """Send each group to an engine. Raises RolloutError if all are dead, and any error in `_broken`."""
+    def take_metrics(self) -> Metrics:
+        """Return engines/* of the time since the last call."""
+        usages = [member.usage for member in self.members]
+        for member in self.members:
+            member.usage = member.usage.continued()
+        return usage_metrics(usages)
+
+    def _hand_out(self, groups: list[list[Work]], first: int = 0, affinity: Affinity | None = None) -> None:
+        """Queue groups for the engines. Raises RolloutError if all are dead, and any error in `_broken`."""
         if self._broken:
             raise self._broken
-        serving = [m for m in self.members if m.state is State.HEALTHY]
-        serving = serving or [m for m in self.members if m.state is State.SUSPECT]
-        if on is not None:
-            serving = [m for m in serving if m.index == on] or serving
-        shares: dict[int, list[Work]] = {}
-        for i, group in enumerate(groups, first):
-            if serving:
-                shares.setdefault(serving[i % len(serving)].index, []).extend(group)
-            else:
-                self._homeless += group
-        if self._homeless and self._all_dead:
+        if (groups or self._queue) and self._all_dead:
             raise self._why_all_dead()
-        for index, works in shares.items():
-            member = self.members[index]
+        self._queue.put(groups, first, affinity)
+        self._dispatch()
+
+    def _dispatch(self) -> None:
+        """Send the engines what they can take from the queue."""
+        if not self._queue:
+            return
+        for member, works in self._queue.take().items():
             assert member.engine
             if not member.owes:
                 member.heard = time.monotonic()
             member.work |= {work.number: work for work in works}
+            # Between an episode's turns an engine may be idle: its prefix cache is kept until another step begins.
+            due, plays = works[0].request.due, bool(self.config.environment.name)
+            fresh, member.last_due = self._is_reproducible and not (plays and due == member.last_due), due
             for sampling, alike in itertools.groupby(works, key=lambda work: work.sampling):
-                member.engine.send(Submit([(work.number, work.request) for work in alike], sampling))
+                member.engine.send(Submit([(work.number, work.request) for work in alike], sampling, fresh))
 
     def _give_up(self, works: list[Work]) -> None:
-        numbers = {work.number for work in works}
-        self._homeless = [work for work in self._homeless if work.number not in numbers]
+        if not (numbers := {work.number for work in works}):
+            return
+        self._queue.remove(numbers)
         for member in self.members:
             if member.engine and (given := numbers & member.work.keys()):
                 for number in given:
                     del member.work[number]
                 member.engine.send(Abort(sorted(given)))
+        self._dispatch()
 
     # Weights.
 
@@ -184,9 +220,15 @@ class Fleet:
         return done.seconds
 
     async def _sleep(self) -> None:
-        """Put the engines to sleep. Wait first for those that are being restarted."""
+        """Put the engines to sleep. An engine that is being restarted needs the GPU that the learner is about to take.
+        Its restart is put off to the next rollout; if that is too short as well, the learner waits for it."""
         self._awake.clear()
-        while any(member.begins for member in self.members):
+        while starting := [member for member in self.members if member.begins]:
+            for member in starting:
+                if self.on_gpu and member.engine and member.lives > 1 and not member.postponed:
+                    self.say(f"rollout engine {member.index} is still starting; it restarts with the next rollout")
+                    member.postponed, member.deaths = True, member.deaths - 1
+                    member.engine.kill()
             await asyncio.sleep(POLL_SECONDS)
         await self._tell_all(self._receivers(), Sleep())
 
@@ -206,8 +248,7 @@ class Fleet:
                 member.witnesses = witnessed
                 member.verified = member.lives if witnessed else member.verified
                 member.state = State.HEALTHY if member.state is State.STALE else member.state
-        homeless, self._homeless = self._homeless, []
-        self._hand_out(_groups(homeless))
+        self._hand_out([])
 
     # Lives of engines.
 
@@ -226,10 +267,14 @@ class Fleet:
             life.add_done_callback(self._fail)
 
     async def _first(self, member: Member) -> None:
-        try:
-            await self._begin(member)
-        except EngineDied as died:
-            raise RolloutError(member.of(died)) from None
+        """Start an engine, in two attempts: vLLM picks ports before it binds them, and kernel builds can collide."""
+        for is_last in (False, True):
+            try:
+                return await self._begin(member)
+            except EngineDied as died:
+                if is_last or str(died).startswith(LASTING):
+                    raise RolloutError(member.of(died)) from None
+                self.say(f"{member.of(died)}; trying once more")
 
     async def _begin(self, member: Member) -> None:
         """Start a process and load the model in it. Raises EngineDied."""
@@ -237,7 +282,7 @@ class Fleet:
         place = self._places[member.index % len(self._places)]
         try:
             engine = member.engine = await place.start(member.index, member.lives, member.log_path)
-            engine.send(Start(engine_options(self.config), self._ends, self._manifest))
+            engine.send(Start(self._options(member), self._ends, self._manifest))
             reply = await asyncio.wait_for(engine.receive(), START_SECONDS)
             assert isinstance(reply, Done), f"{reply} before the engine has started"
         except (EngineDied, TimeoutError) as died:
@@ -247,7 +292,16 @@ class Fleet:
             raise EngineDied(str(died) or f"not ready within {START_SECONDS} s") from None
         finally:
             member.begins = False
-        member.state = State.STALE
+        member.state, member.postponed = State.STALE, False
+
+    def _options(self, member: Member) -> dict[str, Any]:
+        """Return the arguments of vllm.LLM for an engine's next process."""
+        options = engine_options(self.config, self.on_gpu)
+        beside_learner = self.config.rollout.placement == "colocated" and not self.config.engines_sleep
+        if self.on_gpu and beside_learner and member.usage.cache_bytes:
+            # vLLM would size the cache by profiling the GPU's free memory, which the learner changes meanwhile.
+            options.setdefault("kv_cache_memory_bytes", member.usage.cache_bytes)
+        return options
 
     async def _live(self, member: Member) -> None:
         """Take in an engine's messages; when it dies, start another."""
@@ -265,9 +319,9 @@ class Fleet:
                     self._end(member, cause)
                     return
                 await asyncio.sleep(BACK_OFF_SECONDS * 2 ** (member.deaths - 1))
-                await self._awake.wait()
                 try:
-                    async with self._restart:
+                    async with self._restart[member.index % len(self._places)]:
+                        await self._awake.wait()
                         await self._begin(member)
                 except EngineDied as died:
                     cause = str(died)
@@ -285,23 +339,26 @@ class Fleet:
                 assert member.reply, "an answer to no question"
                 member.reply.set_result(message)
                 member.reply = None
-            case Finished(responses, busy):
+            case Finished(responses, busy, usage):
                 member.busy, member.deaths = member.busy_before + busy, 0
+                member.usage.add(usage)
                 for number, response in responses:
                     if (work := member.work.pop(number, None)) and not work.response.done():
                         work.response.set_result(response)
             case Refused(number, reason):
                 if (work := member.work.pop(number, None)) and not work.response.done():
                     work.response.set_exception(RolloutError(member.of(reason)))
-            case Progress(tokens, busy):
+            case Progress(tokens, busy, usage):
                 member.tokens, member.busy = tokens, member.busy_before + busy
+                member.usage.add(usage)
+        self._dispatch()
 
     def _bury(self, member: Member, cause: str) -> None:
         """Clean up after a dead engine: its unfinished requests go to the others, or wait."""
         assert member.engine
         member.engine.kill()
         member.engine, member.state, member.busy_before = None, State.STARTING, member.busy
-        member.witnesses = False
+        member.witnesses = member.usage.is_full = False
         owed, member.work = list(member.work.values()), {}
         member.last_words = member.of(cause)
         if member.reply:
@@ -317,8 +374,9 @@ class Fleet:
         member.last_words = member.of(cause)
         self.say(f"rollout engine {member.index} died {member.deaths} times without finishing a response: given up")
         if self._all_dead:
-            for work in self._homeless:
-                work.response.set_exception(self._why_all_dead())
+            for work in self._queue.works:
+                if not work.response.done():
+                    work.response.set_exception(self._why_all_dead())
 
     @property
     def _all_dead(self) -> bool:
@@ -333,7 +391,7 @@ class Fleet:
             self._broken = error
             works = [work for member in self.members for work in member.work.values()]
             owed: list[asyncio.Future[Any]] = [
-                *(work.response for work in [*works, *self._homeless]),
+                *(work.response for work in [*works, *self._queue.works]),
                 *(m.reply for m in self.members if m.reply),
             ]
             for future in owed:

@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
 from megarl.rollout.engines.background import Background
-from megarl.rollout.engines.connection import Door, Invitation
-from megarl.rollout.engines.engine import KILL_SECONDS, EngineDied, Here, Place, StreamEngine, start_worker
+from megarl.rollout.engines.connection import Door, Invitation, limit_delivery
+from megarl.rollout.engines.engine import (
+    KILL_SECONDS,
+    EngineDied,
+    Here,
+    Place,
+    StreamEngine,
+    check_node_count,
+    start_worker,
+)
 from megarl.rollout.engines.messages import Ended, Kill, Launch, LoadBucket
+from megarl.rollout.engines.multi_node import NodeGroup
 from megarl.rollout.weight_sync.transfer import content
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, kill_tree
@@ -47,7 +57,9 @@ class Host:
         self._background.close()
 
     async def _join(self) -> Stream:
-        return await Stream.open(await self._invitation.accept(self._node))
+        connected = await self._invitation.accept(self._node)
+        limit_delivery(connected)
+        return await Stream.open(connected)
 
     async def _serve(self) -> None:
         try:
@@ -112,6 +124,10 @@ class Node:
         self._door, self._node, self._numbers = door, node, numbers
         self._host: Stream | None = None
         self._ends: dict[int, asyncio.Future[str]] = {}  # number of a launched process -> how it ended
+        self._streams: dict[int, Stream] = {}  # and its connection
+        self._replacing = asyncio.Lock()
+        self.start_host: Callable[[], Awaitable[None]] | None = None  # replaces a lost host; raises EngineDied
+        self.address = self.own_address = ""  # of this node and of rank 0's, on the host's connection
 
     async def meet(self) -> None:
         """Wait for the node's host to connect. Raises EngineDied if it doesn't."""
@@ -119,10 +135,20 @@ class Node:
             connected = await asyncio.wait_for(self._door.expect(self._node), JOIN_SECONDS)
         except TimeoutError:
             raise EngineDied(f"node {self._node} has not connected within {JOIN_SECONDS:.0f} s") from None
+        limit_delivery(connected)
+        ends = (connected.getpeername(), connected.getsockname())
+        self.address, self.own_address = (end[0].removeprefix("::ffff:") for end in ends)
         self._host = await Stream.open(connected)
         self._hearing = asyncio.create_task(self._hear(self._host))
 
     async def start(self, index: int, life: int, log_path: Path) -> RemoteEngine:
+        async with self._replacing:
+            if not self._host and self.start_host:
+                meeting = asyncio.create_task(self.meet())
+                try:
+                    await asyncio.gather(meeting, self.start_host())
+                finally:
+                    meeting.cancel()
         if not self._host:
             raise EngineDied(self._lost)
         number = next(self._numbers)
@@ -134,7 +160,8 @@ class Node:
             arrival.cancel()
             self._kill(number)
             raise EngineDied(end.result() if end.done() else f"it has not connected within {JOIN_SECONDS:.0f} s")
-        return RemoteEngine(await Stream.open(arrival.result()), self._node, end, lambda: self._kill(number))
+        stream = self._streams[number] = await Stream.open(arrival.result())
+        return RemoteEngine(stream, self._node, end, lambda: self._kill(number))
 
     def close(self) -> None:
         if self._host:
@@ -154,23 +181,35 @@ class Node:
                 while True:
                     ended = await host.receive()
                     self._ends.pop(ended.number).set_result(ended.how)
+                    self._streams.pop(ended.number, None)
         finally:  # whatever the cause, the host will report nothing more about its processes
             self._host = None
             host.close()  # the node waits for it at the end of a run
             for end in self._ends.values():
                 end.set_result(self._lost)
             self._ends.clear()
+            while self._streams:  # an engine's own connection may never notice that its node is gone
+                self._streams.popitem()[1].close()
 
 
 class Nodes:
-    """The nodes that run engines: this one, if `here`, and others, which connect through a door. Engine i belongs to
-    place i % count."""
+    """The nodes that run engines: this one, if `here`, and others, which connect through a door.
+
+    A place is a node, or rollout.nodes_per_engine consecutive ones. Engine i belongs to place i % places.
+    """
 
     def __init__(self, config: Config, count: int, say: Callable[[str], object], here: bool = True) -> None:
+        each = config.rollout.nodes_per_engine
+        check_node_count(config, count)
         self._door = Door(say)
         numbers = itertools.count(count)  # of engines' connections; that of a host has its node's number
         self._others = [Node(self._door, node, numbers) for node in range(int(here), count)]
-        self.places: list[Place] = [*([Here(config, count)] if here else []), *self._others]
+        nodes: list[Place] = [*([Here(config, count)] if here else []), *self._others]
+        self.places = nodes
+        if each > 1:
+            spans = [slice(first, first + each) for first in range(0, count, each)]
+            self.places = [NodeGroup(nodes[span], partial(self._addresses, span)) for span in spans]
+        self._here = here
 
     @property
     def invitation(self) -> Invitation:
@@ -187,3 +226,8 @@ class Nodes:
         for node in self._others:
             node.close()
         self._door.close()
+
+    def _addresses(self, nodes: slice) -> list[str]:
+        """Return the addresses at which these nodes reach each other."""
+        own = [self._others[0].own_address] if self._here else []
+        return [*own, *(node.address for node in self._others)][nodes]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from megarl.rollout.engines.engine import Engine
 from megarl.rollout.engines.messages import Done, Request, Response, Sampling
+from megarl.rollout.engines.usage import Usage
 
 
 class State(StrEnum):
@@ -48,6 +49,9 @@ class Member:
     tokens: int = 0  # of its unfinished responses, when it last reported
     busy: float = 0.0  # seconds of generation, in all of its processes
     busy_before: float = 0.0  # the part of `busy` from processes that died
+    usage: Usage = field(default_factory=Usage)  # since the metrics were last taken
+    last_due: int | None = None  # of the last requests that it got
+    postponed: bool = False  # whether its restart has been put off to the next rollout once already
     lives: int = 0  # processes started so far
     deaths: int = 0  # since it last finished a response
     last_words: str = ""  # error of its last process that died
@@ -55,6 +59,11 @@ class Member:
     @property
     def owes(self) -> bool:
         return bool(self.work) or self.reply is not None
+
+    @property
+    def is_out_of_cache(self) -> bool:
+        """Whether more requests would only wait for room in its KV cache."""
+        return bool(self.work) and self.usage.is_full
 
     def of(self, what: object) -> str:
         """Return a message that says which engine it is about, what happened, and where the log is."""

@@ -2,19 +2,21 @@
 
 The engine gets Start, StartUpdate, LoadBucket, FinishUpdate, VerifyWeights, Sleep, Wake and Profile, and answers each
 with a Done before the next is sent. Submit and Abort can be sent at any time and have no answer of their own. The
-engine sends Done, Refused, Finished and Progress, and a final Broken if it can't go on.
+engine sends Done, Refused, Finished and Progress, and a final Broken if it can't go on. The leader of a multi-node
+engine gets FindPort before Start; its followers get only Start.
 
 The host of another node gets Launch and Kill, and sends Ended.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from megarl.models.weights import Manifest
+from megarl.rollout.engines.usage import Usage
 
 FIRST = -1  # the `due` of requests that start before those of any training step
 
@@ -37,6 +39,7 @@ class Request:
     prompt_ids: list[int]
     seed: int
     due: int = FIRST
+    routes_from: int = 0  # with routing replay: the first token of the prompt whose routes are wanted
 
 
 @dataclass(frozen=True)
@@ -50,6 +53,9 @@ class Response:
     sampled: np.ndarray | None = None  # bool[R], whether the policy sampled the token; None: all
     score: float | None = None  # from the environment; None: the verifier decides
     failure: str | None = None  # why the environment failed, if it did
+    # u8 or u16[N, layers, experts a token], with routing replay: the experts of the N tokens from `routes_from` on that
+    # the engine has run, which excludes the last one
+    routes: np.ndarray | None = None
 
     @property
     def truncated(self) -> bool:
@@ -73,6 +79,12 @@ class Start:
     options: dict[str, Any]
     ends: tuple[int, ...]  # tokens that end a response, besides the model's own
     manifest: Manifest  # the tensors that every update will bring
+    address: str | None = None  # at which the other nodes of a multi-node engine reach this one
+
+
+@dataclass(frozen=True)
+class FindPort:
+    """Answer with the number of a free TCP port, for the rendezvous of a multi-node engine."""
 
 
 @dataclass(frozen=True)
@@ -136,6 +148,7 @@ class Submit:
 
     requests: list[tuple[int, Request]]
     sampling: Sampling
+    fresh: bool = True  # if idle, empty the prefix cache first: then results don't depend on earlier requests
 
 
 @dataclass(frozen=True)
@@ -167,6 +180,7 @@ class Finished:
 
     responses: list[tuple[int, Response]]
     busy: float  # seconds of generation so far
+    usage: Usage = field(default_factory=Usage)  # since the last Finished or Progress
 
 
 @dataclass(frozen=True)
@@ -175,6 +189,7 @@ class Progress:
 
     tokens: int  # of all unfinished responses
     busy: float
+    usage: Usage = field(default_factory=Usage)
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,12 @@ import asyncio
 import logging
 import os
 import re
+import signal
 import socket
+import threading
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import ray
@@ -19,7 +22,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
 from megarl.rollout.engines.connection import Invitation
-from megarl.rollout.engines.engine import EngineDied
+from megarl.rollout.engines.engine import EngineDied, check_engine_options
 from megarl.rollout.engines.hosts import JOIN_SECONDS, Host, Nodes
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
@@ -34,18 +37,20 @@ class _Host:
     def __init__(self, config: Config, invitation: Invitation, node: int, nodes: int) -> None:
         self._host = Host(config, invitation, node, nodes)
 
-    def is_up(self) -> None:
-        """Do nothing; Ray raises the error here if the host could not be started."""
+    def address(self) -> str:
+        """Return the node's address in the cluster. Ray raises the error here if the host could not be started."""
+        return get_node_ip_address()
 
 
 class RayNodes(Nodes):
-    """The nodes of the Ray cluster that RAY_ADDRESS names, or of this machine's. Each has a host, which is an actor."""
+    """The nodes of the Ray cluster that RAY_ADDRESS names, or of this machine's. Each has a host, which is an actor.
+    A lost host is replaced, on another node if Ray moves its bundle there."""
 
     def __init__(self, config: Config, say: Callable[[str], object]) -> None:
         try:
             if named := re.fullmatch(r"(.+):(\d+)", os.environ.get("RAY_ADDRESS", "")):
                 socket.create_connection((named[1], int(named[2])), REACH_SECONDS).close()  # ray would try for minutes
-            ray.init("auto", runtime_env={"env_vars": python_path()}, log_to_driver=False, logging_level=logging.ERROR)
+            connect()
         except (OSError, RuntimeError, ValueError) as error:
             raise UserError(
                 f"rollout.placement=ray finds no Ray cluster ({str(error).splitlines()[0]}); start one with "
@@ -54,10 +59,16 @@ class RayNodes(Nodes):
             ) from None
         nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
         check_own_gpus(nodes[ray.get_runtime_context().get_node_id()].get("GPU", 0))
+        self.on_gpu = needs_gpus(list(nodes.values()))
+        check_engine_options(config, self.on_gpu)
         count, self._share = shares(config, list(nodes.values()))
         super().__init__(config, count, say, here=False)
         self._config, self._count = config, count
         self._group = placement_group([self._share] * count, strategy="STRICT_SPREAD")
+        self._actors: dict[int, Any] = {}
+        self._node_addresses = [""] * count
+        for index, node in enumerate(self._others):
+            node.start_host = partial(self._start_host, index)
 
     @property
     def invitation(self) -> Invitation:
@@ -65,29 +76,50 @@ class RayNodes(Nodes):
         return replace(own, addresses=[*own.addresses, get_node_ip_address()])
 
     async def meet(self) -> None:
-        await asyncio.gather(super().meet(), asyncio.to_thread(self._start_hosts))
+        await asyncio.gather(super().meet(), *map(self._start_host, range(self._count)))
 
     def close(self) -> None:
         super().close()
         remove_placement_group(self._group)  # also ends the actors in it
         ray.shutdown()
 
-    def _start_hosts(self) -> None:
-        if not self._group.wait(JOIN_SECONDS):
-            raise EngineDied(f"the Ray cluster has not had {self._share} free on {self._count} nodes for a while")
+    def _addresses(self, nodes: slice) -> list[str]:
+        return self._node_addresses[nodes]  # a host on rank 0's machine may have connected through loopback
+
+    async def _start_host(self, node: int) -> None:
+        """Start the host of a bundle, in place of any earlier one. Raises EngineDied."""
+        if node in self._actors:
+            ray.kill(self._actors[node])
         actor: Any = ray.remote(_Host)
-        self._hosts = [
-            actor.options(
-                num_cpus=self._share["CPU"],
-                num_gpus=self._share.get("GPU", 0),
-                scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=node),
-            ).remote(self._config, self.invitation, node, self._count)
-            for node in range(self._count)
-        ]
+        self._actors[node] = actor.options(
+            num_cpus=self._share["CPU"],
+            num_gpus=self._share.get("GPU", 0),
+            scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=node),
+        ).remote(self._config, self.invitation, node, self._count)
+        seconds = JOIN_SECONDS - REACH_SECONDS  # ends before the wait for the host's connection, which says less
         try:
-            ray.get([host.is_up.remote() for host in self._hosts])
+            self._node_addresses[node] = await asyncio.wait_for(self._actors[node].address.remote(), seconds)
+        except TimeoutError:
+            raise EngineDied(
+                f"the Ray cluster has not had {self._share} free on {self._count} nodes within {seconds:.0f} s"
+            ) from None
         except RayError as error:
             raise EngineDied(str(error).strip().splitlines()[-1]) from None
+
+
+def connect() -> None:
+    """Connect to the cluster, and keep this process's SIGTERM handler: Ray's own would exit without a checkpoint."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        ray.init("auto", runtime_env={"env_vars": python_path()}, log_to_driver=False, logging_level=logging.ERROR)
+    finally:
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, handler)
+
+
+def needs_gpus(nodes: list[Resources]) -> bool:
+    """Whether engines run on GPUs: if the cluster has any, or this machine, whose learner CPUs couldn't feed."""
+    return torch.cuda.is_available() or any(node.get("GPU") for node in nodes)
 
 
 def check_own_gpus(offered: float) -> None:
@@ -101,13 +133,16 @@ def check_own_gpus(offered: float) -> None:
 
 
 def shares(config: Config, nodes: list[Resources]) -> tuple[int, Resources]:
-    """Return how many nodes to use (as many as there are engines, if possible), and what each must have."""
-    engines, size = config.rollout.engines, config.rollout.tensor_parallel_size
-    for count in range(min(engines, len(nodes)), 0, -1):
-        most = float(-(-engines // count))
-        share = {"CPU": most} | ({"GPU": most * size} if torch.cuda.is_available() else {})
-        if sum(all(node.get(name, 0) >= share[name] for name in share) for node in nodes) >= count:
-            return count, share
-    needed = "a CPU" + (f" and {size} GPUs" if torch.cuda.is_available() else "")
+    """Return how many nodes to use (as many as the engines can, if possible), and what each must have."""
+    rollout, on_gpu = config.rollout, needs_gpus(nodes)
+    each, size = rollout.nodes_per_engine, rollout.gpus_per_node
+    for places in range(min(rollout.engines, len(nodes) // each), 0, -1):
+        most = float(-(-rollout.engines // places))
+        share = {"CPU": most} | ({"GPU": most * size} if on_gpu else {})
+        if sum(all(node.get(name, 0) >= share[name] for name in share) for node in nodes) >= places * each:
+            return places * each, share
+    needed = "a CPU" + (f" and {size} GPUs" if on_gpu else "") + (f" on each of {each} nodes" if each > 1 else "")
     has = [{name: node.get(name, 0) for name in ("CPU", "GPU")} for node in nodes]
-    raise UserError(f"rollout.engines={engines}: each needs {needed} of the Ray cluster, whose nodes have {has}")
+    raise UserError(
+        f"rollout.engines={rollout.engines}: each needs {needed} of the Ray cluster, whose nodes have {has}"
+    )

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -19,12 +21,15 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
+import psutil
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.messages import (
+    FIRST,
     Abort,
     Broken,
     Done,
+    FindPort,
     Finished,
     FinishUpdate,
     LoadBucket,
@@ -41,12 +46,14 @@ from megarl.rollout.engines.messages import (
     VerifyWeights,
     Wake,
 )
+from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SharedMemory, WeightTransferError, land, register
 from megarl.runtime.memory import give_back
 from megarl.runtime.phases import phase
 from megarl.runtime.rank import end_with_parent
 
 PROGRESS_SECONDS = 1.0
+FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
 Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
 
 
@@ -54,10 +61,15 @@ class Engine:
     """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
 
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
-        from vllm import LLM
+        from vllm import LLM, EngineArgs
 
         register()
+        EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
         self.llm = LLM(**options)
+        self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
+        self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
+        self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
+        self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
         self.llm.init_weight_transfer_engine({"init_info": asdict(manifest)})
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
@@ -80,6 +92,7 @@ class Engine:
     def start_update(self) -> None:
         assert self.update
         self.version = None
+        self.settle()
         self.llm.collective_rpc("expect_update", args=(self.update.update, self.update.witnessed))
         self.llm.start_weight_update()
 
@@ -89,6 +102,19 @@ class Engine:
     def finish_update(self, update: int, buckets: int, version: int) -> None:
         self._take({"update": update, "buckets": buckets})
         self.llm.finish_weight_update()
+        self._switch_to(version)
+
+    def settle(self) -> None:
+        """Finish the batch that vLLM's async scheduling runs ahead, before weights or caches change under it.
+
+        Responses in progress are never interrupted under async scheduling, so that batch has finished ones only.
+        """
+        while self._core.batch_queue and not self._running:
+            self.llm.llm_engine.step()
+
+    def _switch_to(self, version: int) -> None:
+        """Serve the weights that have just arrived."""
+        self._interruptions.update(request.request_id for request in self._core.scheduler.running)
         # Recompute running responses; else their next tokens would come from keys and values of the old weights.
         self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
         for number, changes in self._running.items():
@@ -116,6 +142,7 @@ class Engine:
         if self._running or self._waiting:
             raise RuntimeError("it can't sleep: responses are being generated")
         if not self._asleep:
+            self.settle()
             self.llm.sleep(level=1)
             self._asleep = {"weights", "kv_cache"}
 
@@ -130,9 +157,9 @@ class Engine:
         else:
             self.llm.stop_profile()
 
-    def submit(self, requests: list[tuple[int, Request]], sampling: Sampling) -> None:
-        if not self._running and not self._waiting and self.version is not None:
-            # With an empty cache, a batch's results don't depend on what was generated before it.
+    def submit(self, requests: list[tuple[int, Request]], sampling: Sampling, fresh: bool = True) -> None:
+        if fresh and not self._running and not self._waiting and self.version is not None:
+            self.settle()
             self.llm.reset_prefix_cache()
         for number, request in requests:
             heappush(self._waiting, (request.due, number, request, sampling))
@@ -142,6 +169,7 @@ class Engine:
         self.llm.llm_engine.abort_request([str(number) for number in running])
         for number in running:
             del self._running[number]
+            del self._interruptions[self._scheduled.pop(number)[0].request_id]
         self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
 
     def begin(self) -> list[Refused]:
@@ -161,7 +189,18 @@ class Engine:
             outputs: list[Any] = [output for output in self.llm.llm_engine.step() if output.finished]
             finished = [(int(output.request_id), self._response(output)) for output in outputs]
         self.busy += generation.seconds
+        usage, scheduler = self._usage, self._core.scheduler
+        filled = scheduler.kv_cache_manager.usage
+        usage.seconds += generation.seconds
+        usage.filled_seconds += filled * generation.seconds
+        usage.peak = max(usage.peak, filled)
+        usage.is_full = filled >= FULL_CACHE and scheduler.get_request_counts()[1] > 0
         return finished
+
+    def take_usage(self) -> Usage:
+        """Return the usage since the last call."""
+        usage, self._usage = self._usage, self._usage.continued()
+        return usage
 
     def tokens(self) -> int:
         """Return the number of tokens of all responses in progress."""
@@ -186,9 +225,11 @@ class Engine:
             detokenize=bool(sampling.stop),
             skip_special_tokens=not sampling.stop,  # the stop texts may include special tokens
             output_kind=RequestOutputKind.FINAL_ONLY,
+            routed_experts_prompt_start=request.routes_from,
             skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
         )
-        self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
+        internal = self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
+        self._scheduled[number] = self._core.scheduler.requests[internal], request
         assert self.version is not None
         self._running[number] = [(0, self.version)]
 
@@ -211,12 +252,37 @@ class Engine:
         versions = np.empty(count, np.int32)
         for first, version in self._running.pop(int(output.request_id)):
             versions[first:] = version
+        scheduled, request = self._scheduled.pop(int(output.request_id))
+        self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
+        self._usage.prompt_tokens += len(request.prompt_ids)
+        self._usage.cached_tokens += output.num_cached_tokens or 0
         return Response(
             token_ids=np.array(completion.token_ids, dtype=np.int32),
             logprobs=logprobs,
             finish_reason=completion.finish_reason,
             weight_versions=versions,
+            routes=None if request.due == FIRST else completion.routed_experts,  # only training steps replay them
         )
+
+
+def follow(options: dict[str, Any]) -> None:
+    """Run this node's workers of a multi-node engine, which its leader commands. Raises RuntimeError when one ends."""
+    from vllm import EngineArgs
+    from vllm.usage.usage_lib import UsageContext
+    from vllm.v1.executor.multiproc_executor import MultiprocExecutor
+
+    register()
+    config = EngineArgs(**options).create_engine_config(UsageContext.LLM_CLASS, headless=True)
+    MultiprocExecutor(config, monitor_workers=False).start_worker_monitor(inline=True)
+    raise RuntimeError("a vLLM worker has ended")
+
+
+def listen_at(address: str) -> None:
+    """Have vLLM and gloo use this address of the node; by themselves they may pick one that other nodes can't reach."""
+    os.environ["VLLM_HOST_IP"] = address
+    for interface, addresses in psutil.net_if_addrs().items():
+        if any(one.address == address for one in addresses):
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
 
 
 class Worker:
@@ -245,20 +311,24 @@ class Worker:
         if not engine.can_step:
             return
         if finished := engine.step():
-            self._send(Finished(finished, engine.busy))
+            self._send(Finished(finished, engine.busy, engine.take_usage()))
         elif time.monotonic() - self._said > PROGRESS_SECONDS:
-            self._send(Progress(engine.tokens(), engine.busy))
+            self._send(Progress(engine.tokens(), engine.busy, engine.take_usage()))
         if not engine.can_step:
             give_back()
 
     def _handle(self, message: Any) -> None:
+        if isinstance(message, FindPort):
+            with socket.socket() as unused:
+                unused.bind(("", 0))
+                return self._send(unused.getsockname()[1])
         if isinstance(message, Start):
             return self._carry_out(lambda: self._start(message))
         engine = self._engine
         assert engine, "Start comes first"
         match message:
-            case Submit(requests, sampling):
-                engine.submit(requests, sampling)
+            case Submit(requests, sampling, fresh):
+                engine.submit(requests, sampling, fresh)
             case Abort(numbers):
                 engine.abort(set(numbers))
             case StartUpdate():
@@ -281,6 +351,10 @@ class Worker:
                 self._carry_out(lambda: engine.wake(for_weights))
 
     def _start(self, start: Start) -> None:
+        if start.address:
+            listen_at(start.address)
+        if start.options.get("node_rank"):
+            follow(start.options)
         self._engine = Engine(start.options, start.ends, start.manifest)
 
     def _carry_out(self, command: Callable[[], None], trims: bool = True) -> None:

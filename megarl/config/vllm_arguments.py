@@ -1,0 +1,88 @@
+"""rollout.vllm: the user's own arguments for vLLM's engine, and those that megarl owns.
+
+megarl owns the arguments that decide which policy is sampled, where the weights lie and how they are synced. All others
+change speed, memory or rounding, and may be set.
+"""
+
+from __future__ import annotations
+
+import ast
+import difflib
+import importlib.util
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from pydantic import JsonValue
+
+from megarl.types import UserError
+
+VllmArguments = dict[str, bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None]
+WITHOUT_DRAFT_MODEL = ("ngram", "ngram_gpu", "suffix")  # methods of speculative decoding
+# What to do instead -> names of arguments, as shell patterns.
+OWNED = {
+    "use rollout.tensor_parallel_size": "tensor_parallel_size",
+    "use rollout.expert_parallel": "enable_expert_parallel",
+    "use rollout.nodes_per_engine": "nnodes node_rank master_addr master_port",
+    "use rollout.engines": "data_parallel_*",
+    "use rollout.placement": "distributed_executor_backend device_ids",
+    "use rollout.max_sequences": "max_num_seqs",
+    "use rollout.gpu_memory_utilization": "gpu_memory_utilization",
+    "use rollout.enforce_eager": "enforce_eager",
+    "use rollout.quantization": "quantization",
+    "use rollout.kv_cache_dtype": "kv_cache_dtype",
+    "use rollout.routing_replay": "enable_return_routed_experts",
+    "use data.max_prompt_tokens and rollout.max_response_tokens": "max_model_len",
+    "use model.precision": "dtype",
+    "use rollout.vllm.speculative_config": "spec_*",
+    "use run.seed": "seed",
+    "use run.profile_steps": "profiler_config",
+    "the model and its tokenizer come from model.path; remove it": """
+        model model_weights model_impl model_class_overrides hf_config_path hf_overrides hf_token config_format runner
+        convert *revision tokenizer tokenizer_mode skip_tokenizer_init trust_remote_code""",
+    "the engine would sample from another distribution than the learner's; remove it": """
+        logprobs_mode logits_processors *generation_config watermark_config disable_sliding_window
+        kv_sharing_fast_prefill""",
+    "weight sync relies on megarl's value; remove it": """
+        load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
+        pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* enable_lora cpu_offload_* offload_*
+        enable_sleep_mode enable_cumem_allocator""",
+    "KV cache outside the engine would outlive a weight sync; remove it": "kv_transfer_config kv_offloading_*",
+}
+
+
+def check_not_owned(arguments: VllmArguments) -> None:
+    """Raises UserError for an argument that megarl sets itself."""
+    speculation = arguments.get("speculative_config")
+    if speculation and not (isinstance(speculation, dict) and speculation.get("method") in WITHOUT_DRAFT_MODEL):
+        raise UserError(
+            "rollout.vllm.speculative_config: weight sync doesn't load a draft model; use a method without one: "
+            f"{', '.join(WITHOUT_DRAFT_MODEL)}"
+        )
+    for name in arguments:
+        for fix, patterns in OWNED.items():
+            if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+                raise UserError(f"rollout.vllm.{name} can't be set: {fix}")
+
+
+def check_known(names: Iterable[str]) -> None:
+    """Raises UserError for an argument that the installed vLLM doesn't have."""
+    known = engine_arguments()
+    for name in names:
+        if known and name not in known:
+            close = difflib.get_close_matches(name.replace("-", "_").lstrip("_"), known, n=1)
+            fix = f"did you mean {close[0]}?" if close else "see vllm.EngineArgs"
+            raise UserError(f"rollout.vllm.{name} is not an argument of the installed vLLM; {fix}")
+
+
+def engine_arguments() -> list[str]:
+    """Return the fields of vllm.EngineArgs; none without vLLM.
+
+    They are read from its source: importing vLLM takes seconds, and sets variables that the ranks would inherit.
+    """
+    spec = importlib.util.find_spec("vllm")
+    if spec is None or spec.origin is None:
+        return []
+    module = ast.parse((Path(spec.origin).parent / "engine" / "arg_utils.py").read_text(encoding="utf-8"))
+    (arguments,) = [node for node in module.body if isinstance(node, ast.ClassDef) and node.name == "EngineArgs"]
+    return [ast.unparse(field.target) for field in arguments.body if isinstance(field, ast.AnnAssign)]
