@@ -192,6 +192,11 @@ def start_waves(config: Config, nodes: int = 1) -> list[list[int]]:
     return [list(range(start, min(start + size, count))) for start in range(0, count, size)]
 
 
+def has_gpus() -> bool:
+    """Whether engines on this node run on GPUs."""
+    return torch.cuda.is_available()
+
+
 def ranks_here() -> int | None:
     """Return the number of ranks on this node, or None if the launcher doesn't say it."""
     if here := os.environ.get("LOCAL_WORLD_SIZE"):
@@ -232,7 +237,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
 
     `on_gpu`: whether the engines have GPUs; None: if this machine has.
     """
-    on_gpu = torch.cuda.is_available() if on_gpu is None else on_gpu
+    on_gpu = has_gpus() if on_gpu is None else on_gpu
     rollout, model = config.rollout, Path(config.model.path)
     options: dict[str, Any] = {
         "model": str(model.absolute()),  # an engine may have another working folder

@@ -11,8 +11,6 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from megarl.config import Config
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import (
@@ -23,6 +21,7 @@ from megarl.rollout.engines.engine import (
     check_engine_options,
     check_node_count,
     engine_options,
+    has_gpus,
     start_waves,
 )
 from megarl.rollout.engines.hosts import Nodes
@@ -83,7 +82,7 @@ class Fleet:
         """`ends`: tokens that end a response, besides those that the model's files name."""
         self.config, self.say = config, say
         self._ends = tuple(ends)
-        self.on_gpu = torch.cuda.is_available()  # whether the engines have GPUs
+        self.on_gpu = has_gpus()  # whether the engines have GPUs
         if config.rollout.placement == "ray":
             from megarl.rollout.engines.ray import RayNodes
 
