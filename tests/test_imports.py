@@ -39,12 +39,17 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "rewards": [],
     "data": ["rewards.extraction"],
     "learner": ["algorithms", "data.packing", "data.batching"],
-    "rollout": ["algorithms.credit", "algorithms.recipe", "data.prompts", "data.templates", "rewards"],
+    "rollout": ["algorithms.credit", "algorithms.recipe", "data.chat", "data.prompts", "data.templates", "rewards"],
 }
 ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
     "transformer_engine": ["learner/"],
-    "vllm": ["rollout/engines/worker.py", "rollout/weight_sync/transfer.py", "rollout/weight_sync/vllm_transfer.py"],
+    "vllm": [
+        "rollout/engines/worker.py",
+        "rollout/parser_worker.py",
+        "rollout/weight_sync/transfer.py",
+        "rollout/weight_sync/vllm_transfer.py",
+    ],
     "ray": ["rollout/engines/ray.py"],
     "triton": ["ops/kernels.py"],
     "math_verify": ["rewards/"],

@@ -56,6 +56,7 @@ class Response:
     # u8 or u16[N, layers, experts a token], with routing replay: the experts of the N tokens from `routes_from` on that
     # the engine has run, which excludes the last one
     routes: np.ndarray | None = None
+    context_ids: np.ndarray | None = None  # i32[P + R], of an episode: see Sample.context_ids
 
     @property
     def truncated(self) -> bool:

@@ -71,6 +71,7 @@ class Engine:
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
         self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
         self.llm.init_weight_transfer_engine({"init_info": asdict(manifest)})
+        self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
         self.update: StartUpdate | None = None  # requested and not finished yet
@@ -261,8 +262,16 @@ class Engine:
             logprobs=logprobs,
             finish_reason=completion.finish_reason,
             weight_versions=versions,
-            routes=None if request.due == FIRST else completion.routed_experts,  # only training steps replay them
+            routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
         )
+
+
+def routes_of(request: Request, completion: Any) -> np.ndarray:
+    """Return the experts of each token that the engine has run. Raises RuntimeError if they don't match the tokens."""
+    routes, tokens = completion.routed_experts, len(request.prompt_ids) + len(completion.token_ids) - 1
+    if (found := 0 if routes is None else len(routes)) != tokens - request.routes_from:
+        raise RuntimeError(f"vLLM returned the routed experts of {found} tokens, not {tokens - request.routes_from}")
+    return routes
 
 
 def follow(options: dict[str, Any]) -> None:
