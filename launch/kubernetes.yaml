@@ -1,4 +1,4 @@
-# megarl on two nodes of a Kubernetes cluster that has JobSet; docs/kubernetes.md says what to change.
+# megarl on two nodes of a Kubernetes cluster that has JobSet; docs/cluster.md says what to change.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

@@ -23,179 +23,177 @@ class Fault(NamedTuple):
 
 FAULTS = [
     Fault(
-        "a rank is killed or fails",
-        "the others end within seconds, and the first cause is said",
+        "a rank dies",
+        "the others exit within seconds, and the first cause is reported",
         "tests/e2e/test_ends.py::test_a_rank_that_dies_or_fails_ends_the_others_and_is_named",
     ),
     Fault(
-        "a rank stands still",
-        "the run ends after `run.stall_minutes`, names it, and leaves the stacks of the others",
+        "a rank hangs",
+        "the run ends after `run.stall_minutes`, with stack traces",
         "tests/runtime/test_watchdog.py::test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks",
     ),
     Fault(
-        "the command that started a run is killed",
-        "nothing of it is left: no rank, engine or grader",
+        "the launcher is killed",
+        "no rank, engine or grader survives",
         "tests/e2e/test_ends.py::test_nothing_outlives_the_command_that_started_it",
     ),
     Fault(
-        "the terminal of a run under nohup is closed",
-        "it goes on",
+        "the terminal closes under nohup",
+        "the run continues",
         "tests/e2e/test_ends.py::test_nothing_outlives_the_command_that_started_it",
     ),
     Fault(
-        "a run is killed in mid-step",
-        "`--resume` ends with the metrics and weights of a run left alone, on CPUs bit for bit",
+        "a run is killed mid-step",
+        "resuming matches an uninterrupted run, bit for bit on CPUs",
         "tests/e2e/test_train.py::test_a_killed_run_resumes_to_the_uninterrupted_one",
     ),
     Fault(
-        "a run is killed while it generates",
-        "responses that had arrived aren't generated again",
+        "a run is killed during rollout",
+        "finished responses are reused",
         "tests/rollout/test_journal.py::test_finished_groups_are_there_again_and_the_rest_is_asked_for",
     ),
     Fault(
-        "a run that generates ahead is killed, and an engine too",
-        "no prompt is lost or learned twice",
+        "an asynchronous run and an engine are killed",
+        "no prompt is lost or repeated",
         "tests/e2e/test_asynchronous.py::test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample",
     ),
     Fault(
-        "somebody, or a batch script, wants it to stop",
-        "`touch RUN/STOP`: the step is finished and saved",
+        "`RUN/STOP` appears",
+        "the step is finished and saved",
         "tests/e2e/test_train.py::test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends",
     ),
     Fault(
-        "SIGTERM: preemption or eviction",
-        "saved without waiting for a rollout or an evaluation, and the same metrics and weights in the end",
+        "SIGTERM",
+        "the run saves without waiting for rollout or evaluation",
         "tests/e2e/test_train.py::test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_one",
     ),
     Fault(
-        "a rank is killed under `torchrun --max-restarts`",
-        "one restart, from the last checkpoint",
+        "a rank dies under `torchrun --max-restarts`",
+        "restart from the last checkpoint",
         "tests/launch/test_torchrun.py::test_torchruns_restart_after_a_killed_rank_finishes_the_run",
     ),
     Fault(
-        "one task of a job array reaches its time limit",
-        "it alone is requeued",
+        "an array task times out",
+        "only that task is requeued",
         "tests/launch/test_slurm.py::test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling",
     ),
     Fault(
         "Slurm's time limit",
-        "saved, requeued, and the same weights in the end",
+        "checkpoint and requeue",
         "tests/launch/test_slurm.py::test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_with",
     ),
     Fault(
         "Slurm loses a node",
-        "requeued, and it goes on from the last checkpoint",
+        "requeue from the last checkpoint",
         "tests/launch/test_slurm.py::test_a_job_goes_on_when_a_node_that_it_lost_is_back",
     ),
     Fault(
-        "it goes on under another layout",
-        "the next gradients are those of the old one within 1e-5",
+        "resuming under another layout",
+        "gradients match within 1e-5",
         "tests/learner/test_relayout.py::test_the_next_gradients_are_those_of_the_layout_that_wrote_it",
     ),
     Fault(
-        "a checkpoint isn't complete, or LATEST names none",
-        "the newest complete one counts, with a word",
+        "an incomplete checkpoint, or a bad LATEST",
+        "the latest complete one is used, with a warning",
         "tests/models/test_find_checkpoint.py",
     ),
     Fault(
-        "a run is killed while a checkpoint is written, which it doesn't wait for",
-        "the checkpoint before is in force until every shard is durable",
+        "a run is killed while saving",
+        "the previous checkpoint stays valid",
         "tests/learner/test_checkpoint.py::"
         "test_the_learner_goes_on_while_a_checkpoint_is_written_and_until_then_the_one_before_counts",
     ),
     Fault(
-        "a flipped bit, a short or missing shard",
-        "seen by its hash; the checkpoint before counts, with a word",
+        "a corrupt or missing shard",
+        "its hash fails, and the previous checkpoint is used",
         "tests/learner/test_checkpoint.py::test_a_checkpoint_that_is_not_as_it_was_written_is_passed_over_by_name",
     ),
     Fault(
-        "the disk is full, or nearly",
-        "one line that says so, and the last checkpoint is whole",
+        "a full disk",
+        "the run ends with its last checkpoint intact",
         "tests/learner/test_checkpoint.py::test_what_will_not_fit_the_disk_is_refused_before_it_is_written",
     ),
     Fault(
-        "a file can't be written",
-        "one line with the system's reason, and the last checkpoint is whole",
+        "a write fails",
+        "the run ends with the cause, and its last checkpoint intact",
         "tests/learner/test_checkpoint.py::"
         "test_a_checkpoint_that_the_system_refuses_is_named_and_leaves_the_previous_one_in_force",
     ),
     Fault(
         "two jobs in one run folder",
-        "the second is refused, and the first named; a dead one holds nothing",
+        "the second is refused",
         "tests/run/test_resume.py::test_one_command_at_a_time_is_in_a_folder_and_the_other_is_named",
     ),
     Fault(
-        "a gradient that is no number, on any rank",
-        "nothing moves on any; after `optim.max_refused_updates` in a row the run ends",
+        "a NaN or Inf gradient",
+        "all ranks skip the update, up to `optim.max_refused_updates` in a row",
         "tests/learner/test_layouts.py::"
         "test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothing_on_any_rank",
     ),
     Fault(
-        "a loss, KL, gradient norm or mismatch jumps",
-        "said with its usual range; `run.on_spike` can pass over the update, or end the run by its last checkpoint",
+        "a loss, KL, gradient or mismatch spike",
+        "an alarm; `run.on_spike` can skip the update or stop",
         "tests/monitoring/test_alarms.py::test_an_update_whose_gradient_jumps_moves_nothing_or_ends_the_run_on_all_ranks",
     ),
     Fault(
-        "a rank is much slower than the others",
-        "named with its node, once in a while",
+        "a straggler rank",
+        "an alarm names its node",
         "tests/monitoring/test_alarms.py::test_a_slow_rank_is_named_and_equal_ones_are_not",
     ),
     Fault(
-        "memory leaks",
-        "said once, with how many steps the rest of it lasts",
+        "a memory leak",
+        "an alarm estimates the steps left",
         "tests/monitoring/test_alarms.py::test_memory_that_only_grows_is_said_once_with_how_long_it_lasts",
     ),
     Fault(
-        "an engine dies, is stopped or stands still",
-        "started again with verified weights; its responses are generated again from the same seeds",
+        "an engine dies or hangs",
+        "it restarts with verified weights, and redoes its work",
         "tests/rollout/engines/test_engines.py::test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers",
     ),
     Fault(
-        "no engine can be started any more",
-        "the run ends with each cause, instead of waiting",
+        "no engine can restart",
+        "the run ends with the causes",
         "tests/rollout/engines/test_engines.py::test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes",
     ),
     Fault(
-        "samples of weights that are too old",
-        "refused, by the version of each token",
+        "samples exceed the staleness limit",
+        "they are refused",
         "tests/rollout/test_source.py::test_a_single_token_by_older_weights_or_by_later_ones_is_refused",
     ),
     Fault(
-        "weights arrive damaged",
-        "refused by their checksum; nothing is served until an update is complete",
+        "weights arrive corrupted",
+        "their checksum fails, and they are not served",
         "tests/rollout/engines/test_engines.py::"
         "test_a_corrupted_bucket_is_refused_and_nothing_is_served_until_a_complete_update",
     ),
     Fault(
-        "weights are lost, repeated, late or old",
-        "refused by name",
+        "weights are lost, repeated or out of order",
+        "they are refused",
         "tests/rollout/engines/test_engines.py::test_a_bucket_that_is_lost_or_repeated_or_late_or_old_is_refused_by_name",
     ),
     Fault(
-        "an answer hangs the grader, or eats its memory",
-        "killed at its CPU budget and replaced; no other verdict is lost",
+        "a grader hangs or runs out of memory",
+        "it is replaced, and no other verdict is lost",
         "tests/rewards/test_pool.py",
     ),
     Fault(
         "a port is taken",
-        "one line that names it",
+        "an error names it",
         "tests/launch/test_torchrun.py::test_what_a_second_node_needs_is_refused_in_one_line",
     ),
     Fault(
-        "a mistake in the config, the model or the data",
-        "refused before anything starts, with the key, file or row and the fix",
+        "an invalid config, model or data set",
+        "refused at startup, with the fix",
         "tests/test_cli.py::test_a_mistake_is_refused_before_anything_is_written",
     ),
 ]
 
 
 def table(results: dict[str, str] | None = None) -> str:
-    lines = [f"| fault | promise | test |{' result |' * bool(results)}", f"|---|---|---|{'---|' * bool(results)}"]
-    for fault in FAULTS:
-        file, _, name = fault.test.partition("::")
-        cell = f"[{name or Path(file).name}](../{file})"
-        lines.append(f"| {fault.what} | {fault.promise} | {cell} |" + (f" {results[fault.test]} |" if results else ""))
-    return "\n".join(lines)
+    rows = [["Fault", "Behaviour", *(["Test", "Result"] if results else [])]]
+    rows += [[fault.what, fault.promise, *([fault.test, results[fault.test]] if results else [])] for fault in FAULTS]
+    header, *lines = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([header, "|---" * len(rows[0]) + "|", *lines])
 
 
 def run() -> int:

@@ -1,4 +1,4 @@
-# Half a pass over written solutions: the start of the runs of study.yaml.
+# SFT cold start on demonstrations: the initial policy of study.yaml.
 run:
   dir: runs/word_problems_sft
   steps: 40

@@ -1,4 +1,4 @@
-# How hard the training problems are for the model that begins: those that it always or never solves teach nothing.
+# Measure the pass rate of each training problem under the initial policy, to filter by difficulty.
 run: {dir: runs/difficulty}
 model: {path: runs/word_problems_sft/hf, precision: fp32}
 data:

@@ -1,4 +1,4 @@
-# Three recipes from one start, which sft.yaml makes: does a real model get better by its own answers?
+# Three recipes with two seeds each, from the model of sft.yaml. Steps: docs/results/word_problems/README.md.
 study:
   dir: runs/word_problems
   seeds: [0, 1]
