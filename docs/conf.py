@@ -6,4 +6,3 @@ myst_heading_anchors = 3  # what links may lead to
 highlight_language = "text"
 html_theme = "furo"
 html_title = "megarl"
-exclude_patterns = ["results/study/report.md"]  # output of `megarl study`, offered as a download

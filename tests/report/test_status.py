@@ -95,7 +95,7 @@ def test_what_went_wrong_is_counted(tmp_path):
     (tmp_path / "logs/stalled").mkdir(parents=True)
     *counted, stalled = read_status(tmp_path).alarms
     assert [alarm.split(": ")[1].split(".")[0] for alarm in counted] == ["6", "2", "2"]
-    assert f"{tmp_path}/logs/stalled has the stack traces" in stalled
+    assert f"{tmp_path}/logs/stalled says" in stalled
 
 
 def test_a_run_that_cannot_learn_says_so_and_what_to_try(tmp_path):
