@@ -59,7 +59,7 @@ else
     for ((waited = 0; ; waited += 5)); do # Kubernetes knows a pod's name once it has started
         getent ahosts "$MASTER_ADDR" >/dev/null && break
         ((waited < 300)) || fail "MASTER_ADDR=$MASTER_ADDR is not a host this node can find"
-        ((waited > 0)) || echo "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=$MASTER_ADDR to be a host" >&2
+        ((waited > 0)) || echo "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=$MASTER_ADDR to resolve" >&2
         sleep 5
     done
     if ((NODE_RANK == 0)); then

@@ -14,7 +14,7 @@ MegatronFields = dict[str, bool | int | float | str | list[int] | list[str] | No
 
 
 class LoraConfig(Section):
-    """Low-rank adapters, trained instead of the model: a weight is W + alpha / rank * B A, and only A and B learn."""
+    """LoRA: a weight is W + alpha / rank * B A, and only A and B are trained."""
 
     rank: int = Field(32, ge=1, description="LoRA rank")
     alpha: float = Field(32, gt=0, description="adapters are scaled by alpha / rank")
@@ -30,7 +30,7 @@ class LoraConfig(Section):
 
 
 class LearnerConfig(Section):
-    """How the policy is split over ranks, and a batch into micro-batches."""
+    """Parallelism, micro-batching and memory of the trainer."""
 
     world_size: int | None = Field(
         None, ge=1, description="ranks; null: the launcher's, else one per GPU, else the minimum for the layout"
@@ -92,8 +92,7 @@ class LearnerConfig(Section):
     )
     precision_aware_optimizer: bool = Field(
         False,
-        description="Transformer Engine's Adam keeps only the 16 bits of a master weight that the bf16 weight lacks, "
-        "and accepts bf16 moments",
+        description="smaller master weights, and optional bf16 moments, in Transformer Engine's Adam",
     )
     optimizer_cpu_offload: bool = Field(
         False, description="keep master weights and moments in host memory, and run Adam on the CPU"

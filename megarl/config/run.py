@@ -10,7 +10,7 @@ from megarl.config.section import PathText, Section
 
 
 class RunConfig(Section):
-    """Where the run lives and how long it is."""
+    """The run folder, length, checkpoints and monitoring."""
 
     dir: PathText = Field("runs/default", description="run folder: checkpoints, metrics, samples, logs, config")
     seed: int = Field(0, ge=0, lt=1 << 32, description="seeds the prompt order and every rollout")
