@@ -23,6 +23,7 @@ class Credit:
 
     keep: Tensor  # bool[S], whether the sample is in the loss and its denominator
     advantages: Tensor  # f64[S], 0 where not kept
+    rewards: Tensor | None = None  # f64[S], what the advantages were computed from, penalties included
 
 
 @dataclass

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from megarl._compat.arguments import also_weight_version
+
 Metrics = dict[str, float]  # metric -> value, of one step
 
 
@@ -60,6 +62,7 @@ class Prompt:
     reply: tuple[dict[str, Any], ...] = ()
 
 
+@also_weight_version
 @dataclass
 class Sample:
     """One response of the policy to a prompt. Weight version v is the policy after v training steps."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, overload
 
 import numpy as np
 
+from megarl._compat.arguments import formerly
 from megarl.config import DataConfig
 from megarl.data.loading import ARITHMETIC_SEED as ARITHMETIC_SEED
 from megarl.data.loading import ARITHMETIC_SIZES as ARITHMETIC_SIZES
@@ -200,6 +201,7 @@ def _parts(shares: dict[str, float], counts: Counter[str]) -> tuple[Part, ...]:
     )
 
 
+@formerly(problems="texts")
 def encode_prompts(data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any) -> list[list[int]]:
     """Return the token ids of each prompt, with templates applied."""
     texts = prompt_texts(data, problems, tokenizer)

@@ -46,7 +46,7 @@ def _on_disk(model: Any, place: Path) -> Iterator[None]:
         yield
 
 
-def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool) -> str:
+def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool = False) -> str:
     """Write a Megatron checkpoint, and return a line that says what was written."""
     hf_config = read_hf_config(source)
     arch = architecture(hf_config)
@@ -70,7 +70,12 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
 
 
 def to_hf(
-    source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool, base_model: Path | None = None
+    source: Path,
+    out: Path,
+    precision: Precision | None,
+    mesh: Mesh,
+    certify: bool = False,
+    base_model: Path | None = None,
 ) -> str:
     """Write a Hugging Face folder, and return a line that says what was written. Adapters are merged into their base
     model: `base_model`, or else the run's."""

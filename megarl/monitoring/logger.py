@@ -226,7 +226,7 @@ def in_short(metrics: Metrics) -> str:
     return "  ".join(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)
 
 
-def summary(config: Config, before: Metrics, after: Metrics, samples: float, seconds: float, since: int) -> Table:
+def summary(config: Config, before: Metrics, after: Metrics, samples: float, seconds: float, since: int = 0) -> Table:
     """Return what a run prints last: held-out results before and after, samples, and the time since step `since`."""
     title = Text(f"{config.recipe.name} on {' and '.join(config.data.train_shares)}")  # a file pattern's [ isn't markup
     table = Table(title=title, title_justify="left")

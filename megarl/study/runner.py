@@ -21,7 +21,7 @@ from rich.text import Text
 from megarl.config import dump_config
 from megarl.monitoring.progress import span
 from megarl.preflight import check_run
-from megarl.run.metrics_file import read_metrics
+from megarl.run import metrics_file
 from megarl.run.resume import check_inputs, check_unclaimed
 from megarl.run.stopping import (
     EXIT_SECONDS,
@@ -110,7 +110,7 @@ def read_outcome(row: Row) -> Outcome | None:
 
 def last_step(row: Row) -> int:
     """Return the last step that the row's metrics record; 0 before the first."""
-    return max((int(metrics["step"]) for metrics in read_metrics(row.folder)), default=0)
+    return max((int(metrics["step"]) for metrics in metrics_file.read_metrics(row.folder)), default=0)
 
 
 class Progress:
@@ -229,5 +229,5 @@ def _last_error(log: Path, status: int) -> str:
 def _result(row: Row) -> str:
     """Return the held-out results before and after training, if the row was evaluated."""
     name = f"avg@{row.config.eval.samples_per_prompt}"
-    values = [metrics[f"eval/{name}"] for metrics in read_metrics(row.folder) if f"eval/{name}" in metrics]
+    values = [metrics[f"eval/{name}"] for metrics in metrics_file.read_metrics(row.folder) if f"eval/{name}" in metrics]
     return f"  {name} {values[0]:.3f} -> {values[-1]:.3f}" if values else ""

@@ -1,32 +1,32 @@
-"""Import paths of earlier releases. Each one gives the very module that took its place, on first import."""
+"""Import paths of earlier releases, and what each one gives today."""
 
-import importlib
-import importlib.util
-import sys
-from importlib.machinery import ModuleSpec
-from types import CodeType, ModuleType
-from typing import Any
-
+# Old module -> the module that took its place.
 MOVED = {
     "megarl.alarms": "megarl.monitoring.alarms",
     "megarl.algorithms.contradictions": "megarl.algorithms.validation",
     "megarl.algorithms.own": "megarl.algorithms.custom",
     "megarl.bars": "megarl.monitoring.progress",
     "megarl.by_token": "megarl.monitoring.token_trace",
+    "megarl.config.files": "megarl.config.load",
     "megarl.data.faithful": "megarl.data.prompt_checks",
     "megarl.data.overlap": "megarl.data.decontamination",
     "megarl.data.plan": "megarl.data.batching",
     "megarl.doctor": "megarl.commands.doctor",
     "megarl.estimates": "megarl.monitoring.pass_at_k",
+    "megarl.evaluation": "megarl.run.eval_store",
     "megarl.evaluation_folder": "megarl.run.eval_store",
     "megarl.files": "megarl.runtime.files",
     "megarl.gpu_budget": "megarl.planner.memory",
     "megarl.help": "megarl.commands.help",
     "megarl.inputs": "megarl.run.fingerprints",
     "megarl.launcher": "megarl.run.launcher",
+    "megarl.learner.cpu.device": "megarl.learner.cpu",
+    "megarl.learner.cpu.spec": "megarl.learner.layers",
     "megarl.machine": "megarl.runtime.machine",
     "megarl.memory": "megarl.runtime.memory",
     "megarl.metrics": "megarl.monitoring.metrics",
+    "megarl.models.checkpoints": "megarl.models.find_checkpoint",
+    "megarl.models.files": "megarl.models.hugging_face",
     "megarl.new_config": "megarl.commands.init",
     "megarl.phases": "megarl.runtime.phases",
     "megarl.plan": "megarl.planner.search",
@@ -43,6 +43,7 @@ MOVED = {
     "megarl.rewards.equations": "megarl.rewards.math.equations",
     "megarl.rewards.guards": "megarl.rewards.math.guards",
     "megarl.rewards.identity": "megarl.rewards.math.identity",
+    "megarl.rewards.layout": "megarl.rewards.format",
     "megarl.rewards.library": "megarl.rewards.math.library",
     "megarl.rewards.lists": "megarl.rewards.math.lists",
     "megarl.rewards.normalise": "megarl.rewards.math.normalise",
@@ -84,30 +85,38 @@ MOVED = {
     "megarl.watchdog": "megarl.runtime.watchdog",
 }
 
-
-class MovedModules:
-    """Finder and loader for the keys of MOVED."""
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name not in MOVED:
-            return None
-        loader: Any = self
-        return ModuleSpec(name, loader, origin=_current(name).origin)
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        return None
-
-    def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
-
-    def get_code(self, name: str) -> CodeType:
-        """For `python -m OLD.PATH`."""
-        return _current(name).loader.get_code(MOVED[name])
-
-
-def _current(name: str) -> Any:
-    return importlib.util.find_spec(MOVED[name])
-
-
-def install() -> None:
-    sys.meta_path.insert(0, MovedModules())
+ADAPTERS = "megarl._compat.adapters"
+# Module -> names that it no longer defines -> the module that does, or "module:other_name".
+RESTORED = {
+    "megarl.algorithms.loss": {"count_present": ADAPTERS, "token_weights": ADAPTERS},
+    "megarl.algorithms.mismatch": {"REJECTS_SEQUENCES": ADAPTERS},
+    "megarl.cli": dict.fromkeys(("EXAMPLES", "ON_RANKS", "TOOLS"), ADAPTERS),
+    "megarl.config.load": {"apply_override": ADAPTERS},
+    "megarl.config.sections": dict.fromkeys(("EvalSet", "eval_sets"), "megarl.config.evaluation_sets"),
+    "megarl.data.batch": {
+        "build_batch": ADAPTERS,
+        "build_demonstration_batch": "megarl.batch",
+        "minibatches": ADAPTERS,
+    },
+    "megarl.learner.checkpoint": dict.fromkeys(("FILES", "READ_BYTES"), "megarl.learner.integrity"),
+    "megarl.learner.learner": {"Loss": "megarl.learner.passes"},
+    "megarl.models.family": {"rope_type": ADAPTERS, "rotary_inv_freq": ADAPTERS},
+    "megarl.models.hugging_face": {"ROWS": "megarl.models.weight_files"},
+    "megarl.monitoring.alarms": {"WATCHED": ADAPTERS},
+    "megarl.monitoring.logger": {"PACKAGES": "megarl.runtime.versions"},
+    "megarl.monitoring.metrics": {"mismatch_metrics": ADAPTERS},
+    "megarl.monitoring.reward_alarms": {"ALARM_SHARE": "megarl.monitoring.alarm_rules:FAILED_VERDICTS"},
+    "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
+    "megarl.planner.search": dict.fromkeys(
+        ("ALL_REDUCE", "COPIED", "EXPERT", "HOST", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"
+    ),
+    "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"},
+    "megarl.published": {"SETTINGS": "megarl.config.published", "published_values": ADAPTERS},
+    "megarl.rewards": {"check_name": ADAPTERS},
+    "megarl.rewards.user": {"NAME": ADAPTERS, "verdict": ADAPTERS},
+    "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
+    "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.rank"),
+    "megarl.sft": {"load_demonstrations": ADAPTERS},
+    "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
+    "megarl.types": {"Batch": ADAPTERS},
+}

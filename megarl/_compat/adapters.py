@@ -1,0 +1,145 @@
+"""Functions and tables that earlier releases offered, written over today's. paths.py says where each one appears."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from megarl import batch as batches
+from megarl._compat.arguments import REJECTIONS
+from megarl.algorithms import Credit, Recipe, mismatch
+from megarl.algorithms.loss import sequence_weights
+from megarl.algorithms.reductions import Sums
+from megarl.commands.table import COMMANDS
+from megarl.config import Config, RewardConfig, published
+from megarl.config.load import validated
+from megarl.config.overrides import apply_overrides
+from megarl.data.prompts import PromptSet, load_problems
+from megarl.models.family import rotary
+from megarl.monitoring.alarm_rules import JUMPS
+from megarl.plugins.loader import FUNCTION, load_function, number_of
+from megarl.run.metrics_file import read_metrics
+from megarl.types import Metrics, SampleGroup
+
+if TYPE_CHECKING:
+    from megarl.study.config import Row
+
+EXAMPLES = {name: list(command.examples) for name, command in COMMANDS.items() if command.examples}
+NAME = re.compile(FUNCTION)
+ON_RANKS = tuple(name for name, command in COMMANDS.items() if command.on_ranks)
+REJECTS_SEQUENCES = tuple(REJECTIONS)
+TOOLS = {name: command.run for name, command in COMMANDS.items() if isinstance(command.run, str)}
+WATCHED = {name: (jump.least, jump.try_this) for name, jump in JUMPS.items()}
+
+
+def token_weights(
+    recipe: Recipe, mask: Tensor, sequence: Tensor, prompt: Tensor, max_response_tokens: int | None = None
+) -> Tensor:
+    """f[T]: `sequence_weights`, spread over the response tokens. All tensors are [T]."""
+    ids, index = torch.unique(sequence, return_inverse=True)
+    tokens = torch.zeros_like(ids).index_add(0, index, (mask > 0).to(ids))
+    prompts = torch.zeros_like(ids).scatter(0, index, prompt.to(ids))
+    weights = sequence_weights(recipe, tokens, prompts, max_response_tokens)
+    return mask * weights.to(torch.result_type(mask, 1.0))[index]
+
+
+def count_present(index: Tensor, mask: Tensor) -> int:
+    """Return how many sequences, or prompts, have response tokens; at least 1."""
+    return max(len(index[mask > 0].unique()), 1)
+
+
+def mismatch_metrics(logprobs: Tensor, rollout_logprobs: Tensor, mask: Tensor) -> Metrics:
+    if not (mask > 0).any():
+        return {}
+    sums = Sums()
+    mismatch.add_mismatch(sums, logprobs.flatten(), rollout_logprobs.flatten(), mask.flatten())
+    return mismatch.mismatch_metrics(sums)
+
+
+class Batch(batches.Batch):
+    """A Batch with the fields in their old order; a prompt is what precedes its sequence's first response token."""
+
+    def __init__(
+        self,
+        tokens: Tensor,
+        cu_seqlens: Tensor,
+        mask: Tensor,
+        advantages: Tensor,
+        prompt_index: Tensor,
+        rollout_logprobs: Tensor | None = None,
+        old_logprobs: Tensor | None = None,
+        ref_logprobs: Tensor | None = None,
+        values: Tensor | None = None,
+        returns: Tensor | None = None,
+        correction: Tensor | None = None,
+        **newer: Any,
+    ) -> None:
+        before = [int((part.cumsum(0) == 0).sum()) for part in mask.split(cu_seqlens.diff().tolist())]
+        newer.setdefault("prompt_lengths", torch.tensor(before, dtype=torch.int64))
+        newer |= {"rollout_logprobs": rollout_logprobs, "old_logprobs": old_logprobs, "ref_logprobs": ref_logprobs}
+        newer |= {"values": values, "returns": returns, "correction": correction}
+        super().__init__(tokens, cu_seqlens, mask, advantages, prompt_index, **newer)
+
+
+def build_batch(groups: list[SampleGroup], credit: Credit) -> batches.Batch:
+    """Return the kept samples of a step, in the order of their groups."""
+    kept = batches.Kept(groups, credit)
+    return kept.select(torch.arange(len(kept.lengths))).batch()
+
+
+def minibatches(
+    batch: batches.Batch, prompts_per_step: int, minibatch_prompts: int | None, epochs: int, pairs: bool = False
+) -> Iterator[batches.Batch]:
+    """Yield the batch of each optimizer update, unless it is empty. With `pairs`, only prompts in the batch count."""
+    index = torch.unique(batch.prompt_index, return_inverse=True)[1] if pairs else batch.prompt_index
+    update = index // (minibatch_prompts or prompts_per_step)
+    for number in update.unique().tolist() * epochs:
+        yield batch.select((update == number).nonzero().flatten())
+
+
+def load_demonstrations(config: Config, tokenizer: Any) -> tuple[PromptSet, dict[str, np.ndarray], int]:
+    """Return the prompts, the response's token ids by prompt id, and how many were over the token limits."""
+    from megarl.sft import Demonstrations  # imports Megatron
+
+    problems = load_problems(config.data, "train")
+    prompts = Demonstrations(config, tokenizer, problems).prompts
+    responses = {
+        prompt.id: np.array([*tokenizer.encode(prompt.answer, add_special_tokens=False), tokenizer.eos_token_id], "i4")
+        for prompt in prompts.prompts
+    }
+    return prompts, responses, len(problems) - len(responses)
+
+
+def apply_override(values: dict[str, Any], override: str) -> None:
+    apply_overrides(values, [override])
+
+
+def published_values(setting: str, objective: str) -> dict[str, dict[str, Any]]:
+    return published.published_values(setting, {"objective": objective})
+
+
+def rope_type(hf_config: Any) -> str:
+    return (getattr(hf_config, "rope_parameters", None) or {}).get("rope_type", "default")
+
+
+def rotary_inv_freq(hf_config: Any) -> Tensor:
+    return rotary(hf_config)[0]
+
+
+def check_name(name: str) -> None:
+    """Raise ValueError if no reward can have this name."""
+    validated(RewardConfig, {"name": name}, ("reward",))
+
+
+def verdict(name: str, response: str, answer: str) -> bool:
+    """Call the user's `module:function` in this process."""
+    return number_of(load_function("reward.name", name)(response, answer)) >= 1
+
+
+def metrics_of_row(row: Row) -> list[Metrics]:
+    return read_metrics(row.folder)
