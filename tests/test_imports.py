@@ -1,11 +1,12 @@
 """Imports point one way: a part of the package knows those below it, and heavy packages stay where they belong."""
 
 import ast
+import graphlib
 import importlib.util
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,8 @@ import megarl
 ROOT = Path(megarl.__file__).parent
 IMPORTED = re.compile(r"^ *from (megarl[\w.]*) import (?:\(([^)]*)\)|(.+))$", re.MULTILINE)
 LAYERS = [  # of parts, the lowest first; parts of one layer don't know each other
-    {"_compat", "ops", "types"},
+    {"_compat"},
+    {"ops", "types"},
     {"batch", "runtime"},
     {"models", "plugins"},
     {"algorithms", "environments", "rewards"},
@@ -56,20 +58,22 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "sympy": ["rewards/"],
     "plotly": ["report/page.py"],
 }
+ABOVE_ALL = ("__init__.py", "_compat/adapters.py", "_compat/logprob.py")  # only the import hook loads adapters
 FILES = sorted(ROOT.rglob("*.py"))
 
 
-def imports(tree: ast.AST) -> Iterator[str]:
-    """Modules that are imported when the code runs, wherever in it."""
+def imports(tree: ast.AST, submodules: Container[str] = ()) -> Iterator[str]:
+    """Modules that are imported when the code runs, wherever in it; `from a import b` is a.b among `submodules`."""
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             continue
         if isinstance(node, ast.ImportFrom) and node.module:
-            yield from [f"megarl.{alias.name}" for alias in node.names] if node.module == "megarl" else [node.module]
+            for name in (f"{node.module}.{alias.name}" for alias in node.names):
+                yield name if node.module == "megarl" or name in submodules else node.module
         elif isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         else:
-            yield from imports(node)
+            yield from imports(node, submodules)
 
 
 def is_in(module: str, places: list[str]) -> bool:
@@ -82,13 +86,23 @@ def test_a_file_imports_from_below(file):
     part = name.split("/")[0].removesuffix(".py")
     for module in imports(ast.parse(file.read_text())):
         package, _, rest = module.partition(".")
-        if package == "megarl" and part != "__init__":
+        if package == "megarl" and name not in ABOVE_ALL:
             other = rest.split(".")[0]
             assert other == part or LEVEL[other] < LEVEL[part], f"{name} imports {module}, which is not below it"
             if part in KNOWN and other in KNOWN and other != part:
                 assert is_in(rest, KNOWN[part]), f"{name} imports {module}: of the loop's parts it knows {KNOWN[part]}"
         allowed = ONLY_IN.get(package, [name])
         assert any(name.startswith(place) for place in allowed), f"{name} imports {package}: that is for {allowed}"
+
+
+def test_no_modules_import_each_other():
+    """Not inside functions either, nor through third modules."""
+    modules = {
+        ".".join(file.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__"): file for file in FILES
+    }
+    graph = {name: set(imports(ast.parse(file.read_text()), modules)) - {name} for name, file in modules.items()}
+    assert "megarl.algorithms.pairwise" in graph["megarl.algorithms.loss"]
+    graphlib.TopologicalSorter(graph).prepare()  # its CycleError names the modules
 
 
 def test_every_part_has_its_layer():

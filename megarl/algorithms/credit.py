@@ -61,14 +61,13 @@ def credit(
     scores = rewards.double()
     if recipe.wrong_reward and not ((scores >= 0) & (scores <= 1)).all():
         raise UserError(
-            f"a reward is {scores[(scores - 0.5).abs().argmax()]:g}, but recipe {recipe.name} takes 0 to 1, of which "
-            f"recipe.wrong_reward={recipe.wrong_reward:g} says what 0 is worth; set recipe.wrong_reward=0 to take "
-            "rewards as they are"
+            f"a reward is {scores[(scores - 0.5).abs().argmax()]:g}, but recipe {recipe.name} takes 0 to 1 and maps "
+            f"0 to recipe.wrong_reward={recipe.wrong_reward:g}; set recipe.wrong_reward=0 to use rewards unscaled"
         )
     if recipe.scale == "group_mean" and (scores < 0).any():
         raise UserError(
-            f"a reward is {scores.min():g}, but recipe {recipe.name} divides by the mean of a group, which mustn't be "
-            "negative (recipe.scale=group_mean); use rewards from 0 on, or another scale"
+            f"a reward is {scores.min():g}, but recipe {recipe.name} divides by the mean of a group, which must not be "
+            "negative (recipe.scale=group_mean); use non-negative rewards, or another scale"
         )
     valid = torch.ones_like(scores, dtype=torch.bool) if valid is None else valid
     masked = torch.zeros_like(valid) if masked is None else masked
@@ -77,7 +76,7 @@ def credit(
 
     if recipe.objective == "dpo":
         pairs = _first_pairs(groups, correct, valid & ~masked)
-        return Credit(keep=pairs != 0, advantages=pairs)
+        return Credit(keep=pairs != 0, advantages=pairs, rewards=scores)
 
     def worth(score: Tensor) -> Tensor:
         return recipe.wrong_reward + score.double() * (1 - recipe.wrong_reward)
@@ -132,7 +131,7 @@ def credit(
     if recipe.advantage_clip:
         advantages = advantages.clamp(-recipe.advantage_clip, recipe.advantage_clip)
     keep = learned if recipe.dropped == "remove" else valid & ~masked
-    return Credit(keep=keep, advantages=torch.where(learned, advantages, 0.0))
+    return Credit(keep=keep, advantages=torch.where(learned, advantages, 0.0), rewards=reward)
 
 
 def credit_groups(recipe: Recipe, groups: list[SampleGroup], max_response_tokens: int | None = None) -> Credit:

@@ -47,14 +47,14 @@ def check_own(recipe: Recipe) -> None:
         slopes = torch.autograd.grad(whole.sum(), moved, allow_unused=True) if whole.requires_grad else ()
         if not any(slope is not None and slope.any() for slope in slopes) or not whole.isfinite().all():
             raise UserError(
-                f"recipe.token_objective={name} teaches nothing: it must be finite, and have a gradient by logprobs or "
-                "log_ratio"
+                f"recipe.token_objective={name} gives no learning signal: it must be finite, with a nonzero gradient "
+                "with respect to logprobs or log_ratio"
             )
         parts = [own_objective(name, *part) for part in zip(*(x.split(TOKENS // 4) for x in given), strict=True)]
         if not torch.allclose(torch.cat(parts), whole, rtol=1e-5, atol=1e-6):
             raise UserError(
-                f"recipe.token_objective={name}: what it gives a token depends on others, so the layout would matter; "
-                "compute each by itself, and what compares them in recipe.advantage"
+                f"recipe.token_objective={name}: a token's value depends on other tokens, so the gradient would "
+                "depend on the sharding; compute it elementwise, and batch statistics in recipe.advantage"
             )
 
 

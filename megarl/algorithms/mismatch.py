@@ -25,9 +25,11 @@ def mismatch_weights(
         old_logprobs, rollout_logprobs: f[T], by the trainer and by the engine, with the same weights.
         mask: f[T], 1 on response tokens.
         sequence: i64[T], which response each token belongs to.
+
+    If the recipe only rejects responses, the factors are `accepted`.
     """
     if recipe.mismatch == "none":
-        return mask
+        return accepted(recipe, old_logprobs, rollout_logprobs, mask, sequence)
     log_ratio = (old_logprobs - rollout_logprobs) * mask
     if recipe.mismatch == "seq_tis":
         log_ratio = sequence_sum(log_ratio, sequence)

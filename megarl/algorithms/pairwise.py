@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from megarl.algorithms.recipe import Recipe
-
-if TYPE_CHECKING:
-    from megarl.algorithms.loss import Tokens
+from megarl.algorithms.tokens import Tokens
 
 
 def dpo_loss(recipe: Recipe, tokens: Tokens) -> Tensor:

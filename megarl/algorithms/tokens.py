@@ -1,15 +1,40 @@
-"""Advantages of single tokens: the KL to a reference, tokens to learn from, tokens to hold near the old policy."""
+"""The loss's per-token inputs, and per-token advantages: KL to a reference, token masks, the proximal mask."""
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
+from megarl._compat.arguments import also_sequences
 from megarl.algorithms.gae import whiten
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
+
+
+@also_sequences
+@dataclass(frozen=True)
+class Tokens:
+    """The tokens of whole sequences, flattened. All tensors are [T]; values off the mask have no effect."""
+
+    logprobs: Tensor  # of the policy, differentiable
+    entropy: Tensor  # of the policy, differentiable
+    advantages: Tensor
+    weights: Tensor  # of `sequence_weights`: the token's weight in the mini-batch's loss; 0 off the mask
+    mask: Tensor  # 1 on response tokens
+    sequence: Tensor  # i64, index of the token's sequence, from 0 and below T
+    prompt: Tensor  # i64, index of the token's prompt, likewise
+    old_logprobs: Tensor | None = None  # by the policy in the ratio's denominator; None: the policy itself
+    ref_logprobs: Tensor | None = None  # by the frozen reference; needed when kl_coef > 0
+    correction: Tensor | None = None  # of `mismatch_weights`
+    held: Tensor | None = None  # 1 on tokens with a proximal term, if it is per token; None: on all
+    sampled_logprobs: Tensor | None = None  # by the engine, for off_policy_limit; None: old_logprobs
+
+    def on_mask(self, values: Tensor) -> Tensor:
+        """Return the values on response tokens, and 0 elsewhere, so that arbitrary values there can't become NaN."""
+        return torch.where(self.mask > 0, values, 0.0)
 
 
 def token_advantages(

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from megarl.algorithms.recipe import Recipe
+from megarl.algorithms.fields import CENTRED, RecipeFields
 
-# Baselines that give equal rewards of one prompt advantage 0, so that dividing by their spread is safe.
-CENTRED = ("mean", "leave_one_out", "length_mean")
 CLIP_BOUNDS = ("clip_low", "clip_high")
 # Fields that act only under a condition, in words and as a test. A field stands before those that depend on it.
-ACTS: dict[str, tuple[str, Callable[[Recipe], bool]]] = {
+ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
     **{
         field: ("objective=policy_gradient", lambda r: r.objective == "policy_gradient")
         for field in ("wrong_reward", "group_filter", "backfill", "sample_filter", "dropped", "mismatch", "rejection")
@@ -21,13 +17,13 @@ ACTS: dict[str, tuple[str, Callable[[Recipe], bool]]] = {
     },
     **{
         field: (
-            "objective=policy_gradient, and no advantage of your own in its place",
+            "objective=policy_gradient, and no custom advantage",
             lambda r: r.objective == "policy_gradient" and r.advantage is None,
         )
         for field in ("baseline", "scale")
     },
     "ratio": (
-        "objective=policy_gradient, and no token_objective in its place",
+        "objective=policy_gradient, and no token_objective",
         lambda r: r.objective == "policy_gradient" and r.token_objective is None,
     ),
     "overlong_cache_tokens": ("overlong=soft", lambda r: r.overlong == "soft"),
@@ -69,7 +65,7 @@ ACTS: dict[str, tuple[str, Callable[[Recipe], bool]]] = {
 }
 
 
-def contradictions(r: Recipe) -> Iterable[str]:
+def contradictions(r: RecipeFields) -> Iterable[str]:
     """Yield each contradiction as one line that names the fields and the fix."""
     for field, (condition, acts) in ACTS.items():
         if (value := getattr(r, field)) != (usual := r.default(field, dict(r))) and not acts(r):
@@ -79,24 +75,24 @@ def contradictions(r: Recipe) -> Iterable[str]:
         if (value := getattr(r, field)) != off and same:
             yield (
                 f"recipe.{field}={value} compares advantages, which recipe.sample_filter=positive with baseline=none "
-                "makes all the same; use another baseline"
+                "makes all equal; use another baseline"
             )
     among_kept = ("batch_token_mean", "critic", *(CENTRED if r.samples_on else ()))
     if r.sample_filter == "positive" and r.baseline in among_kept:
         yield (
-            f"recipe.baseline={r.baseline} compares what recipe.sample_filter=positive keeps, right answers alone; use "
+            f"recipe.baseline={r.baseline} compares what recipe.sample_filter=positive keeps, all correct; use "
             f"{'pool_mean' if r.samples_on else 'none, or mean'}"
         )
     if r.objective == "dpo" and r.overlong == "soft":
-        yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo doesn't look at; use overlong=mask"
+        yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo ignores; use overlong=mask"
     if r.clip == "token_log" and r.ratio != "sequence":
         yield f"recipe.clip=token_log clips inside a sequence's ratio, but recipe.ratio={r.ratio}; use ratio=sequence"
     if r.clip in ("cispo", "sapo", "dppo_tv", "dppo_kl") and r.ratio != "token":
         yield f"recipe.clip={r.clip} acts on token ratios, but recipe.ratio={r.ratio}; use ratio=token"
     if r.clip in ("ppo", "dppo_tv") and r.clip_low >= 1:
-        yield f"recipe.clip_low={r.clip_low:g} leaves clip={r.clip} nothing below; use less than 1"
+        yield f"recipe.clip_low={r.clip_low:g} removes the lower bound of clip={r.clip}; use less than 1"
     if r.clip == "dppo_tv" and r.clip_high >= 1:
-        yield f"recipe.clip_high={r.clip_high:g} leaves clip=dppo_tv nothing above; use less than 1"
+        yield f"recipe.clip_high={r.clip_high:g} removes the upper bound of clip=dppo_tv; use less than 1"
     if r.old_policy == "rollout" and r.corrects_mismatch:
         field = "rejection" if r.mismatch == "none" else "mismatch"
         yield (
@@ -105,47 +101,47 @@ def contradictions(r: Recipe) -> Iterable[str]:
         )
     if r.scale == "group_mean" and r.wrong_reward != 0:
         yield (
-            f"recipe.scale=group_mean divides by the mean reward, which recipe.wrong_reward={r.wrong_reward:g} lets be "
-            "zero or negative; use wrong_reward=0.0"
+            f"recipe.scale=group_mean divides by the mean reward, which recipe.wrong_reward={r.wrong_reward:g} can "
+            "make zero or negative; use wrong_reward=0.0"
         )
     if r.scale == "group_mean" and r.overlong == "soft":
         yield "recipe.scale=group_mean divides by the mean reward, which overlong=soft can make negative; use mask"
     centred = (*CENTRED, "batch_token_mean") if r.scale.startswith("batch") else CENTRED
     if r.baseline == "critic" and r.scale != "none":
-        yield f"recipe.baseline=critic whitens its advantages already, so recipe.scale={r.scale}; use scale=none"
+        yield f"recipe.baseline=critic whitens advantages, so recipe.scale={r.scale} is redundant; use scale=none"
     elif r.scale != "none" and r.baseline not in centred and r.group_filter != "both":
         yield (
-            f"recipe.scale={r.scale} divides by zero where all rewards agree; use baseline={' or '.join(centred)}, or "
-            "group_filter=both, with it"
+            f"recipe.scale={r.scale} divides by zero when all rewards are equal; use baseline={' or '.join(centred)}, "
+            "or group_filter=both, with it"
         )
     if r.token_fields and r.ratio == "sequence":
         instead = "ratio=sequence_token, which is the same otherwise, or token"
         if r.clip == "token_log":
             instead = "mismatch=seq_tis" if r.mismatch.startswith("token") else "another clip"
         yield (
-            f"recipe.{r.token_fields[0]} makes tokens count differently, but recipe.ratio=sequence moves all of a "
-            f"response alike; use {instead}"
+            f"recipe.{r.token_fields[0]} makes tokens count differently, but recipe.ratio=sequence gives "
+            f"all tokens of a response the same gradient weight; use {instead}"
         )
     if r.kl_in == "reward" and r.scale != "none" and (r.baseline, r.scale) != ("batch_token_mean", "batch_token_std"):
         yield (
-            f"recipe.scale={r.scale} divides rewards before recipe.kl_in=reward takes the KL off them; use scale=none, "
-            "or baseline=batch_token_mean and scale=batch_token_std, which come behind it"
+            f"recipe.scale={r.scale} divides rewards before recipe.kl_in=reward subtracts the KL; use scale=none, "
+            "or baseline=batch_token_mean and scale=batch_token_std, which apply after it"
         )
     if r.baseline == "critic" and r.kl_in != "loss":
-        yield f"recipe.kl_in={r.kl_in} changes rewards that the critic doesn't know; with baseline=critic use loss"
+        yield f"recipe.kl_in={r.kl_in} changes rewards that the critic doesn't see; with baseline=critic use loss"
     if r.baseline == "critic" and r.reward_coef != 1:
-        yield f"recipe.baseline=critic whitens its advantages, so recipe.reward_coef={r.reward_coef:g} can't be"
+        yield f"recipe.baseline=critic whitens advantages, so recipe.reward_coef={r.reward_coef:g} has no effect"
     if r.whitens and r.advantage_clip:
         own = "baseline=critic" if r.baseline == "critic" else "scale=batch_token_std with kl_in=reward"
-        yield f"recipe.{own} whitens advantages of tokens, so recipe.advantage_clip={r.advantage_clip:g} can't be"
+        yield f"recipe.{own} whitens token advantages, so recipe.advantage_clip={r.advantage_clip:g} can't apply"
     if r.reward_coef == 0 and (r.kl_coef == 0 or r.kl_in == "loss"):
         yield "recipe.reward_coef=0 leaves nothing to learn; use it with kl_coef > 0 and kl_in=advantage or reward"
     if r.length_penalty and r.scale == "group_mean":
-        yield "recipe.scale=group_mean divides by the mean reward, of which recipe.length_penalty takes; use another"
+        yield "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another"
     if r.whitens and r.dropped == "zero" and (r.group_filter, r.sample_filter) != ("none", "none"):
         yield f"recipe.{r.token_fields[0]} gives dropped samples advantages, too; use dropped=remove with its filter"
     if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef:
-        yield "recipe.kl_estimator=k3_ratio weighs by the ratio, but recipe.ratio=none; use ratio=token, or k3"
+        yield "recipe.kl_estimator=k3_ratio is weighted by the ratio, but recipe.ratio=none; use ratio=token, or k3"
     if r.baseline == "pool_mean" and not r.samples_on:
         yield "recipe.baseline=pool_mean is the mean over adaptive rounds; use backfill=adaptive, or baseline=mean"
     if r.backfill == "resample" and r.group_filter == "none":

@@ -47,10 +47,10 @@ MUTATIONS = [
         "recipe.wrong_reward + score.double() * (1 - recipe.wrong_reward)",
         "-1 - recipe.wrong_reward + score.double() * (2 + recipe.wrong_reward)",
     ),
-    Mutation("Reinforce recipes with 0/1", "recipes.py", '{"wrong_reward": -1.0}', '{"wrong_reward": 0.0}'),
-    Mutation("DAPO with 0/1", "recipes.py", 'name="dapo",\n            **_PM1,', 'name="dapo",'),
+    Mutation("Reinforce recipes with 0/1", "definitions.py", '{"wrong_reward": -1.0}', '{"wrong_reward": 0.0}'),
+    Mutation("DAPO with 0/1", "definitions.py", 'name="dapo",\n        **_PM1,', 'name="dapo",'),
     Mutation("remove and zero swapped", "credit.py", 'if recipe.dropped == "remove"', 'if recipe.dropped == "zero"'),
-    Mutation("minimal_rl removes", "recipes.py", '"dropped": "zero"', '"dropped": "remove"'),
+    Mutation("minimal_rl removes", "definitions.py", '"dropped": "zero"', '"dropped": "remove"'),
     Mutation(
         "dropped samples keep their advantage", "credit.py", "torch.where(learned, advantages, 0.0)", "advantages"
     ),
@@ -102,7 +102,7 @@ MUTATIONS = [
     ),
     Mutation("batch std: ddof flipped", "credit.py", "(total - ddof)", "(total - (1 - ddof))"),
     Mutation(
-        "ddof 0 by default", "recipe.py", "std_ddof: Literal[0, 1] = Field(1", "std_ddof: Literal[0, 1] = Field(0"
+        "ddof 0 by default", "fields.py", "std_ddof: Literal[0, 1] = Field(1", "std_ddof: Literal[0, 1] = Field(0"
     ),
     Mutation(
         "group_std without eps",
@@ -238,14 +238,16 @@ MUTATIONS = [
         "by_ratio, below",
     ),
     Mutation("the ratio's derivative forgets the ratio", "ops/rules.py", "0.0, ratio * advantage)", "0.0, advantage)"),
-    Mutation("clip-higher dropped from RAFT++", "recipes.py", 'positive", **_PPO, clip_high=0.28', 'positive", **_PPO'),
+    Mutation(
+        "clip-higher dropped from RAFT++", "definitions.py", 'positive", **_PPO, clip_high=0.28', 'positive", **_PPO'
+    ),
     Mutation("dual clip dropped", "ops/rules.py", "if DUAL:", "if False:"),
     Mutation("dual clip: of small ratios", "ops/rules.py", "bad & (ratio > dual_clip)", "bad & (ratio < dual_clip)"),
     Mutation(
         "dual clip for positive advantages", "ops/rules.py", "bad & (ratio > dual_clip)", "good & (ratio > dual_clip)"
     ),
     Mutation("dual clip: the gradient goes on", "ops/rules.py", "above = above | far", "above = above"),
-    Mutation("dual clip at 4 in minimal_rl", "recipes.py", '"dual_clip": 3.0', '"dual_clip": 4.0'),
+    Mutation("dual clip at 4 in minimal_rl", "definitions.py", '"dual_clip": 3.0', '"dual_clip": 4.0'),
     Mutation(
         "cispo: ratio not detached",
         "ops/rules.py",
@@ -260,14 +262,14 @@ MUTATIONS = [
     ),
     Mutation(
         "cispo: clipped below by default",
-        "recipe.py",
+        "fields.py",
         '("cispo", False): (1.0, 0.2)',
         '("cispo", False): (0.2, 0.2)',
     ),
-    Mutation("a sequence's ratio: clipped like a token's by default", "recipe.py", "(3e-4, 4e-4)", "(0.2, 0.2)"),
-    Mutation("gmpo: clipped less by default", "recipe.py", '("token_log", True): (0.4', '("token_log", True): (0.5'),
-    Mutation("dppo: clipped less by default", "recipe.py", '("dppo_tv", False): (0.15', '("dppo_tv", False): (0.2'),
-    Mutation("dppo_kl: clipped less by default", "recipe.py", '("dppo_kl", False): (0.05', '("dppo_kl", False): (0.1'),
+    Mutation("a sequence's ratio: clipped like a token's by default", "fields.py", "(3e-4, 4e-4)", "(0.2, 0.2)"),
+    Mutation("gmpo: clipped less by default", "fields.py", '("token_log", True): (0.4', '("token_log", True): (0.5'),
+    Mutation("dppo: clipped less by default", "fields.py", '("dppo_tv", False): (0.15', '("dppo_tv", False): (0.2'),
+    Mutation("dppo_kl: clipped less by default", "fields.py", '("dppo_kl", False): (0.05', '("dppo_kl", False): (0.1'),
     Mutation("cispo: not clipped below", "ops/rules.py", "xp.where(below, 1 - low, ratio)", "ratio"),
     Mutation("dppo_kl: divergence the other way round", "ops/rules.py", "(1 - before) * others", "(1 - now) * others"),
     Mutation(
@@ -286,7 +288,7 @@ MUTATIONS = [
     Mutation("KL in the reward in the loss, too", "loss.py", 'recipe.kl_in == "loss" and', "True and"),
     Mutation(
         "KL in the reward behind the scale",
-        "recipe.py",
+        "fields.py",
         'or self.kl_in == "reward" and self.scale == "batch_token_std"',
         "",
     ),
@@ -338,24 +340,24 @@ MUTATIONS = [
         "clamp(-recipe.advantage_clip, recipe.advantage_clip)",
         "clamp(max=recipe.advantage_clip)",
     ),
-    Mutation("ScaleRL capped at 6", "recipes.py", "clip_high=4.0", "clip_high=5.0"),
+    Mutation("ScaleRL capped at 6", "definitions.py", "clip_high=4.0", "clip_high=5.0"),
     Mutation(
         "ScaleRL against the trainer's old policy",
-        "recipes.py",
-        'old_policy="rollout",\n            clip="cispo"',
+        "definitions.py",
+        'old_policy="rollout",\n        clip="cispo"',
         'clip="cispo"',
     ),
     Mutation(
         "dppo against the trainer's old policy",
-        "recipes.py",
-        'old_policy="rollout",\n            clip="dppo_tv"',
+        "definitions.py",
+        'old_policy="rollout",\n        clip="dppo_tv"',
         'clip="dppo_tv"',
     ),
     Mutation(
         "dppo divides by the deviation",
-        "recipes.py",
-        'name="dppo",\n            baseline="mean"',
-        'name="dppo",\n            **_GRPO',
+        "definitions.py",
+        'name="dppo",\n        baseline="mean"',
+        'name="dppo",\n        **_GRPO',
     ),
     Mutation(
         "dppo: ratio not detached",
@@ -482,8 +484,8 @@ MUTATIONS = [
         "accepted(recipe, *given)",
         "flat_mask",
     ),
-    Mutation("geometric rejection with the bounds of a sum", "recipe.py", "(0.999, 1.001)", "(0.5, 2.0)"),
-    Mutation("icepop rejects from 2 on", "recipe.py", "(0.5, 5.0)", "(0.5, 2.0)"),
+    Mutation("geometric rejection with the bounds of a sum", "fields.py", "(0.999, 1.001)", "(0.5, 2.0)"),
+    Mutation("icepop rejects from 2 on", "fields.py", "(0.5, 5.0)", "(0.5, 2.0)"),
     # aggregation
     Mutation(
         "token_mean as seq_mean_token_sum",
@@ -535,25 +537,28 @@ MUTATIONS = [
     ),
     Mutation(
         "MaxRL averages a response",
-        "recipes.py",
+        "definitions.py",
         'scale="group_mean", aggregation="seq_mean_token_sum"',
         'scale="group_mean"',
     ),
     Mutation("empty prompts counted", "loss.py", "prompts[present].unique()", "prompts.unique()"),
     Mutation("empty sequences counted", "loss.py", "max(int(present.sum()), 1)", "len(present)"),
-    Mutation("token_mean by default", "recipe.py", 'Field("seq_mean_token_mean"', 'Field("token_mean"'),
+    Mutation("token_mean by default", "fields.py", 'Field("seq_mean_token_mean"', 'Field("token_mean"'),
     Mutation(
         "minimal_rl by sequence",
-        "recipes.py",
+        "definitions.py",
         '"minimal_rl": {\n        "aggregation": "token_mean"',
         '"minimal_rl": {\n        "aggregation": "seq_mean_token_mean"',
     ),
     # regularisers
-    Mutation("GRPO with a KL by its text", "recipes.py", "**_GRPO, **_PPO)", "**_GRPO, **_PPO, kl_coef=0.001)"),
-    Mutation("minimal_rl: GRPO without a KL", "recipes.py", '"raft_pp", "grpo", ', '"raft_pp", '),
-    Mutation("minimal_rl: PPO with a KL", "recipes.py", '"raft_pp", "grpo", ', '"raft_pp", "grpo", "ppo", '),
+    Mutation("GRPO with a KL by its text", "definitions.py", "**_GRPO, **_PPO)", "**_GRPO, **_PPO, kl_coef=0.001)"),
+    Mutation("minimal_rl: GRPO without a KL", "definitions.py", '"raft_pp", "grpo", ', '"raft_pp", '),
+    Mutation("minimal_rl: PPO with a KL", "definitions.py", '"raft_pp", "grpo", ', '"raft_pp", "grpo", "ppo", '),
     Mutation(
-        "minimal_rl: a KL for all", "recipes.py", '"entropy_coef": 0.001,', '"entropy_coef": 0.001, "kl_coef": 0.001,'
+        "minimal_rl: a KL for all",
+        "definitions.py",
+        '"entropy_coef": 0.001,',
+        '"entropy_coef": 0.001, "kl_coef": 0.001,',
     ),
     Mutation(
         "KL the other way round",
@@ -674,7 +679,7 @@ MUTATIONS = [
     Mutation("value clip: max to min", "gae.py", "torch.maximum(", "torch.minimum("),
     Mutation("value loss without the half", "gae.py", "return 0.5 * (", "return ("),
     Mutation(
-        "value clip 0.2 by default", "recipe.py", "value_clip: float = Field(0.5", "value_clip: float = Field(0.2"
+        "value clip 0.2 by default", "fields.py", "value_clip: float = Field(0.5", "value_clip: float = Field(0.2"
     ),
     # DPO
     Mutation(

@@ -481,7 +481,7 @@ def mismatch_weight(r, response: Response, token: Token) -> float:
     """Trainer's old probability over the rollout engine's, of the token or of its response."""
     own = math.exp(token.old - token.rollout)
     return {
-        "none": 1.0,
+        "none": float(accepted(r, response)),
         "token_tis": min(own, r.mismatch_high),
         "token_icepop": own if r.mismatch_low <= own <= r.mismatch_high else 0.0,
         "seq_tis": min(math.exp(math.fsum(t.old - t.rollout for t in response.tokens)), r.mismatch_high),

@@ -97,8 +97,8 @@ def test_an_objective_is_asked_of_the_responses_alone():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"token_objective": "own_recipe:of_the_batch"}, "what it gives a token depends on others"),
-        ({"token_objective": "own_recipe:constant"}, "teaches nothing"),
+        ({"token_objective": "own_recipe:of_the_batch"}, "depends on other tokens"),
+        ({"token_objective": "own_recipe:constant"}, "gives no learning signal"),
         ({"token_objective": "own_recipe:nothing"}, "has no function nothing"),
         ({"advantage": "own_recipe:too_few"}, r"must return a tensor of \(6,\) numbers, and returned \(5,\)"),
         ({"advantage": "own_recipe:by_name"}, "recipe.advantage=own_recipe:by_name fails: TypeError: by_name"),
@@ -113,7 +113,7 @@ def test_what_cannot_be_part_of_a_recipe_is_refused_in_one_line(fields, words):
 
 
 def test_a_field_that_it_stands_in_for_is_refused_and_none_where_it_comes_of_the_base():
-    with pytest.raises(ValueError, match="recipe.baseline=mean acts only with .* no advantage of your own"):
+    with pytest.raises(ValueError, match="recipe.baseline=mean acts only with .* no custom advantage"):
         Recipe(advantage="a:b", baseline="mean")
     with pytest.raises(ValueError, match="recipe.ratio=token acts only with .* no token_objective"):
         Recipe(token_objective="a:b", ratio="token")

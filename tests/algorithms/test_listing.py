@@ -4,6 +4,7 @@ import io
 from pathlib import Path
 
 import pytest
+import yaml
 from rich.console import Console
 
 from megarl.algorithms.listing import DEFAULTS, changed, compare, find, legal_values, list_all, markdown, show
@@ -37,6 +38,16 @@ def test_every_recipe_has_a_source_and_the_listed_fields_make_it_again():
     assert set(SOURCES) == set(RECIPES)
     for name, recipe in RECIPES.items():
         assert Recipe(name=name, **changed(recipe)) == recipe
+
+
+def test_the_documents_definitions_make_the_recipes_again():
+    rows = [line.split(" | ") for line in markdown().partition("## The fields")[0].splitlines() if line[:3] == "| `"]
+    assert [name[3:-1] for name, _, _ in rows] == list(RECIPES)
+    for name, definition, _ in rows:
+        words = definition.split("`")[1::2]
+        fields = {} if "=" in words[0] else changed(RECIPES[words.pop(0)])
+        fields |= yaml.safe_load("\n".join(words).replace("=", ": "))
+        assert fields == changed(RECIPES[name[3:-1]])
 
 
 def test_one_recipe_shows_all_fields_and_marks_those_that_differ():

@@ -249,7 +249,7 @@ REFUSED = [
         "recipe.scale=group_mean .*recipe.wrong_reward=-1 .*use wrong_reward=0.0",
     ),
     ({"scale": "group_mean", "overlong": "soft", **MEAN}, "recipe.scale=group_mean .*overlong=soft .*use mask"),
-    ({"scale": "batch_std", "baseline": "critic"}, "recipe.baseline=critic .*recipe.scale=batch_std; use scale=none"),
+    ({"scale": "batch_std", "baseline": "critic"}, "recipe.baseline=critic .*recipe.scale=batch_std .*use scale=none"),
     ({"scale": "group_std"}, "recipe.scale=group_std .*use baseline=mean or .*group_filter=both"),
     ({"scale": "group_std", "group_filter": "all_wrong"}, "use baseline=mean or .*group_filter=both"),
     ({"scale": "group_std", "baseline": "batch_token_mean"}, "use baseline=mean or leave_one_out or length_mean, or"),
@@ -282,7 +282,7 @@ REFUSED = [
     ({**IN_REWARD, "group_filter": "both", "dropped": "zero"}, "recipe.kl_in=reward .*use dropped=remove"),
     ({"proximal": "absolute_log_ratio", "proximal_share": 0.1}, "recipe.proximal_share=0.1 .*proximal_level=token"),
     ({"baseline": "critic", "kl_coef": 1.0, "kl_in": "reward"}, "recipe.kl_in=reward .*with baseline=critic use loss"),
-    ({"baseline": "critic", "advantage_clip": 2.0}, "recipe.baseline=critic .*recipe.advantage_clip=2 can't be"),
+    ({"baseline": "critic", "advantage_clip": 2.0}, "recipe.baseline=critic .*recipe.advantage_clip=2 can't apply"),
     ({"reward_coef": 0.0}, "recipe.reward_coef=0 leaves nothing to learn; .*kl_in=advantage"),
     ({"baseline": "mean", "scale": "group_mean", "length_penalty": 0.5}, "recipe.scale=group_mean .*length_penalty"),
     # Fields without a meaning for pairs.

@@ -143,7 +143,7 @@ def credit_of(algorithms, recipe, samples: list[Sample], pool: bool = True):
 class GroupsCase(Case):
     """The step's own groups: verdicts as statuses, truncation, a greedy answer, samples drawn beyond the group."""
 
-    runs = ("recipe.py", "recipes.py", "credit.py")
+    runs = ("fields.py", "definitions.py", "credit.py")
     name: str
     fields: dict
     groups: list[list[Sample]]
@@ -193,7 +193,7 @@ def drawn(s: Sample) -> DrawnSample:
 
 @dataclass
 class CreditCase(Case):
-    runs = ("recipe.py", "recipes.py", "credit.py")
+    runs = ("fields.py", "definitions.py", "credit.py")
     name: str
     fields: dict
     samples: list[Sample]
@@ -306,7 +306,7 @@ def loss_by_package(algorithms, recipe, rows: list[Row], advantages: torch.Tenso
 
 @dataclass
 class LossCase(Case):
-    runs = ("recipe.py", "recipes.py", "loss.py", "tokens.py", "ops", "mismatch.py", "pairwise.py")
+    runs = ("fields.py", "definitions.py", "loss.py", "tokens.py", "ops", "mismatch.py", "pairwise.py")
     name: str
     fields: dict
     rows: list[Row]
@@ -447,8 +447,8 @@ class StepCase(Case):
     """Responses as long as the samples, their ratios at the recipe's edges."""
 
     runs = (
-        "recipe.py",
-        "recipes.py",
+        "fields.py",
+        "definitions.py",
         "credit.py",
         "gae.py",
         "loss.py",
@@ -528,7 +528,7 @@ class Flat:
 class CriticCase(Case):
     """Advantages, whitened advantages, returns; the value loss and its gradient at moved values."""
 
-    runs = ("recipe.py", "recipes.py", "gae.py")
+    runs = ("fields.py", "definitions.py", "gae.py")
     name: str
     fields: dict
     flat: Flat
@@ -585,7 +585,7 @@ class CriticCase(Case):
 
 @dataclass
 class MismatchCase(Case):
-    runs = ("ops", "recipe.py", "recipes.py", "mismatch.py")
+    runs = ("ops", "fields.py", "definitions.py", "mismatch.py")
     name: str
     fields: dict
     flat: Flat
@@ -609,7 +609,7 @@ class MismatchCase(Case):
 class TargetCase(Case):
     """The weight of the KL, step after step."""
 
-    runs = ("recipe.py", "loss.py")
+    runs = ("fields.py", "loss.py")
     name: str
     fields: dict
     kls: tuple[float, ...]
