@@ -5,7 +5,8 @@ config = load_config("configs/quickstart.yaml", ["recipe=grpo", "optim.lr=2e-4"]
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from os.path import expanduser, realpath
 from pathlib import Path
 from types import NoneType
@@ -19,11 +20,13 @@ from yaml.scanner import ScannerError
 from megarl.algorithms.recipe import Recipe, compose, nearest
 from megarl.algorithms.recipes import RECIPES, variant_fields
 from megarl.config import yaml12
+from megarl.config.old_defaults import with_old_defaults
 from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
-from megarl.config.sections import DEFAULT_RECIPE, Config
+from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
-from megarl.runtime.records import recorded_in
+from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
+from megarl.runtime.records import config_file, recorded_in
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -34,22 +37,46 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     """Read a YAML file, apply `section.key=value` overrides, validate the whole.
 
     The config in a run's own folder continues in that folder, wherever it has been moved or copied, unless an override
-    names another. Raises UserError with one line per mistake.
+    names another. If run.dir holds a run that began with defaults of an earlier release, these apply. Raises UserError
+    with one line per mistake.
     """
-    values = read_yaml(path, "sections such as model, data and recipe")
+    values = _read_config(path)
     folder, run = recorded_in(Path(path).expanduser()), values.get("run")
     if folder and isinstance(run, dict) and realpath(expanduser(str(run.get("dir")))) != realpath(folder):
         run["dir"] = str(folder)
     apply_overrides(values, overrides or [])
+    run = values.get("run", {})
+    folders = [Path(expanduser(str(run.get("dir", RunConfig().dir))))] if isinstance(run, dict) else []
+    return parse_as_begun(values, folders)
+
+
+def _read_config(path: str | Path) -> dict[str, Any]:
+    return migrate_config(read_yaml(path, "sections such as model, data and recipe"))
+
+
+def parse_as_begun(values: dict[str, Any], runs: Iterable[Path]) -> Config:
+    """Like `parse_config`, but with an earlier release's defaults if they give the algorithm of one of these runs."""
+
+    def algorithm(config: Config) -> tuple[dict[str, Any], int]:
+        return config.recipe.model_dump(), config.schedule.samples_per_prompt
+
+    for run in runs:
+        with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
+            if (run / "metrics.jsonl").stat().st_size:
+                then = parse_config(with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE))))
+                if algorithm(then) == algorithm(parse_config(_read_config(config_file(run)))):
+                    return then
     return parse_config(values)
 
 
 def parse_config(values: dict[str, Any]) -> Config:
     """Validate nested plain values, as YAML gives them, and return the Config. Raises UserError."""
-    values = dict(values)
+    values = migrate_config(values)
     setting = values.get("setting", "none")
     published = setting if isinstance(setting, str) and setting in SETTINGS else None
-    recipe = values["recipe"] = _resolve_recipe(values.get("recipe", DEFAULT_RECIPE), published or "paper")
+    base, changes = _base_and_changes(values.get("recipe", DEFAULT_RECIPE))
+    variant = variant_fields(published or "paper", base)
+    recipe = values["recipe"] = compose(RECIPES.get(base, Recipe()), changes, variant)
     if published:
         for section, keys in published_values(published, recipe).items():
             if isinstance(own := values.get(section, {}), dict):
@@ -61,7 +88,7 @@ def dump_config(config: Config) -> str:
     """Return the complete configuration as YAML, which `load_config` reads back to an equal Config."""
     values = config.model_dump(mode="json")
     values["recipe"]["base"] = "none"
-    return yaml12.dump(values)
+    return yaml12.dump(values | {KEY: FORMAT_VERSION})
 
 
 def read_yaml(path: str | Path, expected: str) -> dict[str, Any]:
@@ -80,8 +107,8 @@ def read_yaml(path: str | Path, expected: str) -> dict[str, Any]:
     return values
 
 
-def _resolve_recipe(value: Any, variant: str) -> dict[str, Any]:
-    """Return the fields of a recipe that is given by name, or as changes to a named recipe.
+def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:
+    """Return the recipe that a config's recipe starts from, and the fields that it changes.
 
     {name: grpo, clip_high: 0.28} starts from grpo; {name: mine, base: grpo, ...} does too, under a name of its own;
     base: none starts from the defaults. In a published setting, the start is that setting's variant of the recipe.
@@ -92,7 +119,7 @@ def _resolve_recipe(value: Any, variant: str) -> dict[str, Any]:
     fields = dict(fields)
     base = fields.pop("base", fields.get("name"))
     if base == "none":
-        return compose(Recipe(), fields, variant_fields(variant, base))
+        return base, fields
     if base is None:
         raise UserError(f"recipe has neither name nor base; names: {', '.join(RECIPES)}")
     if not isinstance(base, str) or base not in RECIPES:
@@ -102,7 +129,7 @@ def _resolve_recipe(value: Any, variant: str) -> dict[str, Any]:
         )
     if (name := fields.get("name", base)) in RECIPES and name != base:
         raise UserError(f"recipe: {name} is a built-in recipe, but base={base}; give yours a name of its own")
-    return compose(RECIPES[base], fields, variant_fields(variant, base))
+    return base, fields
 
 
 def validated(model: type[Model], values: Any, prefix: tuple[str, ...] = ()) -> Model:

@@ -14,6 +14,7 @@ from megarl.config.load import read_yaml
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
+from megarl.runtime.formats import migrate_sample
 from megarl.runtime.records import config_file
 from megarl.runtime.versions import package_versions
 from megarl.study.config import flatten
@@ -65,7 +66,7 @@ def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dic
     with file.open(encoding="utf-8", errors="replace") as lines:
         for number, line in enumerate(lines, 1):
             try:
-                row = json.loads(line, parse_constant=lambda _: None)  # NaN and Infinity become None
+                row = migrate_sample(json.loads(line, parse_constant=lambda _: None))  # NaN and Infinity become None
             except ValueError:
                 row = None
             if isinstance(row, dict) and row.keys() >= needed:

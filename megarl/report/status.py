@@ -14,6 +14,7 @@ from megarl.models.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.logger import SHOWN, in_short
 from megarl.monitoring.progress import RECENT, span
+from megarl.report.eval_status import read_eval_status
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
 from megarl.run.resume import HELD, held_by
@@ -41,27 +42,32 @@ class Status:
 
 
 def show_status(folder: Path, as_json: bool) -> None:
-    status = read_status(folder)
+    held, state = _held_and_state(folder)
+    status = read_eval_status(folder, state) if held == "eval" else read_status(folder)
     if as_json:
         print(json.dumps(asdict(status), indent=2))
         return
-    for name, text in _sentences(status):
+    for name, text in _sentences(status) if isinstance(status, Status) else status.sentences():
         print(f"{name:<12}{text}")
 
 
-def read_status(folder: Path) -> Status:
-    """Return the status of a run of train or sft. Raises UserError if there is none."""
+def _held_and_state(folder: Path) -> tuple[str | None, str]:
+    """Return the command that the folder belongs to, and what its lock says: running, dead or unknown."""
     if not folder.is_dir():
         raise UserError(f"{folder} is not a folder; expected a run folder (run.dir)")
     try:
         state = "running" if (who := holder(folder)) is not None else "dead"
     except OSError:
         state, who = "unknown", None
-    held = held_by(folder) or next((command for command, words in HELD.items() if words == who), None)
+    return held_by(folder) or next((command for command, words in HELD.items() if words == who), None), state
+
+
+def read_status(folder: Path) -> Status:
+    """Return the status of a run of train or sft. Raises UserError if there is none."""
+    held, state = _held_and_state(folder)
     if held == "eval":
-        results = folder / "problems.jsonl"
-        done = results.read_bytes().count(b"\n") if results.is_file() else 0
-        raise UserError(f"{folder} holds {HELD[held]}, {done} problems so far; rerun megarl eval to resume")
+        done = read_eval_status(folder, state).problems
+        raise UserError(f"{folder} holds {HELD[held]}, {done} problems so far; read_eval_status reads it")
     if held == "study":
         rows = sorted(file.parent for file in folder.glob("*/seed_*/config.yaml"))
         raise UserError(f"{folder} holds {HELD[held]}; name one of its runs{f', such as {rows[-1]}' if rows else ''}")

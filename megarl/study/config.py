@@ -16,8 +16,8 @@ from pydantic import Field, field_validator
 
 from megarl.algorithms import RECIPES
 from megarl.algorithms.recipe import nearest
-from megarl.config import Config, Section, parse_config
-from megarl.config.load import read_yaml, validated
+from megarl.config import Config, Section
+from megarl.config.load import parse_as_begun, read_yaml, validated
 from megarl.config.overrides import apply_overrides
 from megarl.config.sections import PathText
 from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, recorded_config
@@ -192,7 +192,7 @@ def _row(values: dict[str, Any], section: StudySection, recipe: str, seed: int) 
     own = deepcopy(values) | {"recipe": {"name": recipe}}
     _set(own, section.overrides.get(recipe, {}))
     _set(own, {"run.dir": str(Path(section.dir) / recipe / f"seed_{seed}"), "run.seed": seed})
-    return Row(recipe, seed, parse_config(own))
+    return Row(recipe, seed, parse_as_begun(own, sorted((Path(section.dir) / recipe).glob("seed_*"))))
 
 
 def _set(values: dict[str, Any], settings: Settings) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from megarl.run.metrics_file import read_metrics
+from megarl.runtime.formats import migrate_sample
 from megarl.study.config import Row, Study
 from megarl.study.runner import is_finished
 from megarl.types import UserError
@@ -164,7 +165,7 @@ def _answers(row: Row, step: int) -> Answers:
     if not file.is_file():
         raise UserError(f"{file} is missing, which the report is made from; remove {row.folder} to have it run again")
     with file.open(encoding="utf-8") as lines:
-        for sample in map(json.loads, lines):
+        for sample in map(migrate_sample, map(json.loads, lines)):
             problem = sample.get("set", ""), sample["prompt_id"]
             found.setdefault(problem, []).append((sample["status"] == "correct", sample["reward"]))
     problems = sorted(found)

@@ -95,7 +95,7 @@ def test_what_went_wrong_is_counted(tmp_path):
     (tmp_path / "logs/stalled").mkdir(parents=True)
     *counted, stalled = read_status(tmp_path).alarms
     assert [alarm.split(": ")[1].split(".")[0] for alarm in counted] == ["6", "2", "2"]
-    assert f"{tmp_path}/logs/stalled says" in stalled
+    assert f"{tmp_path}/logs/stalled has the stack traces" in stalled
 
 
 def test_a_run_that_cannot_learn_says_so_and_what_to_try(tmp_path):
@@ -134,7 +134,7 @@ def test_a_run_of_another_version_has_a_status(tmp_path):
         ([], "is not a folder; expected a run folder"),
         (["logs/rollout_0.log"], "holds no run yet; a run writes config.yaml when it begins"),
         (["config.yaml"], "config.yaml is damaged, or not a run's"),
-        (["config.yaml", "problems.jsonl"], "holds an evaluation, 1 problems so far; rerun megarl eval"),
+        (["config.yaml", "problems.jsonl"], "holds an evaluation, 1 problems so far"),
         (["raft/seed_0/config.yaml", "results.json"], "holds a study; name one of its runs, such as .*/raft/seed_0"),
     ],
 )

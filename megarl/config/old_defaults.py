@@ -1,0 +1,33 @@
+"""The defaults of release a33da4c that have changed since. A run that began with them resumes with them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from megarl.algorithms.recipe import RECIPES, Recipe, compose
+from megarl.algorithms.recipes import VARIANTS
+
+RECIPE_FIELDS: dict[str, dict[str, Any]] = {
+    "grpo": {"kl_coef": 0.001},
+    "dapo": {"wrong_reward": 0.0},
+    "scale_rl": {"retire_at": None, "old_policy": "trainer"},
+    "maxrl": {"aggregation": "seq_mean_token_mean"},
+    "dppo": {"scale": "group_std", "old_policy": "trainer", "aggregation": "seq_mean_token_mean"},
+    "reinforce_ada": {"samples_per_round": None},
+}
+
+
+def with_old_defaults(values: dict[str, Any], base: str, changes: dict[str, Any]) -> dict[str, Any]:
+    """Return a config's plain values with those defaults spelled out. Its recipe is `base` with `changes`."""
+    start, old = RECIPES.get(base, Recipe()), RECIPE_FIELDS.get(base, {})
+    by_scripts = values.get("setting") == "minimal_rl"
+    recipe = compose(start, changes, old | (VARIANTS["minimal_rl"] | {"kl_coef": 0.001} if by_scripts else {}))
+    if recipe.get("clip", "none") not in ("none", "sapo"):  # the bounds stayed those of `base` when the clip changed
+        low = 1.0 if recipe["clip"] == "cispo" else 0.2 if start.clip == "cispo" else start.clip_low
+        recipe = {"clip_low": low, "clip_high": start.clip_high} | recipe
+    if recipe.get("mismatch") == "token_icepop":
+        recipe = {"mismatch_high": 2.0} | recipe
+    values = values | {"recipe": recipe | {"base": "none"}}
+    if by_scripts and recipe.get("baseline") == "critic" and isinstance(own := values.get("schedule", {}), dict):
+        values["schedule"] = {"samples_per_prompt": 4} | own
+    return values

@@ -1,0 +1,43 @@
+"""megarl status of an evaluation's folder."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from megarl.runtime.files import read_json
+from megarl.runtime.records import config_file
+from megarl.types import Metrics
+
+
+@dataclass(frozen=True)
+class EvalStatus:
+    folder: str
+    state: str  # running, finished, dead, or unknown (a file system without locks)
+    problems: int  # that are evaluated
+    results: dict[str, Metrics]  # set -> avg@k and pass@k, once finished
+    go_on: str | None  # the command that resumes the evaluation
+
+    def sentences(self) -> Iterator[tuple[str, str]]:
+        yield "evaluation", f"{self.folder}: {self.state}"
+        yield "problems", f"{self.problems}{'' if self.state == 'finished' else ' so far'}"
+        for name, results in self.results.items():
+            yield "result", f"{name}: {', '.join(f'{metric} {value:.3f}' for metric, value in results.items())}"
+        if self.go_on:
+            yield "resume", self.go_on
+
+
+def read_eval_status(folder: Path, state: str) -> EvalStatus:
+    """`state`: what the folder's lock says. Raises UserError if eval.json is damaged."""
+    rows, summary = folder / "problems.jsonl", folder / "eval.json"
+    problems = rows.read_bytes().count(b"\n") if rows.is_file() else 0
+    if state == "running" or not summary.is_file():
+        again = shlex.join(["megarl", "eval", str(config_file(folder))]) if state == "dead" else None
+        return EvalStatus(str(folder), state, problems, {}, again)
+    results = {
+        name: {metric: estimate["value"] for metric, estimate in of_set.items() if "@" in metric}
+        for name, of_set in read_json(summary).get("sets", {}).items()
+    }
+    return EvalStatus(str(folder), "finished", problems, results, None)

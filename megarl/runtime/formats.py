@@ -1,0 +1,47 @@
+"""The version of a run folder's format, and the migrations that read older ones. Reading never rewrites a file.
+
+1  release a33da4c
+2  release 3eeac77: the recipe has `rejection`, and cispo a lower bound; samples have `reward` and `weight_versions`
+3  config.yaml states `format_version`; rollouts/ has JSON records (rollout/journal.py still reads the pickled ones)
+
+A resumed folder has files of several versions, so each file, or each line of samples, is migrated by itself.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from megarl.types import UserError
+
+FORMAT_VERSION = 3
+KEY = "format_version"
+# Every recorded recipe has all of these; no recipe can use them all, so a hand-written one doesn't.
+_RECORDED = {"base", "gae_lambda", "sapo_tau_positive", "ratio_cap", "dpo_beta"}
+
+
+def format_of(config: dict[str, Any]) -> int:
+    """Return the version in which a config's plain values are written. Raises UserError for an unknown one."""
+    recipe = config.get("recipe")
+    if KEY not in config and isinstance(recipe, dict) and recipe.keys() >= _RECORDED:
+        return 2 if "rejection" in recipe else 1
+    version = config.get(KEY, FORMAT_VERSION)
+    if type(version) is not int or not 1 <= version <= FORMAT_VERSION:
+        raise UserError(f"{KEY}={version!r}, but this megarl reads 1 to {FORMAT_VERSION}; upgrade megarl")
+    return version
+
+
+def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
+    """Return plain values that mean today what these meant when they were recorded, without the version."""
+    version = format_of(config)
+    config = {key: value for key, value in config.items() if key != KEY}
+    if version < 2 and isinstance(recipe := config.get("recipe"), dict):
+        unbounded = {"clip_low": 1.0} if recipe.get("clip") == "cispo" else {}  # the recorded 0.2 had no effect
+        config["recipe"] = {"rejection": "none"} | recipe | unbounded
+    return config
+
+
+def migrate_sample(row: Any) -> Any:
+    """Return a line of samples/*.jsonl with today's keys. Anything that isn't an old sample is returned as it is."""
+    if not isinstance(row, dict) or "weight_version" not in row:
+        return row
+    return {"reward": float(row.get("status") == "correct"), "weight_versions": [row["weight_version"]] * 2} | row
