@@ -1,0 +1,178 @@
+"""What programs may rely on, as lines of text. `python tests/compat/api_snapshot.py` adds today's to api.txt.
+
+It covers every `__all__`, the names that the docs list or import, old import paths and restored names, config keys with
+their defaults and values, recipes, flags of commands and tools, and metric names. Names are inspected at run time, as
+an import hook supplies the old ones; griffe decides which changes of a signature are breaking.
+"""
+
+import argparse
+import ast
+import importlib
+import importlib.util
+import inspect
+import re
+import sys
+from pathlib import Path
+from typing import Literal, get_args, get_origin
+from unittest import mock
+
+import griffe
+from pydantic import BaseModel
+
+import megarl
+from megarl import cli
+from megarl._compat.paths import MOVED, RESTORED
+from megarl.algorithms import RECIPES
+from megarl.algorithms.listing import changed
+from megarl.config import Config
+
+ROOT = Path(megarl.__file__).parents[1]
+SNAPSHOT = Path(__file__).with_name("api.txt")
+INTERNAL = re.compile(
+    r"megarl\.rollout\.(weight_sync|engines)\.|megarl\.rewards\.math\.|RewardPool\.(?!grade|reference|check|close)"
+)
+METRIC = re.compile(r"(alarms|critic|engines|eval|experts|ratio|updates|groups|memory|mismatch|optim|policy|response|reward|samples|speed|staleness|time|tokens)/[\w@{}/]+")  # fmt: skip # noqa: E501
+READERS = ("report/", "study/", "commands/", "_compat/", "monitoring/alarm_rules.py")  # of metrics; they log none
+
+
+def today():
+    names = [line for name in public_names() for line in describe(name) if not INTERNAL.search(line)]
+    modules = [f"module {old}" for old, new in MOVED.items() if not INTERNAL.search(new) and is_there(new)]
+    recipes = [f"recipe {name} {dict(sorted(changed(recipe).items()))}" for name, recipe in RECIPES.items()]
+    exports = [f"export {name}" for name in exported()]
+    return {*names, *modules, *recipes, *exports, *keys(Config), *flags(), *metrics()}
+
+
+def breaks(snapshot):
+    """Return a line for everything in the snapshot that today's code no longer offers."""
+    offered, found = today(), []
+    for line in sorted(set(snapshot) - offered):
+        kind, name = line.partition("(")[0].split()[:2]
+        now = next(describe(name), None) if kind == "name" else None
+        if now is None:
+            found.append(f"gone or changed: {line}")
+        elif "(" in line:
+            found += [f"{name}: {reason}" for reason in incompatible(line, now)]
+    return found
+
+
+def incompatible(before, now):
+    if "(" not in now:
+        return ["no longer a function"]
+    old, new = (griffe.visit("api", Path("api.py"), f"def f({line.partition('(')[2]}: ...") for line in (before, now))
+    changes = griffe.find_breaking_changes(old, new)
+    return [f"{change.kind.value}: {(change.old_value or change.new_value).name}" for change in changes]
+
+
+def is_there(module):
+    return importlib.util.find_spec(module) is not None
+
+
+def exported():
+    for file in ROOT.glob("megarl/**/*.py"):
+        for node in ast.parse(text).body if "__all__" in (text := file.read_text()) else ():
+            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+                module = ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+                yield from (f"{module}:{name}" for name in ast.literal_eval(node.value))
+
+
+def documented():
+    for module, names in re.findall(r"^\| `(megarl[\w.]*)` \|(.*?)\|", (ROOT / "docs/api.md").read_text(), re.M):
+        yield from (f"{module}:{name}" for name in re.findall(r"`(\w+)", names))
+    for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]:
+        for module, names in re.findall(r"^from (megarl[\w.]*) import ([\w, ]+)", page.read_text(), re.M):
+            yield from (f"{module}:{name.split()[0]}" for name in names.split(","))
+
+
+def public_names():
+    return {*exported(), *documented(), *(f"{module}:{name}" for module, names in RESTORED.items() for name in names)}
+
+
+def describe(name):
+    """Yield the line of `module:name`, then those of its members; nothing if there is no such name."""
+    module, _, path = name.partition(":")
+    try:
+        value = importlib.import_module(module)
+        for part in path.split("."):
+            value = getattr(value, part)
+    except (ImportError, AttributeError):
+        return
+    is_ours = inspect.isclass(value) and value.__module__.startswith("megarl")
+    is_built = is_ours and inspect.isfunction(value.__init__) and value.__init__.__module__.startswith("megarl")
+    yield f"name {name}{signature(value) if is_built or inspect.isfunction(value) or inspect.ismethod(value) else ''}"
+    ours = [base for base in value.__mro__ if base.__module__.startswith("megarl")] if is_ours else []
+    for member in {member for base in ours for member in vars(base) if not member.startswith(("_", "model_"))}:
+        yield from describe(f"{name}.{member}")
+
+
+def signature(function):
+    def plain(parameter):
+        default = parameter.default
+        if default is not parameter.empty and type(default) not in (str, bool, int, float, tuple, type(None)):
+            default = re.sub(r" at 0x\w+", "", str(default))
+        return parameter.replace(annotation=parameter.empty, default=default)
+
+    return str(inspect.Signature(map(plain, inspect.signature(function).parameters.values())))
+
+
+def options(annotation):
+    """The annotation and everything inside it."""
+    inner = [] if get_origin(annotation) is Literal else get_args(annotation)
+    return [annotation, *(option for part in inner for option in options(part))]
+
+
+def keys(section, prefix=""):
+    for name, field in section.model_fields.items():
+        key, kinds = f"{prefix}{name}", options(field.annotation)
+        yield f"key {key}"
+        if not field.is_required():
+            default = field.get_default(call_default_factory=True, validated_data={})
+            default = getattr(default, "name", "section") if isinstance(default, BaseModel) else default
+            yield f"default {key} {str(default).replace(str(ROOT), '')}"
+        for kind in kinds:
+            if get_origin(kind) is Literal:
+                yield from (f"value {key} {value}" for value in get_args(kind))
+            elif inspect.isclass(kind) and issubclass(kind, BaseModel):
+                yield from keys(kind, f"{key}.")
+
+
+def flags():
+    yield from _flags("megarl", cli._parser())
+    for name, command in cli.COMMANDS.items():
+        if isinstance(command.run, str):
+            stop = mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True, side_effect=StopIteration)
+            with stop as print_help:
+                try:
+                    importlib.import_module(command.run).main(["--help"], name)
+                except StopIteration:
+                    yield from _flags(f"megarl {name}", print_help.call_args.args[0])
+    for file in [*ROOT.glob("tools/*.py"), *ROOT.glob("tools/bench/*.py")]:
+        if "__main__" in (text := file.read_text()):
+            script = file.relative_to(ROOT)
+            yield f"command {script}"
+            yield from (f"flag {script} {flag}" for flag in re.findall(r'add_argument\(\s*"(--[\w-]+)"', text))
+
+
+def _flags(command, parser):
+    yield f"command {command}"
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, own in action.choices.items():
+                yield from _flags(f"{command} {name}", own)
+        elif action.dest != "help":
+            for flag in action.option_strings:
+                yield f"flag {command} {flag} {'required' if action.required else action.default}"
+                yield from (f"choice {command} {flag} {choice}" for choice in action.choices or ())
+
+
+def metrics():
+    for file in ROOT.glob("megarl/**/*.py"):
+        if not str(file.relative_to(ROOT / "megarl")).startswith(READERS):
+            texts = (re.sub(r"{[^}]*}", "{}", text) for text in re.findall(r'"([^"\s]+/[^"\s]+)"', file.read_text()))
+            yield from (f"metric {text}" for text in texts if METRIC.fullmatch(text))
+
+
+if __name__ == "__main__":
+    if broken := breaks(SNAPSHOT.read_text().splitlines()):
+        sys.exit("\n".join([*broken, "restore these in megarl/_compat; api.txt is unchanged"]))
+    SNAPSHOT.write_text("".join(f"{line}\n" for line in sorted(today())))
