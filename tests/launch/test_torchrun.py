@@ -249,7 +249,7 @@ def test_what_a_second_node_needs_is_refused_in_one_line(config, tmp_path):
     wait_until(log.read_text)
     with pytest.raises(subprocess.TimeoutExpired):
         finish(waiting, timeout=2)
-    assert log.read_text() == "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=nowhere.invalid to be a host\n"
+    assert log.read_text() == "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=nowhere.invalid to resolve\n"
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
         cluster = {"NNODES": 2, "NODE_RANK": 0, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
