@@ -9,7 +9,6 @@ import time
 from contextlib import suppress
 from typing import NoReturn
 
-from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table
 
@@ -22,6 +21,7 @@ from megarl.data.decontamination import NGRAM
 from megarl.data.prepare import REASONS, Preparation, prepare
 from megarl.data.sources import is_file_name
 from megarl.runtime.files import path
+from megarl.runtime.terminal import PlainConsole, error_lines
 from megarl.types import UserError
 
 EXAMPLES = """\
@@ -46,7 +46,7 @@ def main(arguments: list[str] | None = None, name: str = "prepare_data") -> None
             manifest = prepare(job, watch.advance)
         _show(job, manifest, options.config)
     except (UserError, OSError) as error:
-        for line in str(error).splitlines():
+        for line in error_lines(str(error)):
             print(f"{name}: error: {line}", file=sys.stderr)
         sys.exit(2)
     except KeyboardInterrupt:
@@ -183,7 +183,7 @@ class _Watch:
     EVERY = 20.0
 
     def __init__(self) -> None:
-        self._console = Console(stderr=True, highlight=False)
+        self._console = PlainConsole(stderr=True)
         self._doing, self._started, self._said = "", 0.0, 0.0
         columns = (BarColumn(bar_width=24), TimeElapsedColumn(), TextColumn("left"), TimeRemainingColumn())
         self._bar = Progress(TextColumn("{task.description}"), *columns, console=self._console, transient=True)
@@ -221,11 +221,11 @@ def _show(job: Preparation, manifest: dict, config: str | None) -> None:
     table.add_section()
     for kind in ("train", "eval"):
         table.add_row(kind, f"{counts[kind]:,}")
-    console = Console(highlight=False, soft_wrap=True)
+    console = PlainConsole(soft_wrap=True)
     console.print(table)
     if manifest["duplicates_with_another_answer"]:
         console.print(f"{manifest['duplicates_with_another_answer']} duplicates have another answer than the first one")
-    console.print(f"train with data.train={job.out}{_overrides(config)}", markup=False)
+    console.print(f"train with data.train={job.out}{_overrides(config)}")
 
 
 def _overrides(config: str | None) -> str:

@@ -7,19 +7,24 @@ columns differently: the first layout whose columns a row has is used.
 
 from __future__ import annotations
 
+import ast
+import json
 import re
 import reprlib
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from megarl.data.columns import ArrowRow, Row, answer_text, has, names_of, scalar_of, value_of
+from megarl.data.columns import ArrowRow, Row, TextRow, answer_text, has, listed, scalar_of, typed, value_of
 from megarl.data.conversations import BadMessage, Turn, is_empty, messages_of, reply_of, tools_of, without_nulls
 from megarl.data.problems import Problem
+from megarl.data.readers.limits import check_depth
 from megarl.rewards.extraction import boxed_answer
 from megarl.types import UserError
 
 BOXED = r"\boxed"  # the answer is the content of the last \boxed
 LIST = "list"  # the column lists several answers; a response must give all of them, in any order
+LONGEST_LIST = 2**20  # characters of a list that is stored as text
 
 
 class UnusableRow(UserError):
@@ -43,10 +48,10 @@ class Layout:
     rule_setting: str = ""
 
     def fits(self, row: Row) -> bool:
-        return all(has(row, column) for column in self._columns)
+        return all(has(row, column) for column in self.columns)
 
     @property
-    def _columns(self) -> tuple[str, ...]:
+    def columns(self) -> tuple[str, ...]:
         return self.problem if self.answer is None else (*self.problem, self.answer)
 
     def read(self, where: str, row: Row) -> tuple[str, str]:
@@ -56,15 +61,18 @@ class Layout:
 
     def problem_of(self, where: str, row: Row) -> Problem:
         """Return the row as a problem whose id is `where`, without a source. Raises as `read` does."""
-        for column in self._columns:
+        for column in self.columns:
             if not has(row, column):
                 setting = self.answer_setting if column == self.answer else self.problem_setting
-                raise UserError(f"{where} has no column '{column}'{setting}; it has: {', '.join(names_of(row))}")
+                raise UserError(f"{where} has no column '{column}'{setting}; it has: {listed(row)}")
         turns = self.turns(where, row)
         text = " ".join(self._text(where, row, column, turns) for column in self.problem)
+        values = typed(row)
         answer, truth, reply = ("", None, ()) if self.answer is None else self._answer(where, row, self.answer)
+        if self.answer is not None and self.rule is None and not reply:
+            truth = value_of(values, self.answer)
         tools = tools_of(_as_written(row, "tools")) if "tools" in row else ()
-        return Problem(where, text, answer, "", turns, {}, truth, dict(row), tools, reply)
+        return Problem(where, text, answer, "", turns, {}, truth, values, tools, reply)
 
     def turns(self, where: str, row: Row) -> tuple[Turn, ...]:
         """Return the problem's conversation, () for plain text. Raises UserError if the assistant can't reply to it."""
@@ -94,7 +102,9 @@ class Layout:
                 raise UnusableRow(f"{where}: column '{column}'{self.answer_setting}: the last message {what}")
             reply = reply[-1:] if column == self.problem[0] else reply_of(reply)
             text = truth = reply[-1]["content"]
-        elif not (text := answer_text(truth)) and self.rule != LIST:
+        elif self.rule == LIST:
+            text = answer_text(truth := _list_in(truth, "['", '["'))
+        elif not (text := answer_text(truth)):
             self._refuse(where, row, column, self.answer_setting)
         if self.rule is None:
             return text, truth, reply
@@ -123,9 +133,25 @@ def _messages(where: str, row: Row, column: str, setting: str) -> tuple[Turn, ..
 
 
 def _as_written(row: Row, column: str) -> Any:
-    """Return a column without the null fields that a typed table adds, which a chat template would write out."""
+    """Return a column of messages or tools as it was before it was stored.
+
+    A typed table adds null fields, which a chat template would write out; a CSV file holds the list as text.
+    """
     value = value_of(row, column)
+    if isinstance(row, TextRow):
+        return _list_in(value, '[{"', "[{'")
     return without_nulls(value) if isinstance(row, ArrowRow) else value
+
+
+def _list_in(value: Any, *beginnings: str) -> Any:
+    """Return the list that a text with one of these beginnings spells in JSON or Python; any other value as it is."""
+    if isinstance(value, str) and value.startswith(beginnings) and len(value) <= LONGEST_LIST:
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                found = parse(value)
+                check_depth("", found)
+                return found
+    return value
 
 
 @dataclass(frozen=True)
@@ -136,6 +162,10 @@ class ProblemSet:
     subset: str | None
     split: str
     layouts: tuple[Layout, ...]
+
+    @property
+    def columns(self) -> set[str]:
+        return {column for layout in self.layouts for column in layout.columns}
 
     def layout_of(self, row: Row) -> Layout:
         """Return the first layout that fits the row; if none does, the first of all, whose columns an error names."""

@@ -3,31 +3,76 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import math
+import re
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
+from itertools import islice
 from typing import Any
 
 from megarl.data.conversations import BadMessage, messages_of
 from megarl.data.conversations import Turn as Turn
+from megarl.runtime.terminal import printable, shortened
 from megarl.types import UserError
 
 Row = dict[str, Any]
+LISTED = 20  # columns that an error names
+ESCAPED_COMMAND = re.compile(
+    r"\f(?:rac|orall|box)|\x08(?:oxed|eta|inom|egin|ar|mod|ig|f|ullet|matrix)"
+    r"|\t(?:imes\b|ext[a-z]*(?=\{)|heta\b|frac|riangle\b|ilde(?=\{)|an(?=[\\^]))"
+    r"|\r(?:ight(?![a-z])|ightarrow|ho\b|angle\b|floor|ceil)|\n(?:abla\b|otin\b|eq(?= ?[-\d\\]))"
+)
 
 
 class ArrowRow(dict[str, Any]):
     """A row of a typed table. Its nested mappings have the keys of all rows, with null for those that it lacked."""
 
 
+class TextRow(dict[str, Any]):
+    """A row of a CSV file: every cell is text. `numeric` names the columns that hold only plain numbers."""
+
+    numeric: tuple[str, ...] = ()
+
+
+class LongFloat(float):
+    """A number in JSON that a float can't hold exactly enough, with its `text` as written."""
+
+    text: str
+
+    def __new__(cls, text: str) -> LongFloat:
+        number = super().__new__(cls, text)
+        number.text = text
+        return number
+
+
+def typed(row: Row) -> Row:
+    """Return a row as a plain mapping; in a CSV file's numeric columns, cells become numbers, or None if empty."""
+    numeric = row.numeric if isinstance(row, TextRow) else ()
+    return row | {name: json.loads(row[name] or "null") for name in numeric}
+
+
+def folded(name: str) -> str:
+    """Return a column's name without differences in case, or in the white space around it."""
+    return name.strip().casefold()
+
+
 def value_of(row: Row, column: str) -> Any:
-    """Look up a name or else a dotted path: reward_model.ground_truth, messages.0.content. Raises LookupError."""
+    """Look up a name or else a dotted path: reward_model.ground_truth, messages.0.content. Raises LookupError.
+
+    Failing both, the one column whose name differs only in case will do.
+    """
     if column in row:
         return row[column]
     value: Any = row
     for part in column.split("."):
         if isinstance(value, list) and part.removeprefix("-").isdecimal():
             value = value[int(part)]
-        elif isinstance(value, dict):
+        elif not isinstance(value, dict):
+            raise KeyError(column)
+        elif part in value:
             value = value[part]
+        elif len(alike := [name for name in value if folded(name) == folded(part)]) == 1:
+            value = value[alike[0]]
         else:
             raise KeyError(column)
     return value
@@ -40,7 +85,7 @@ def further_columns(where: str, row: Row, names: Sequence[str]) -> dict[str, Any
         try:
             value = value_of(row, name)
         except LookupError:
-            raise UserError(f"{where} has no column {name} (data.columns); it has {', '.join(names_of(row))}") from None
+            raise UserError(f"{where} has no column {name} (data.columns); it has {listed(row)}") from None
         try:
             found[name.rpartition(".")[2]] = json.loads(json.dumps(value))
         except (TypeError, ValueError):
@@ -61,11 +106,24 @@ def has(row: Row, column: str) -> bool:
 
 def names_of(row: Row) -> list[str]:
     """Return the names of the columns; nested ones as dotted paths."""
-    return [
-        path
-        for name, value in row.items()
-        for path in ([f"{name}.{inner}" for inner in names_of(value)] if isinstance(value, dict) and value else [name])
-    ]
+    return list(_paths(row))
+
+
+def _paths(row: Row) -> Iterator[str]:
+    for name, value in row.items():
+        yield from (f"{name}.{inner}" for inner in _paths(value)) if isinstance(value, dict) and value else [name]
+
+
+def listed(row: Row) -> str:
+    """Return the names of the first columns, for an error message."""
+    names = [printable(shortened(name)).replace("\n", "\\n") for name in islice(_paths(row), LISTED + 1)]
+    return ", ".join(names[:LISTED] + ["..."] * (len(names) > LISTED))
+
+
+def lost_backslash(text: str) -> str | None:
+    r"""Return the first LaTeX command whose backslash was read as an escape, as \f in "\frac" is in JSON."""
+    found = ESCAPED_COMMAND.search(text)
+    return json.dumps(found[0])[1:-1] if found else None
 
 
 def scalar_of(value: Any) -> str:
@@ -74,6 +132,8 @@ def scalar_of(value: Any) -> str:
         return value if value.strip() else ""
     if isinstance(value, bool) or not isinstance(value, (int, float, Decimal)):
         return ""
+    if isinstance(value, LongFloat) and math.isfinite(value):
+        return value.text
     exact = Decimal(repr(value)) if isinstance(value, float) else Decimal(value)
     digits = format(exact, "f")
     return (digits.rstrip("0").rstrip(".") if "." in digits else digits) if exact.is_finite() else ""

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal
 
-from megarl.config import DataConfig, EvalSet
+from megarl.config import Config, DataConfig
 from megarl.data import arithmetic
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
-from megarl.data.columns import Turn, further_columns, has
+from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows, is_file_name
+from megarl.plugins.loader import terms
+from megarl.runtime.terminal import shortened, warn
 from megarl.types import UserError
 
 Split = Literal["train", "eval"]
 Splits = Mapping[Split, Problems]  # the splits that a command uses
 ARITHMETIC_SEED = 0  # the problems are the same in every run; run.seed orders them
 ARITHMETIC_SIZES = {"train": 20_000, "eval": 128}
+REWARDS_WITHOUT_ROWS = {"math", "math_verify", "countdown", "format"}
 
 
-def load_splits(data: DataConfig, command: str) -> Splits:
-    """Load the problems of the splits that a command uses. Raises UserError for settings that don't fit the command."""
+def rows_are_used(config: Config) -> bool:
+    """Return whether a reward or an environment can read the whole row of a problem."""
+    return bool(config.environment.name or terms(config.reward.name).keys() - REWARDS_WITHOUT_ROWS)
+
+
+def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resume: bool = False) -> Splits:
+    """Load the problems of the splits that a command uses. Raises UserError for settings that don't fit the command.
+
+    A run that is resumed must go on with the problems that it began with, so doubtful answers only get a warning.
+    """
     if command == "sft" and data.answer_pattern:
         raise UserError(
             f"data.answer_pattern={data.answer_pattern!r} picks answers out of what sft is to learn whole; set "
@@ -36,28 +47,22 @@ def load_splits(data: DataConfig, command: str) -> Splits:
                 f"data.train={source} has reference answers alone, sft learns from solutions: name the hub data set "
                 f"({known.hub}) or a file, and its column in data.answer_key"
             )
-    held_out: Splits = {"eval": load_problems(data, "eval")} if data.eval and command != "sft" else {}
-    train: Splits = {"train": load_problems(data, "train")} if command != "eval" else {}
+    load = partial(load_problems, data, whole_rows=whole_rows, strict=command != "sft" and not resume)
+    held_out: Splits = {"eval": load("eval")} if data.eval and command != "sft" else {}
+    train: Splits = {"train": load("train")} if command != "eval" else {}
     return {**train, **held_out}
 
 
-def load_problems(data: DataConfig, split: Split) -> Problems:
+def load_problems(data: DataConfig, split: Split, *, whole_rows: bool = True, strict: bool = True) -> Problems:
     """Return all problems of a split, in the order of their source; evaluation sets follow one another.
 
-    Raises UserError naming the file and row that can't be read.
+    Without `whole_rows`, Problem.row stays empty. Raises UserError naming the file and row that can't be read or, if
+    `strict`, whose answer has lost a backslash.
     """
-    if split == "eval":
-        return Problems(problem for chosen in data.eval_sets for problem in _evaluation_problems(data, chosen))
-    return Problems(_training_problems(data))
-
-
-def _training_problems(data: DataConfig) -> Iterator[Problem]:
-    for number, source in enumerate(data.train_shares, 1):
-        known = _known_set(source)
-        hub, subset = (known.hub, known.subset) if known else (source, data.subset)
-        rows = Rows("data.train", hub, subset, data.train_split)
-        for problem in _problems(data, "train", source, rows, data.train_limit, known):
-            yield problem if len(data.train_shares) == 1 else replace(problem, id=f"{number}/{problem.id}")
+    loader = _Loader(data, split, whole_rows, strict)
+    problems = Problems(loader.evaluation() if split == "eval" else loader.training())
+    problems.revisions = loader.revisions
+    return problems
 
 
 def _known_set(source: str) -> ProblemSet | None:
@@ -65,59 +70,110 @@ def _known_set(source: str) -> ProblemSet | None:
     return None if is_file_name(source) else TRAINING_SETS.get(source)
 
 
-def _evaluation_problems(data: DataConfig, chosen: EvalSet) -> Iterator[Problem]:
-    known = EVALUATION_SETS.get(chosen.name) if chosen.is_named else None
-    subset, split = (known.subset, known.split) if known else (data.subset, data.eval_split)
-    source = known.hub if known and chosen.source == chosen.name else chosen.source
-    setting = f"data.eval.{chosen.name}" if chosen.is_named else "data.eval"
-    rows = Rows(setting, source, subset, split)
-    for i, problem in enumerate(_problems(data, "eval", chosen.name, rows, data.eval_limit, known), 1):
-        yield replace(problem, id=f"{chosen.name}:{i}") if chosen.is_named else problem
+@dataclass
+class _Loader:
+    """Reads the sources of one split."""
+
+    data: DataConfig
+    split: Split
+    whole_rows: bool
+    strict: bool
+    revisions: dict[str, str] = field(default_factory=dict)  # source -> commit of its hub data set
+
+    def training(self) -> Iterator[Problem]:
+        data, several = self.data, len(self.data.train_shares) > 1
+        for number, source in enumerate(data.train_shares, 1):
+            known = _known_set(source)
+            hub, subset = (known.hub, known.subset) if known else (source, data.subset)
+            rows = Rows("data.train", hub, subset, data.train_split)
+            for problem in self._problems(source, rows, data.train_limit, known):
+                yield replace(problem, id=f"{number}/{problem.id}") if several else problem
+
+    def evaluation(self) -> Iterator[Problem]:
+        data = self.data
+        for chosen in data.eval_sets:
+            known = EVALUATION_SETS.get(chosen.name) if chosen.is_named else None
+            subset, split = (known.subset, known.split) if known else (data.subset, data.eval_split)
+            source = known.hub if known and chosen.source == chosen.name else chosen.source
+            rows = Rows(f"data.eval.{chosen.name}" if chosen.is_named else "data.eval", source, subset, split)
+            for i, problem in enumerate(self._problems(chosen.name, rows, data.eval_limit, known), 1):
+                yield replace(problem, id=f"{chosen.name}:{i}") if chosen.is_named else problem
+
+    def _problems(self, source: str, rows: Rows, limit: int | None, known: ProblemSet | None) -> Iterator[Problem]:
+        """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""
+        if rows.name == "arithmetic":
+            yield from _arithmetic(self.split, source, limit)
+            return
+        data = self.data
+        settings = (" (data.prompt_key)", " (data.answer_key)", "data.answer_pattern")
+        own = Layout((data.prompt_key,), data.answer_key, data.answer_pattern, *settings)
+        rows.expected = known.columns if known else own.columns
+        doubts = _Doubts(rows, self.strict and rows.is_local)
+        count = unusable = 0
+        for where, row in rows:
+            try:
+                problem = (known.layout_of(row) if known else own).problem_of(where, row)
+            except UnusableRow:
+                if self.split == "eval" or not known:
+                    raise
+                unusable += 1
+                continue
+            _check_turns(data, where, problem.turns)
+            doubts.check(where, problem)
+            names = data.columns if self.split == "train" else [name for name in data.columns if has(row, name)]
+            columns, kept = further_columns(where, problem.row, names), problem.row if self.whole_rows else {}
+            yield replace(problem, id=rows.id_of(where), source=source, columns=columns, row=kept)
+            count += 1
+            if count == limit:
+                break
+        doubts.report()
+        if unusable:
+            warn(f"{rows.setting}={source}: {unusable} rows have no answer, and are left out")
+        if not count:
+            raise UserError(f"{rows.setting}={rows.name} has no rows")
+        if rows.revision:
+            self.revisions[source] = rows.revision
 
 
-def _problems(
-    data: DataConfig, split: Split, source: str, rows: Rows, limit: int | None, known: ProblemSet | None = None
-) -> Iterator[Problem]:
-    """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""
-    if rows.name == "arithmetic":
-        found = arithmetic.problems(
-            ARITHMETIC_SEED, limit or ARITHMETIC_SIZES[split], "train" if split == "train" else "test"
-        )
-        for i, p in enumerate(found):
-            row = {"question": p.question, "answer": p.answer}
-            yield Problem(f"arithmetic/{i}", p.question, p.answer, source, ground_truth=p.answer, row=row)
-        return
-    layout = Layout(
-        (data.prompt_key,),
-        data.answer_key,
-        data.answer_pattern,
-        " (data.prompt_key)",
-        " (data.answer_key)",
-        "data.answer_pattern",
-    )
-    count = unusable = 0
-    for where, row in rows:
-        columns = known.layout_of(row) if known else layout
-        try:
-            problem = columns.problem_of(where, row)
-        except UnusableRow:
-            if split == "eval" or not known:
-                raise
-            unusable += 1
-            continue
-        _check_turns(data, where, problem.turns)
-        names = data.columns if split == "train" else [name for name in data.columns if has(row, name)]
-        yield replace(problem, id=rows.id_of(where), source=source, columns=further_columns(where, row, names))
-        count += 1
-        if count == limit:
-            break
-    if unusable:
-        print(f"megarl: {rows.setting}={source}: {unusable} rows have no answer, and are left out", file=sys.stderr)
-    if not count:
-        raise UserError(f"{rows.setting}={rows.name} has no rows")
+class _Doubts:
+    """Finds problems of a source that may not be what their author wrote. If `strict`, such an answer is refused."""
+
+    def __init__(self, rows: Rows, strict: bool) -> None:
+        self._rows, self._strict = rows, strict
+        self._damaged, self._example, self._has_parsed_numbers = 0, "", False
+
+    def check(self, where: str, problem: Problem) -> None:
+        if self._strict and (command := lost_backslash(problem.answer)):
+            raise UserError(f"{where}: {single_backslash('the answer', command)}")
+        if command := lost_backslash(problem.text) or lost_backslash(problem.answer):
+            self._damaged += 1
+            self._example = self._example or f"{where}: {single_backslash('the row', command)}"
+        if parsed_as := self._rows.parsed_as:
+            self._has_parsed_numbers |= type(problem.ground_truth) in ((int, float) if parsed_as == "csv" else (float,))
+
+    def report(self) -> None:
+        if self._damaged:
+            warn(self._example + f" ({self._damaged} such rows)" * (self._damaged > 1))
+        if self._has_parsed_numbers:
+            warn(
+                f"{self._rows.setting}={self._rows.name}: the datasets library parsed its answers as numbers, which "
+                "can drop zeros and digits; to keep them as written, download the files and name those"
+            )
+
+
+def single_backslash(what: str, command: str) -> str:
+    return f"{what} has a control character from {command} written with one backslash; in JSON, write \\{command}"
+
+
+def _arithmetic(split: Split, source: str, limit: int | None) -> Iterator[Problem]:
+    count = limit or ARITHMETIC_SIZES[split]
+    for i, p in enumerate(arithmetic.problems(ARITHMETIC_SEED, count, "train" if split == "train" else "test")):
+        row = {"question": p.question, "answer": p.answer}
+        yield Problem(f"arithmetic/{i}", p.question, p.answer, source, ground_truth=p.answer, row=row)
 
 
 def _check_turns(data: DataConfig, where: str, turns: Sequence[Turn]) -> None:
     roles = [turn["role"] for turn in turns]
     if not data.chat_template and roles not in ([], ["user"], ["system", "user"]):
-        raise UserError(f"{where} is a conversation of {', '.join(roles)}; it needs data.chat_template=true")
+        shown = shortened(", ".join(roles))
+        raise UserError(f"{where} is a conversation of {shown}; it needs data.chat_template=true")

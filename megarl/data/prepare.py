@@ -5,7 +5,7 @@ split. After the last row, the problems that overlap with an evaluation problem 
 rows are written beside the result with the reason. Memory holds a hash of each distinct problem and the evaluation
 problems, never the rows, so the source may be larger than memory.
 
-    FILE.jsonl            id, question, answer: the columns that `data.train` reads without further settings
+    FILE.jsonl            id, question, answer (and tools): the columns that `data.train` reads by default
     FILE.eval.jsonl       the held-out part, with eval_fraction > 0
     FILE.dropped.jsonl    where, reason, detail, question
     FILE.manifest.json    source, settings, counts, hashes, versions; appears last, so it vouches for the others
@@ -21,7 +21,7 @@ import os
 import platform
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -32,10 +32,14 @@ from pydantic import ValidationError
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import ProblemSet, UnusableRow
-from megarl.data.columns import value_of
+from megarl.data.columns import lost_backslash, value_of
+from megarl.data.conversations import Turn
 from megarl.data.decontamination import NGRAM, EvaluationProblems, Instructions, canonical, digest
-from megarl.data.prompts import encode_prompts, load_problems, stable_hash
+from megarl.data.loading import load_problems, single_backslash
+from megarl.data.problems import Problem
+from megarl.data.prompts import encode_prompts, stable_hash
 from megarl.data.sources import Rows, files_of, is_file_name
+from megarl.data.token_counts import is_overlong
 from megarl.data.tokenizer import load_tokenizer
 from megarl.runtime.files import sha256, writing
 from megarl.runtime.outputs import parents
@@ -84,6 +88,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
         if os.path.lexists(path):
             raise UserError(f"{path} exists; name another --out")
     rows = Rows("SOURCE", job.source, job.problem_set.subset, job.problem_set.split, streaming=True)
+    rows.expected = job.problem_set.columns
     files = files_of("SOURCE", job.source) if is_file_name(job.source) else []
     source_hash = hashlib.sha256()
     checks = _Checks(job)
@@ -100,10 +105,11 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 advance("read", counts["read"], rows.done, rows.total)
             layout = job.problem_set.layout_of(row)
             try:
-                question, answer = layout.read(where, row)
-                if len(layout.turns(where, row)) > 1:
-                    raise UserError(f"{where}: a conversation of several turns is not kept; train on the source itself")
-                reason, detail = checks.reason_to_drop(question, answer)
+                problem = layout.problem_of(where, row)
+                if command := lost_backslash(problem.answer):
+                    raise UnusableRow(single_backslash("the answer", command))
+                question = problem.text
+                reason, detail = checks.reason_to_drop(problem)
             except UnusableRow as error:
                 reason, detail = "unusable", str(error).removeprefix(f"{where}: ")
                 question = " ".join(str(value_of(row, column)) for column in layout.problem)
@@ -113,7 +119,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 continue
             kind = "eval" if _draw(job.seed, question) < job.eval_fraction else "train"
             counts[kind] += 1
-            outputs[kind].write({"id": rows.id_of(where), "question": question, "answer": answer})
+            outputs[kind].write({"id": rows.id_of(where), **_columns(problem, layout.rule)})
         if checks.evaluation or counts["eval"]:
             _drop_contaminated(outputs, stack, checks, counts, advance)
         if not counts["train"]:
@@ -129,6 +135,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
             "source": {
                 "name": job.source,
                 **({} if files else {"subset": job.problem_set.subset, "split": job.problem_set.split}),
+                **({"revision": rows.revision} if rows.revision else {}),
                 "sha256": _sha256(files) if files else source_hash.hexdigest(),
                 "hashed": f"{len(files)} files" if len(files) > 1 else "the file" if files else "the rows read",
             },
@@ -150,6 +157,22 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     return manifest
 
 
+def _columns(problem: Problem, rule: str | None) -> dict[str, Any]:
+    """Return the columns from which `data.train` reads the same problem again."""
+    answer: Any = problem.answer
+    if problem.reply and problem.reply != ({"role": "assistant", "content": answer},):
+        answer = problem.reply
+    elif rule is None and isinstance(problem.ground_truth, bool | list | dict):
+        answer = problem.ground_truth
+    tools = {"tools": problem.tools} if problem.tools else {}
+    return {"question": problem.turns if len(problem.turns) > 1 else problem.text, "answer": answer, **tools}
+
+
+def _asked(question: str | Sequence[Turn]) -> str:
+    """Return the text that is compared with evaluation problems: of a conversation, the user's messages."""
+    return question if isinstance(question, str) else "\n".join(t["content"] for t in question if t["role"] == "user")
+
+
 def _drop_contaminated(
     outputs: dict[str, _Output], stack: ExitStack, checks: _Checks, counts: Counter[str], advance: Advance | None
 ) -> None:
@@ -160,14 +183,14 @@ def _drop_contaminated(
     kept = {kind: outputs[kind] for kind in ("eval", "train")}
     every, compared = sum(output.rows for output in kept.values()), 0
     written = chain.from_iterable(output.written() for output in kept.values())
-    instructions = Instructions(row["question"] for row in islice(written, 0, None, every // SOME + 1))
+    instructions = Instructions(_asked(row["question"]) for row in islice(written, 0, None, every // SOME + 1))
     for kind, output in kept.items():
         outputs[kind] = stack.enter_context(_Output(output.path))
         for row in output.written():
             compared += 1
             if advance:
                 advance("compared", compared, compared, every)
-            match = checks.evaluation.find(row["question"], instructions)
+            match = checks.evaluation.find(_asked(row["question"]), instructions)
             if match is None:
                 outputs[kind].write(row)
                 continue
@@ -178,7 +201,7 @@ def _drop_contaminated(
             outputs["dropped"].write({**dropped, "question": row["question"]})
         if kind == "eval":
             for row in outputs[kind].written():
-                checks.evaluation.add(f"held out:{row['id']}", row["question"], instructions)
+                checks.evaluation.add(f"held out:{row['id']}", _asked(row["question"]), instructions)
 
 
 class _Checks:
@@ -201,9 +224,9 @@ class _Checks:
         if job.tokenizer:
             self._read_tokenizer(job)
 
-    def reason_to_drop(self, question: str, answer: str) -> tuple[str | None, str]:
+    def reason_to_drop(self, problem: Problem) -> tuple[str | None, str]:
         """Return one of REASONS and the evidence for it, or None and an empty string for a problem to keep."""
-        key, answer_key = digest(question), digest(answer)[:8]
+        key, answer_key = digest(problem.text), digest(problem.answer)[:8]
         if key in self._answers:
             differs = self._answers[key] != answer_key
             self.conflicts += differs
@@ -216,7 +239,9 @@ class _Checks:
             if not least <= rate <= most:
                 return "difficulty", f"pass rate {rate:.2f}"
         if self._tokenizer and self._prompts:
-            tokens = len(encode_prompts(self._prompts, [question], self._tokenizer)[0])
+            if is_overlong(problem.text, self._prompts.max_prompt_tokens):
+                return "too_long", f"{len(problem.text)} characters"
+            tokens = len(encode_prompts(self._prompts, [problem], self._tokenizer)[0])
             if tokens > self._prompts.max_prompt_tokens:
                 return "too_long", f"{tokens} tokens"
         return None, ""
@@ -232,8 +257,8 @@ class _Checks:
             raise UserError(f"--decontaminate: {error.errors()[0]['ctx']['error']}") from None
         files = {chosen.name: Path(chosen.source) for chosen in data.eval_sets}
         texts = defaultdict(list)
-        for problem in (problems := load_problems(data, "eval")):
-            texts[problem.source].append(problem.text)
+        for problem in (problems := load_problems(data, "eval", whole_rows=False, strict=False)):
+            texts[problem.source].append(_asked(problem.turns or problem.text))
         instructions = {source: Instructions(of_source) for source, of_source in texts.items()}
         for problem in problems:
             if problem.source not in self.sets:
@@ -244,7 +269,7 @@ class _Checks:
                     "sha256": sha256(path) if path.is_file() else None,
                 }
             self.sets[problem.source]["problems"] += 1
-            self.evaluation.add(problem.id, problem.text, instructions[problem.source])
+            self.evaluation.add(problem.id, _asked(problem.turns or problem.text), instructions[problem.source])
 
     def _read_tokenizer(self, job: Preparation) -> None:
         assert job.tokenizer and self._prompts
@@ -280,7 +305,7 @@ class _Output:
         self._committed = False
 
     def write(self, row: dict[str, Any], indent: int | None = None) -> None:
-        line = (json.dumps(row, ensure_ascii=False, indent=indent) + "\n").encode()
+        line = (json.dumps(row, ensure_ascii=False, indent=indent, default=str) + "\n").encode()
         with writing(self.path, ELSEWHERE):
             self._file.write(line)
         self._hash.update(line)

@@ -9,6 +9,8 @@ import pickle
 import tempfile
 import weakref
 from array import array
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from json.encoder import encode_basestring_ascii
@@ -22,7 +24,9 @@ from megarl.runtime.files import writing
 from megarl.types import Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
+BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
 Told = list[str]  # what makes a problem: its source, id, text, answer and, if it has any, columns
+_CANONICAL = json.JSONEncoder(sort_keys=True, default=str).encode
 
 
 @dataclass(frozen=True)
@@ -56,7 +60,8 @@ class Problems(Sequence[Problem]):
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._ends = array("q", [0])
-        digests: dict[str, Digest] = {}
+        self.revisions: dict[str, str] = {}  # source -> commit of its hub data set
+        digests: dict[str, Digest] = defaultdict(Digest)
         waiting: list[bytes] = []
 
         def write() -> None:
@@ -70,13 +75,14 @@ class Problems(Sequence[Problem]):
             for problem in problems:
                 record = pickle.dumps(tuple(getattr(problem, name) for name in NAMES), -1)
                 self._ends.append(self._ends[-1] + len(record))
-                digests.setdefault(problem.source, Digest()).add(problem)
+                digests[problem.source].add(problem)
                 waiting.append(record)
-                if len(waiting) == BLOCK:
+                if len(waiting) == BLOCK or self._ends[-1] - self._ends[-1 - len(waiting)] >= BLOCK_BYTES:
                     write()
             write()
             self._hold(os.dup(file.fileno()))
         self.digests = {source: str(digest) for source, digest in digests.items()}
+        self.further_digests = {source: digest.further for source, digest in digests.items()}
 
     def __len__(self) -> int:
         return len(self._ends) - 1
@@ -92,15 +98,23 @@ class Problems(Sequence[Problem]):
         return list(self._read(places.start, places.stop)) if places.step == 1 else [self[i] for i in places]
 
     def __iter__(self) -> Iterator[Problem]:
-        for start in range(0, len(self), BLOCK):
-            yield from self._read(start, min(start + BLOCK, len(self)))
+        for block in self.blocks():
+            yield from self._read(block.start, block.stop)
+
+    def blocks(self) -> Iterator[range]:
+        """Yield the indices of all problems, in blocks that are small enough to hold in memory."""
+        start = 0
+        while start < len(self):
+            stop = bisect_left(self._ends, self._ends[start] + BLOCK_BYTES, start, min(start + BLOCK, len(self)))
+            yield range(start, stop)
+            start = stop
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"path": f"/proc/{os.getpid()}/fd/{self._file}", "ends": self._ends, "digests": self.digests}
+        return vars(self) | {"_file": f"/proc/{os.getpid()}/fd/{self._file}"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._ends, self.digests = state["ends"], state["digests"]
-        self._hold(os.open(state["path"], os.O_RDONLY | os.O_CLOEXEC))
+        vars(self).update(state)
+        self._hold(os.open(state["_file"], os.O_RDONLY | os.O_CLOEXEC))
 
     def _hold(self, file: int) -> None:
         self._file = file
@@ -117,10 +131,21 @@ def digests(problems: Iterable[Problem | Prompt]) -> dict[str, str]:
     """Return a digest of the problems of each source."""
     if isinstance(problems, Problems):
         return problems.digests
-    found: dict[str, Digest] = {}
+    return {source: str(digest) for source, digest in _by_source(problems).items()}
+
+
+def further_digests(problems: Iterable[Problem | Prompt]) -> dict[str, dict[str, str]]:
+    """Return Digest.further of each source."""
+    if isinstance(problems, Problems):
+        return problems.further_digests
+    return {source: digest.further for source, digest in _by_source(problems).items()}
+
+
+def _by_source(problems: Iterable[Problem | Prompt]) -> dict[str, Digest]:
+    found: dict[str, Digest] = defaultdict(Digest)
     for problem in problems:
-        found.setdefault(problem.source, Digest()).add(problem)
-    return {source: str(digest) for source, digest in found.items()}
+        found[problem.source].add(problem)
+    return found
 
 
 class Digest:
@@ -128,11 +153,21 @@ class Digest:
 
     def __init__(self) -> None:
         self._count, self._hash = 0, hashlib.sha256(b"[")
+        self._further: dict[str, Any] = defaultdict(hashlib.sha256)
 
     def add(self, problem: Problem | Prompt) -> None:
         row = ", ".join(map(encode_basestring_ascii, told(problem)))  # as json.dumps writes the list of all rows
         self._hash.update(f"{', ' if self._count else ''}[{row}]".encode())
         self._count += 1
+        if problem.turns or problem.tools or problem.reply:
+            self._further["messages"].update(_CANONICAL([problem.turns, problem.tools, problem.reply]).encode())
+        if problem.row:
+            self._further["columns"].update(_CANONICAL(problem.row).encode())
+
+    @property
+    def further(self) -> dict[str, str]:
+        """Digests of what the main one leaves out, where problems have it: whole `messages`, and all `columns`."""
+        return {name: f"sha256 {found.hexdigest()}" for name, found in self._further.items()}
 
     def __str__(self) -> str:
         whole = self._hash.copy()

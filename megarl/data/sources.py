@@ -2,177 +2,170 @@
 
 from __future__ import annotations
 
-import codecs
-import glob
-import json
-import re
-import sys
-from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megarl.data.columns import ArrowRow, Row
-from megarl.runtime.files import refuse_broken_links, refuse_pointer
+from megarl.data.columns import ArrowRow
+from megarl.data.columns import Row as Row
+from megarl.data.folders import FILES as FILES
+from megarl.data.folders import PATTERN as PATTERN
+from megarl.data.folders import SHARD as SHARD
+from megarl.data.folders import SPLIT_NAMES as SPLIT_NAMES
+from megarl.data.folders import data_files, saved_files, warn_of_others
+from megarl.data.folders import files_of as files_of
+from megarl.data.folders import is_file_name as is_file_name
+from megarl.data.readers import format_of, rows_of
+from megarl.data.readers.arrow import row_converter
+from megarl.data.readers.streams import DataFile
+from megarl.runtime.files import refuse_pointer
 from megarl.types import UserError
 
-FILES = (".jsonl", ".parquet")
-PATTERN = re.compile(r"[*?[]")
-SHARD = re.compile(r"\d+(-of-(\d+)\.)")  # train-00000-of-00003.parquet
-SPLIT_NAMES = {
-    "train": "train",
-    **dict.fromkeys(("val", "valid", "validation", "dev"), "validation"),
-    **dict.fromkeys(("test", "eval"), "test"),
-    "dropped": "dropped",  # rows that `megarl prepare-data` leaves out
-}
-
-
-def is_file_name(name: str) -> bool:
-    """Return whether a source is a file (present or not), a folder or a file pattern, not a data set of the hub."""
-    path = Path(name)
-    return bool(path.is_file() or PATTERN.search(name) or (path.is_dir() and _inside(path))) or name.endswith(
-        (*FILES, ".gz")
-    )
-
-
-def files_of(setting: str, name: str) -> list[Path]:
-    """Return the files of a source that is_file_name, in the order of their names. Errors call it `setting`."""
-    path = Path(name)
-    if path.is_file():
-        return [path]
-    if path.is_dir() and (files := _inside(path)):
-        _check_shards(setting, path, files)
-        return files
-    if PATTERN.search(name):
-        if found := [file for match in sorted(glob.glob(name, recursive=True)) if (file := Path(match)).is_file()]:
-            _check_parts(setting, found)
-            return found
-        raise UserError(f"{setting}={name} matches no file; expected .jsonl or .parquet files")
-    kind = ".parquet file" if path.suffix == ".parquet" else ".jsonl file, a hub data set, or arithmetic"
-    what = "is not a file" if path.exists() else "does not exist"
-    raise UserError(f"{setting}={path} {what}; expected a {kind}")
-
-
-def _check_parts(setting: str, files: list[Path]) -> None:
-    """Raises UserError if rows that `megarl prepare-data` held out or dropped are among `files`, beside the rest."""
-    for file in files:
-        whole = re.sub(r"\.(?:eval|dropped)(?=\.jsonl$)", "", file.name)
-        if whole != file.name and file.with_name(whole) in files:
-            raise UserError(f"{setting} matches {file} too, which was left out of {whole}; name a narrower pattern")
-
-
-def _inside(folder: Path) -> list[Path]:
-    """Return the data files directly in a folder, not those in its subfolders."""
-    names = sorted(path.name for path in folder.iterdir() if path.is_file() and not path.name.startswith("."))
-    return [folder / name for name in names if name.endswith((*FILES, *(f"{kind}.gz" for kind in FILES)))]
-
-
-def _check_shards(setting: str, folder: Path, files: list[Path]) -> None:
-    """Raises UserError if a folder's files are not the shards of one set (several kinds or splits), or not all."""
-    refuse_broken_links(folder)
-    kinds: dict[tuple[str, str], Path] = {}
-    for file in files:
-        words = re.split(r"[^a-z]+", file.name.lower())
-        split = next((SPLIT_NAMES[word] for word in reversed(words) if word in SPLIT_NAMES), "train")
-        kinds.setdefault((split, file.name.removesuffix(".gz").rpartition(".")[2]), file)
-    if len(kinds) > 1:
-        first, second = list(kinds.values())[:2]
-        raise UserError(
-            f"{setting}={folder} holds {first.name} and {second.name}, which are not shards of one set; name a "
-            f"file or a pattern, e.g. {folder}/{first.stem[:5]}*{first.suffix}"
-        )
-    named = [(file.name, SHARD.search(file.name)) for file in files]
-    shards = Counter((SHARD.sub(r"*\1", name), int(found[2])) for name, found in named if found)
-    for (pattern, count), found in shards.items():
-        if found < count:
-            raise UserError(f"{setting}={folder} holds {found} of the {count} shards {pattern}; get the others")
+TEXT_BUILDERS = ("json", "csv")  # of the datasets library, which guesses their types and can drop digits
+READING_OPTIONS = ("field", "column_names", "names", "skiprows")  # in a data set's README; only that library has them
 
 
 class Rows:
     """Iterate over (where, row) of a source; `done` of `total` is the progress (bytes or rows; None: unknown).
 
     Errors call the source `setting`, e.g. data.train. With `streaming`, a hub data set is read as it downloads, without
-    a copy on disk. Memory holds one row, or one batch of rows of a Parquet file.
+    a copy on disk. `expected` columns help to find the header of a CSV file. Memory holds one row, or one batch of
+    rows of a Parquet or Arrow file.
     """
 
     def __init__(
-        self, setting: str, name: str, subset: str | None = None, split: str = "train", streaming: bool = False
+        self,
+        setting: str,
+        name: str,
+        subset: str | None = None,
+        split: str = "train",
+        streaming: bool = False,
+        expected: Collection[str] = (),
     ) -> None:
         self.setting, self.name, self.subset, self.split = setting, name, subset, split
-        self.streaming = streaming
-        self.done = 0
+        self.streaming, self.expected = streaming, expected
         self.total: int | None = None
+        self.revision: str | None = None  # the commit of a hub data set, once reading has begun
+        self.parsed_as: str | None = None  # one of TEXT_BUILDERS, if the datasets library has parsed the rows
+        self._done, self._count = 0, 0
+        self._file: DataFile | None = None
+
+    @property
+    def done(self) -> int:
+        return self._done + (self._file.done if self._file else 0)
+
+    @cached_property
+    def is_local(self) -> bool:
+        return self._is_files or Path(self.name).is_dir()
 
     def __iter__(self) -> Iterator[tuple[str, Row]]:
-        return self._of_files(files_of(self.setting, self.name)) if is_file_name(self.name) else self._of_hub()
+        self._done, self._count, self._file = 0, 0, None
+        if not self._is_files:
+            files = self._files_of_split(Path(self.name)) if self.is_local else None
+            return self._of_hub() if files is None else self._of_files(files)
+        files = files_of(self.setting, self.name)
+        if Path(self.name).is_dir():
+            warn_of_others(self.setting, Path(self.name), files)
+        return self._of_files(files)
 
     def id_of(self, where: str) -> str:
         """Return a row's id: its number and the part of its path that a pattern or folder leaves open.
 
-        The id stays the same if the files move.
+        The id stays the same if the files move. In a folder with splits it is the split and the position of the row
+        just read, however the row is stored: runs are resumed, and their samples seeded, by these ids.
         """
+        if self._file and not self._is_files:
+            where = self._place(self._count - 1)
         return where.removeprefix(f"{self._folder}/") if self._folder else where.rpartition("/")[2]
+
+    def _place(self, index: int) -> str:
+        return f"{self.name}[{self.split}]:{index}"
+
+    @cached_property
+    def _is_files(self) -> bool:
+        return is_file_name(self.name)
 
     @cached_property
     def _folder(self) -> Path | None:
         """The folder that holds all files of the source; None for the hub."""
         path = Path(self.name)
-        if not is_file_name(self.name) or path.is_dir():
+        if not self._is_files or path.is_dir():
             return path if path.is_dir() else None
         return path.parent if path.is_file() else Path(f"{PATTERN.split(self.name)[0]}*").parent
 
     def _of_files(self, files: list[Path]) -> Iterator[tuple[str, Row]]:
-        for file in files:
-            refuse_pointer(file)
-        self.done, self.total = 0, sum(map(_size, files))
-        for file in files:
-            yield from self._of_parquet(file) if file.suffix == ".parquet" else self._of_jsonl(file)
+        for path in files:
+            refuse_pointer(path)
+        self.total = sum(path.stat().st_size for path in files if path.is_file())
+        for path in files:
+            self._file = file = DataFile(path)
+            try:
+                for number, row in rows_of(file, self.expected):
+                    self._count += 1
+                    yield f"{path}:{number}", row
+            except MemoryError:
+                raise UserError(f"{path}: out of memory after {self._count} rows; shorten the next row") from None
+            self._done, self._file = self._done + file.size, None
 
-    def _of_jsonl(self, path: Path) -> Iterator[tuple[str, Row]]:
+    def _files_of_split(self, folder: Path) -> list[Path] | None:
+        """Return the files of a folder that is laid out like a hub data set; None if `datasets` has to read them."""
+        if (saved := saved_files(self.setting, folder, self.split)) is not None:
+            return saved
+        inside = data_files(folder)
+        if "[" in self.split or "+" in self.split:  # train[:100], train+test
+            return None
+        card = folder / "README.md"
+        has_configs = card.is_file() and b"\nconfigs:" in card.read_bytes()
+        if len(inside) == 1 and not has_configs and not any(p.is_dir() and p.name[0] != "." for p in folder.iterdir()):
+            return inside
         try:
-            lines = path.open("rb")
-        except OSError as error:
-            raise UserError(f"{self.setting}={path} can't be read: {error.strerror}") from None
-        blank: int | None = None
-        with lines:
-            for number, line in enumerate(lines, 1):
-                self.done += len(line)
-                if not line.strip():
-                    blank = blank or number  # blank lines are allowed if no row follows
-                    continue
-                if blank:
-                    raise UserError(f"{path}:{blank} is empty; expected one JSON object per line")
-                yield f"{path}:{number}", _row(f"{path}:{number}", line if number > 1 else _beginning(path, line))
+            with self._as_user_error():
+                builder = self._builder()
+        except UserError:
+            if has_configs or not inside:
+                raise
+            return files_of(self.setting, self.name)
+        splits = {str(name): [*map(Path, files)] for name, files in builder.config.data_files.items()}
+        if self.split not in splits:
+            return files_of(self.setting, self.name) if inside and len(splits) == 1 and not has_configs else None
+        if not has_configs:
+            warn_of_others(self.setting, folder, [file for files in splits.values() for file in files])
+        is_plain = builder.name in TEXT_BUILDERS and not any(getattr(builder.config, k, None) for k in READING_OPTIONS)
+        return splits[self.split] if is_plain and all(format_of(file.name) for file in splits[self.split]) else None
 
-    def _of_parquet(self, path: Path) -> Iterator[tuple[str, Row]]:
-        import pyarrow
-        import pyarrow.parquet
-
-        number = 0
-        try:
-            with pyarrow.parquet.ParquetFile(path) as file:
-                for batch in file.iter_batches(batch_size=1024):
-                    for row in batch.to_pylist():
-                        number += 1
-                        self.done += 1
-                        yield f"{path}:{number}", ArrowRow(row)
-        except (pyarrow.ArrowException, OSError, ValueError) as error:  # ValueError: text that isn't UTF-8
-            reason = (str(error).splitlines() or [type(error).__name__])[0]
-            raise UserError(f"{path} is not a readable Parquet file: {reason} (behind row {number})") from None
-
-    def _of_hub(self) -> Iterator[tuple[str, Row]]:
+    def _builder(self) -> Any:
         import datasets
         from huggingface_hub.utils import logging
 
-        logging.set_verbosity_error()  # hides failed attempts; the error below reports the last one
-        try:
-            rows = datasets.load_dataset(self.name, self.subset, split=self.split, streaming=self.streaming)
+        logging.set_verbosity_error()  # hides failed attempts; our error reports the last one
+        name, _, revision = (self.name, "", "") if self.is_local else self.name.partition("@")
+        return datasets.load_dataset_builder(name, self.subset, revision=revision or None)
+
+    def _of_hub(self) -> Iterator[tuple[str, Row]]:
+        with self._as_user_error():
+            builder = self._builder()
+            self.revision = None if self.is_local else builder.hash
+            self.parsed_as = builder.name if builder.name in TEXT_BUILDERS else None
+            if self.streaming:
+                rows = builder.as_streaming_dataset(self.split)
+            else:
+                builder.download_and_prepare()
+                rows = builder.as_dataset(self.split)
             splits = rows.info.splits or {}
-            self.done, self.total = 0, splits[self.split].num_examples if self.split in splits else None
+            self.total = splits[self.split].num_examples if self.split in splits else None
+            convert = row_converter(self.name, rows.features.arrow_schema, False) if rows.features else ArrowRow
             for number, row in enumerate(rows):
-                self.done += 1
-                yield f"{self.name}[{self.split}]:{number}", ArrowRow(row)
+                self._done += 1
+                yield self._place(number), convert(row)
+
+    @contextmanager
+    def _as_user_error(self) -> Iterator[None]:
+        try:
+            yield
+        except UserError:
+            raise
         except Exception as error:  # the hub client raises dozens of types; all mean that this name can't be had
             reason, *more = str(error).splitlines() or [type(error).__name__]
             if reason.startswith("Config name is missing"):
@@ -186,62 +179,3 @@ class Rows:
                 f"{self.setting}={self.name}: neither a file nor a data set that could be loaded "
                 f"(split {self.split}): {reason}"
             ) from None
-
-
-def _size(path: Path) -> int:
-    """Return the bytes of a JSONL file or the rows of a Parquet file; 0 if unreadable, which reading reports later."""
-    if path.suffix != ".parquet":
-        return path.stat().st_size
-    import pyarrow.parquet
-
-    try:
-        return pyarrow.parquet.read_metadata(path).num_rows
-    except (pyarrow.ArrowException, OSError):
-        return 0
-
-
-def _beginning(path: Path, line: bytes) -> bytes:
-    """Return a file's first line without a byte order mark. Raises UserError for a compressed file."""
-    if line.startswith(b"\x1f\x8b"):
-        raise UserError(f"{path} is compressed; unpack it with gunzip")
-    return line.removeprefix(codecs.BOM_UTF8)
-
-
-class _RepeatedKey(ValueError):
-    """A JSON object has the same key twice."""
-
-
-def _object(pairs: list[tuple[str, Any]]) -> Row:
-    row = dict(pairs)
-    if len(row) < len(pairs):
-        names = [name for name, _ in pairs]
-        raise _RepeatedKey(next(name for name in names if names.count(name) > 1))
-    return row
-
-
-_DECODER = json.JSONDecoder(object_pairs_hook=_object)
-
-
-def _row(where: str, line: bytes) -> Row:
-    """Parse a row. Raises UserError if it is not a JSON object, or can't be written as text again."""
-    try:
-        row = _DECODER.decode(line.decode())
-        if b"\\u" in line:
-            json.dumps(row, ensure_ascii=False).encode()
-    except UnicodeDecodeError:
-        raise UserError(f"{where} is not UTF-8 text; save the file as UTF-8") from None
-    except UnicodeEncodeError:
-        raise UserError(f"{where} has half a character, an escape of \\ud800 to \\udfff alone; remove it") from None
-    except RecursionError:
-        raise UserError(f"{where} is nested too deeply; expected an object of texts and numbers") from None
-    except json.JSONDecodeError as error:
-        what = f"is not JSON ({error.msg} at column {error.colno})"
-        raise UserError(f"{where} {what}; expected one JSON object per line") from None
-    except _RepeatedKey as error:
-        raise UserError(f"{where} has the key {error.args[0]!r} twice; keep one") from None
-    except ValueError:  # int() limits the number of digits
-        digits = sys.get_int_max_str_digits()
-        raise UserError(f"{where} has an integer of more than {digits} digits; write it as a string") from None
-    if not isinstance(row, dict):
-        raise UserError(f"{where} is not a JSON object; expected one per line")
-    return row

@@ -358,7 +358,7 @@ def test_the_command_runs_as_the_readme_says(folder):
     assert done.stderr == "" and f"train with data.train={folder}/out.jsonl" in done.stdout
 
 
-def test_messages_and_dotted_columns_are_kept_as_texts_and_longer_conversations_refused(tmp_path, capsys):
+def test_messages_and_dotted_columns_are_kept_as_texts_and_longer_conversations_whole(tmp_path):
     (tmp_path / "shards").mkdir()
     turn = {"role": "user", "content": "1+2?"}
     for i, row in enumerate(({"prompt": [turn], "reward": {"truth": "3"}}, {"prompt": "2+2?", "reward": {"truth": 4}})):
@@ -367,9 +367,24 @@ def test_messages_and_dotted_columns_are_kept_as_texts_and_longer_conversations_
     tool.main([str(tmp_path / "shards"), "--out", str(tmp_path / "out.jsonl"), *columns])
     rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
     assert [tuple(row.values()) for row in rows] == [("0.jsonl:1", "1+2?", "3"), ("1.jsonl:1", "2+2?", "4")]
-    source = write(
-        tmp_path / "talk.jsonl", [{"prompt": [{"role": "system", "content": "x"}, turn], "reward": {"truth": 3}}]
-    )
-    with pytest.raises(SystemExit):
-        tool.main([str(source), "--out", str(tmp_path / "talk_out.jsonl"), *columns])
-    assert "talk.jsonl:1: a conversation of several turns is not kept" in capsys.readouterr().err
+    talks = [[{"role": "system", "content": "x"}, turn | {"content": text}] for text in ("1+2?", "Is 7 prime?")]
+    source = write(tmp_path / "talk.jsonl", [{"prompt": talk, "reward": {"truth": True}} for talk in talks])
+    held_out = write(tmp_path / "held.jsonl", [{"question": "1+2?", "answer": "3"}])
+    tool.main([str(source), "--out", str(tmp_path / "talk_out.jsonl"), *columns, "--decontaminate", str(held_out)])
+    (problem,) = load_problems(DataConfig(train=str(tmp_path / "talk_out.jsonl")), "train")
+    assert (problem.turns, problem.ground_truth) == (tuple(talks[1]), True)
+
+
+def test_an_answer_that_lost_a_backslash_is_dropped_as_unusable(tmp_path):
+    write(tmp_path / "train.jsonl", [{"question": "a", "answer": "1"}, '{"question": "b", "answer": "\\frac12"}'])
+    assert run(tmp_path, preset="generic")["counts"]["unusable"] == 1
+
+
+def test_names_of_files_and_columns_are_printed_as_text(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "200")
+    write(tmp_path / "s[bold].jsonl", [{"question": "1+1=", "answer": "2"}])
+    tool.main(["s[bold].jsonl", "--out", "o[red]:smile:.jsonl"])
+    assert "s[bold].jsonl->o[red]:smile:.jsonl" in "".join(capsys.readouterr().out.split())
+    write(tmp_path / "train.jsonl", [{"\x1b[31mtask\n": "1+1=", "answer": "2"}])
+    assert refusal(capsys, tmp_path).endswith("it has: \\x1b[31mtask\\n, answer")

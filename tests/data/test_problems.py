@@ -67,3 +67,10 @@ def test_an_error_of_the_source_is_its_own_and_a_full_disk_is_named(monkeypatch)
     monkeypatch.setattr("tempfile.TemporaryFile", partial(open, "/dev/full", "wb"))
     with pytest.raises(UserError, match="can't be written: No space left on device; see to it, or set TMPDIR"):
         Problems(rows(3))
+
+
+def test_large_problems_are_read_a_few_at_a_time(monkeypatch):
+    monkeypatch.setattr("megarl.data.problems.BLOCK_BYTES", 2500)
+    expected = [Problem(str(i), "x" * size, "1", "a") for i, size in enumerate([1000, 1000, 1000, 9000, 10])]
+    problems = Problems(expected)
+    assert list(problems.blocks()) == [range(3), range(3, 4), range(4, 5)] and list(problems) == expected

@@ -227,8 +227,6 @@ def test_limits_and_splits_choose_their_own_file(tmp_path):
 @pytest.mark.parametrize(
     ("row", "words"),
     [
-        ("", "is empty"),
-        ("   ", "is empty"),
         ('{"question": "1+2=",', "is not JSON"),
         ("question,answer", "is not JSON"),
         ('["1+2=", "3"]', "is not a JSON object"),

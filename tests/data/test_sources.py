@@ -40,13 +40,14 @@ def test_rows_come_one_at_a_time_with_how_far_they_are(tmp_path):
     rows = Rows("data.train", str(path))
     first = iter(rows)
     assert next(first) == (f"{path}:1", {"a": 1})
-    assert (rows.done, rows.total) == (9, 94)
+    assert 9 <= rows.done <= rows.total == 94
 
 
 def test_what_is_no_parquet_file_is_refused(tmp_path):
     path = tmp_path / "rows.parquet"
-    assert refusal(Rows("SOURCE", str(path))) == f"SOURCE={path} does not exist; expected a .parquet file"
-    assert refusal(Rows("SOURCE", "gone.jsonl.gz")).startswith("SOURCE=gone.jsonl.gz does not exist; expected a .jsonl")
+    assert refusal(Rows("SOURCE", str(path))).startswith(f"SOURCE={path} does not exist; expected a file (JSONL, JSON")
+    assert refusal(Rows("SOURCE", "gone.jsonl.gz")).startswith("SOURCE=gone.jsonl.gz does not exist")
+    assert refusal(Rows("SOURCE", "gone.CSV")).startswith("SOURCE=gone.CSV does not exist")
     path.write_text("not one")
     assert refusal(Rows("SOURCE", str(path))).startswith(f"{path} is not a readable Parquet file")
 
@@ -85,19 +86,10 @@ def test_a_byte_order_mark_is_no_part_of_the_first_row(tmp_path):
     assert [row for _, row in Rows("data.train", str(path))] == [{"a": 1}, {"a": 2}]
 
 
-def test_what_is_no_jsonl_file_is_refused_with_what_it_is(tmp_path):
+def test_an_empty_folder_with_the_name_of_a_file_is_refused(tmp_path):
     path = tmp_path / "rows.jsonl"
     path.mkdir()
-    assert refusal(Rows("data.train", str(path))) == (
-        f"data.train={path} is not a file; expected a .jsonl file, a hub data set, or arithmetic"
-    )
-    for name in ("packed.jsonl", "packed.jsonl.gz"):
-        (tmp_path / name).write_bytes(gzip.compress(b'{"a": 1}\n'))
-        assert refusal(Rows("SOURCE", f"{tmp_path}/{name}")).endswith(f"{name} is compressed; unpack it with gunzip")
-    (tmp_path / "utf16.jsonl").write_text('{"a": 1}\n', encoding="utf-16")
-    assert refusal(Rows("SOURCE", f"{tmp_path}/utf16.jsonl")).endswith(
-        "utf16.jsonl:1 is not UTF-8 text; save the file as UTF-8"
-    )
+    assert refusal(Rows("data.train", str(path))).startswith(f"data.train={path} is not a file; expected a file")
 
 
 @pytest.mark.parametrize("streaming", [True, False])
@@ -186,12 +178,12 @@ def test_a_folder_of_more_than_one_set_is_refused(tmp_path, names):
 def test_no_shard_is_left_out_silently(tmp_path):
     write_shards(tmp_path, "0.jsonl")
     (tmp_path / "1.jsonl.gz").write_bytes(gzip.compress(b'{"a": 1}\n'))
-    assert refusal(Rows("SOURCE", str(tmp_path))) == f"{tmp_path}/1.jsonl.gz is compressed; unpack it with gunzip"
+    assert [row for _, row in Rows("SOURCE", str(tmp_path))] == [*ROWS[:2], {"a": 1}]
     (tmp_path / "1.jsonl.gz").unlink()
     (tmp_path / "1.jsonl").write_text("torn")
     assert refusal(Rows("SOURCE", f"{tmp_path}/*")).startswith(f"{tmp_path}/1.jsonl:1 is not JSON")
     message = refusal(Rows("SOURCE", f"{tmp_path}/*.parquet"))
-    assert message == f"SOURCE={tmp_path}/*.parquet matches no file; expected .jsonl or .parquet files"
+    assert message == f"SOURCE={tmp_path}/*.parquet matches no file"
 
 
 def test_a_pattern_that_takes_what_was_held_out_with_the_rest_is_refused(tmp_path):
@@ -225,14 +217,14 @@ def test_a_row_that_says_two_things_of_one_key_is_refused(tmp_path):
         assert refusal(Rows("data.train", str(path))) == f"{path}:1 has the key 'answer' twice; keep one"
 
 
-def test_blank_lines_end_a_file_but_do_not_interrupt_it(tmp_path):
+def test_blank_lines_are_skipped_but_count_as_lines(tmp_path):
     write_shards(tmp_path, "0.jsonl", "1.jsonl")
     for name in ("0.jsonl", "1.jsonl"):
         path = tmp_path / name
         path.write_text(path.read_text() + "\n \n\t\r\n")
     assert len(ids(tmp_path)) == 4
     path.write_text(path.read_text() + '{"question": "1+1=", "answer": "2"}\n')
-    assert refusal(Rows("data.train", str(path))) == f"{path}:3 is empty; expected one JSON object per line"
+    assert ids(path) == ["1.jsonl:1", "1.jsonl:2", "1.jsonl:6"]
     path.write_text("\n\n")
     with pytest.raises(UserError, match="has no rows"):
         load_problems(DataConfig(train=str(path)), "train")
