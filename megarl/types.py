@@ -79,6 +79,8 @@ class Sample:
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a reward that is a sum
     sampled: np.ndarray | None = None  # bool[R], whether the policy sampled the token, not an environment; None: all
     by_token: dict[str, list[Any]] | None = None  # recorded by megarl.monitoring.token_trace
+    reason: str | None = None  # why there is no verdict, for the statuses timeout and error
+    extra: dict[str, Any] = field(default_factory=dict)  # what the reward has logged
 
     @property
     def own_tokens(self) -> int:

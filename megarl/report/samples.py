@@ -10,6 +10,7 @@ from megarl.report.runs import Run, read_lines
 
 BYTES = 32_000_000  # of sample files, half of it for held-out samples; the page has them compressed
 FIELDS = ("sample", "status", "reward", "finish_reason", "tokens", "weight_versions", "extracted", "response")
+OPTIONAL = ("reason", "by_token")
 
 
 def choose_samples(runs: list[Run]) -> dict[str, Any]:
@@ -24,8 +25,8 @@ def choose_samples(runs: list[Run]) -> dict[str, Any]:
             total += 1
             if is_chosen:
                 prompt = prompts.setdefault((row["prompt_id"], row["prompt"], row["answer"]), len(prompts))
-                rows.append([number, kind, step, prompt, *(row[field] for field in FIELDS), row.get("by_token")])
-    columns = ["run", "kind", "step", "prompt", *FIELDS, "by_token"]
+                rows.append([number, kind, step, prompt, *(row[field] for field in FIELDS), *map(row.get, OPTIONAL)])
+    columns = ["run", "kind", "step", "prompt", *FIELDS, *OPTIONAL]
     return {"columns": columns, "prompts": [*prompts], "rows": rows, "total": total}
 
 

@@ -26,7 +26,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from megarl.config import Config, dump_config
 from megarl.run.fingerprints import inputs
-from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, recorded_config
+from megarl.run.resume import HELD, REWARD_RUNTIME, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.records import config_name
 from megarl.runtime.versions import package_versions
@@ -35,7 +35,7 @@ from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 GO_ON = "then run the same command again: it loses nothing"
 Row = dict[str, Any]  # a line of problems.jsonl
 # Keys that don't affect the numbers. All others must be unchanged for an evaluation to continue. A model may be moved.
-INDIFFERENT: tuple[str, ...] = ("run.", "learner.", "recipe.", "schedule.", "optim.", "critic.", "reward.workers")
+INDIFFERENT: tuple[str, ...] = ("run.", "learner.", "recipe.", "schedule.", "optim.", "critic.", *REWARD_RUNTIME)
 INDIFFERENT += ("model.path", "data.train", "rollout.temperature", "rollout.top_", "rollout.allow_")
 INDIFFERENT += ("rollout.max_logprob", "rollout.engines", "rollout.placement", "rollout.gpu_memory_utilization")
 INDIFFERENT += ("rollout.load_balancing", "rollout.nodes_per_engine", "rollout.routing_replay", "rollout.vllm")
@@ -46,6 +46,7 @@ class _SavedSample(BaseModel):
     model_config = ConfigDict(strict=True, extra="forbid")
     index: int
     status: RewardStatus
+    reason: str | None = None
     extracted: str | None
     finish_reason: str
     tokens: int
@@ -258,12 +259,10 @@ def check_continues(config: Config) -> None:
     check_unclaimed(folder, "eval")
     if not _whole_lines(rows):
         return
-    before = recorded_config(folder).model_dump()
-    for section, values in config.model_dump().items():
-        for key, value in values.items() if isinstance(values, dict) else ():
-            name = f"{section}.{key}"
-            if name == "run.seed" or not name.startswith(INDIFFERENT):
-                _check_same(folder, name, value, before[section][key])
+    before = keys_of(recorded_config(folder))
+    for name, value in keys_of(config).items():
+        if name == "run.seed" or not name.startswith(INDIFFERENT):
+            _check_same(folder, name, value, before.get(name))
 
 
 def _check_same(folder: Path, name: str, now: object, before: object) -> None:
@@ -278,6 +277,7 @@ def _row(group: SampleGroup) -> Row:
         {
             "index": sample.index,
             "status": str(sample.status),
+            **({"reason": sample.reason} if sample.reason else {}),
             "extracted": sample.extracted,
             "finish_reason": sample.finish_reason,
             "tokens": len(sample.response_ids),

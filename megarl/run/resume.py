@@ -26,6 +26,7 @@ from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.types import UserError
 
+REWARD_RUNTIME = ("reward.workers", "reward.recycle_after")  # where and how patiently rewards and environments run
 # Keys that may change when a run is resumed: where it lies, how long it is, what it saves and shows, and how the work
 # is spread, which doesn't affect gradients. A change of any other key, including new ones, makes it another run.
 CHANGEABLE = (
@@ -78,8 +79,7 @@ CHANGEABLE = (
     "rollout.damaged_weights",
     "rollout.stall_seconds",
     "rollout.max_logprob_difference",
-    "reward.workers",
-    "reward.recycle_after",
+    *REWARD_RUNTIME,
     "eval.problems_per_batch",
 )
 HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
@@ -246,12 +246,20 @@ def recorded_config(folder: Path) -> Config:
 
 def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[str, Any, Any]]:
     """Return (section.key, value now, value before) of the keys that differ, except for those in `free`."""
-    changed, old = [], before.model_dump()
-    for section, values in now.model_dump(exclude={"setting"}).items():  # the sections contain its values
+    old = keys_of(before)
+    return [
+        (key, value, old.get(key)) for key, value in keys_of(now).items() if value != old.get(key) and key not in free
+    ]
+
+
+def keys_of(config: Config) -> dict[str, Any]:
+    """Return section.key -> value. The keys of reward.judge count one by one."""
+    found = {}
+    for section, values in config.model_dump(exclude={"setting"}).items():  # the sections contain its values
         for key, value in values.items():
-            if value != old[section][key] and f"{section}.{key}" not in free:
-                changed.append((f"{section}.{key}", value, old[section][key]))
-    return changed
+            inner = value if (section, key) == ("reward", "judge") and isinstance(value, dict) else {}
+            found |= {f"{section}.{key}.{name}": one for name, one in inner.items()} or {f"{section}.{key}": value}
+    return found
 
 
 def _inputs(config: Config, command: str, problems: Splits | None) -> dict[str, str]:

@@ -117,6 +117,7 @@ function showSample(row) {
   $("sample").replaceChildren(
     make("div", {}, status(row), " · ", place(row), `, sample ${row.sample}`),
     factLine([`reward ${row.reward}`, `${count(row.tokens)} tokens`, end, versions, id]),
+    ...(row.reason ? [make("h3", {}, "Why there is no verdict"), make("pre", {}, row.reason)] : []),
     make("h3", {}, "Prompt"), make("pre", {}, marked(prompt)),
     ...(row.by_token ? shadedResponse(row) : [make("h3", {}, "Response"), make("pre", {}, marked(row.response))]),
     make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),
