@@ -23,7 +23,7 @@ class RolloutConfig(Section):
     )
     tensor_parallel_size: int = Field(1, ge=1, description="GPUs per engine")
     expert_parallel: bool = Field(
-        False, description="mixture of experts: give each GPU of an engine whole experts, not a shard of every expert"
+        False, description="MoE: give each GPU of an engine whole experts, not a shard of every expert (GPU only)"
     )
     nodes_per_engine: int = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
     load_balancing: Literal["auto", "queue", "round_robin"] = Field(

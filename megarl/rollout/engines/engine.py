@@ -296,6 +296,8 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
         return
     if setting := rollout.fp8_setting:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
+    if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights
+        raise UserError("rollout.expert_parallel=true: vLLM's MoE kernels for CPUs don't support it; use false")
     if rollout.routing_replay:
         raise UserError(
             "rollout.routing_replay=true: vLLM captures routes only on GPUs, but the engines run on CPUs; use false, "
