@@ -168,6 +168,7 @@ def _with_room(config: Config) -> Config:
     learner shares the GPUs."""
     rollout, gpus = config.rollout, torch.cuda.device_count()
     changed: dict[str, Any] = {"gpu_memory_utilization": rollout.gpu_memory_utilization or ALONE}
+    changed |= {"routing_replay": False} | ({} if rollout.placement == "ray" else {"nodes_per_engine": 1})
     if gpus and rollout.placement != "ray":
         room = max(gpus // rollout.tensor_parallel_size, 1)
         changed |= {"placement": "colocated", "engines": min(rollout.engines, room)}

@@ -50,7 +50,7 @@ def check_machine(config: Config, generates: bool = True) -> None:
     """Check ranks and engines against the GPUs of this machine; without GPUs, only the CPU's limits apply."""
     import torch
 
-    from megarl.rollout.engines.engine import engine_gpus, ranks_here
+    from megarl.rollout.engines.engine import check_engine_options, check_node_count, engine_gpus, ranks_here
 
     check_shared_memory()
     gpus = usable_gpus()
@@ -65,13 +65,21 @@ def check_machine(config: Config, generates: bool = True) -> None:
             "install its build for CUDA, or a newer driver (580 for CUDA 13)",
             file=sys.stderr,
         )
-    size = config.rollout.tensor_parallel_size
-    if generates and 0 < gpus < size:  # on a CPU an engine is that many processes
-        raise UserError(f"rollout.tensor_parallel_size={size} needs as many GPUs; this machine has {gpus}")
+    rollout = config.rollout
+    size, on_these_nodes = rollout.gpus_per_node, generates and rollout.placement != "ray"
+    if on_these_nodes and 0 < gpus < size:  # on a CPU an engine is that many processes
+        raise UserError(
+            f"rollout.tensor_parallel_size={rollout.tensor_parallel_size} needs {size} GPUs on a node; this machine "
+            f"has {gpus}: lower it, or raise rollout.nodes_per_engine"
+        )
     here = ranks_here() if "RANK" in os.environ else rank_count(config.learner, gpus)
     nodes = int(os.environ.get("WORLD_SIZE") or here) // here if here else 1
-    if gpus and generates:
-        check_own_gpus(config, len(engine_gpus(config, here)) // size * nodes)
+    if generates:  # a Ray cluster's hardware is checked once it is known
+        check_engine_options(config, on_gpu=gpus > 0 or not on_these_nodes)
+    if on_these_nodes and here:
+        check_node_count(config, min(nodes, rollout.engine_nodes))
+    if on_these_nodes and gpus:
+        check_own_gpus(config, len(engine_gpus(config, here)) // size * (nodes // rollout.nodes_per_engine))
     if here and config.learner.tensor_model_parallel_size > here:
         print(
             f"megarl: warning: learner.tensor_model_parallel_size={config.learner.tensor_model_parallel_size} spans "
@@ -98,7 +106,7 @@ def check_own_gpus(config: Config, room: int) -> None:
 
 def idle_gpus(rollout: RolloutConfig, gpus: int, nodes: int = 1) -> str | None:
     """Return one line if engines could use more of the GPUs that each node has, else None."""
-    most, gpus = gpus // rollout.tensor_parallel_size * nodes, gpus * nodes
+    most, gpus = gpus // rollout.gpus_per_node * (nodes // rollout.nodes_per_engine), gpus * nodes
     if rollout.placement != "colocated" or rollout.engines >= most:
         return None
     idle = gpus - rollout.engines * rollout.tensor_parallel_size
@@ -179,6 +187,8 @@ def check_model(config: Config, command: str) -> None:
             )
         if learner.replay_routes and not arch.experts:
             raise UserError("learner.replay_routes=true, but this model has no experts; use false")
+        if config.rollout.routing_replay and not arch.experts:
+            raise UserError("rollout.routing_replay=true, but this model has no experts; use false")
         if learner.router_aux_loss and not arch.experts:
             raise UserError(
                 f"learner.router_aux_loss={learner.router_aux_loss:g}, but this model has no experts; use 0"
@@ -187,6 +197,8 @@ def check_model(config: Config, command: str) -> None:
             raise UserError(
                 "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"
             )
+    if config.rollout.expert_parallel and not arch.experts and command != "sft":
+        raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
     if config.max_sequence_tokens > arch.max_position_embeddings:
         rope = getattr(hf_config, "rope_parameters", None) or {}
         longer = int(rope.get("factor", 1) * rope.get("original_max_position_embeddings", 0))

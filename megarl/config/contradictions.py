@@ -109,6 +109,7 @@ def contradictions(config: Sections) -> Iterator[str]:
     yield from _renewed(config)
     yield from _stale(config)
     yield from _replayed(config)
+    yield from _engines(config)
     if config.learner.offload != "none" and not config.engines_sleep:
         cause = f"schedule.max_staleness={config.schedule.max_staleness}"
         if config.rollout.placement != "colocated":
@@ -143,17 +144,37 @@ def _renewed(config: Sections) -> Iterator[str]:
 
 
 def _replayed(config: Sections) -> Iterator[str]:
-    learner = config.learner
-    if not learner.replay_routes:
+    learner, by_engine = config.learner, config.rollout.routing_replay
+    if not learner.replay_routes and not by_engine:
         return
-    if config.updates_per_step == 1:
+    if learner.replay_routes and by_engine:
+        yield "rollout.routing_replay=true replays the engine's routes in every update; set learner.replay_routes=false"
+    elif learner.replay_routes and config.updates_per_step == 1:
         yield (
             "learner.replay_routes=true replays expert routing in a step's later updates, but a step "
             "has one update; use false, or schedule.minibatch_prompts or epochs for several"
         )
     if not learner.packing or learner.recompute == "selective":
+        key = "rollout.routing_replay" if by_engine else "learner.replay_routes"
         other = "recompute=selective" if learner.packing else "packing=false"
-        yield f"learner.replay_routes=true is incompatible with learner.{other}"
+        yield f"{key}=true is incompatible with learner.{other}"
+
+
+def _engines(config: Sections) -> Iterator[str]:
+    """Engine settings with which the learner would misread the samples."""
+    recipe, rollout = config.recipe, config.rollout
+    corrected = recipe.mismatch != "none" or recipe.old_policy == "rollout" and recipe.off_policy_fields
+    if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
+        yield (
+            f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would take "
+            "for the learner's; set recipe.mismatch=token_tis, or another correction"
+        )
+    interrupts = rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None
+    if interrupts and rollout.vllm.get("async_scheduling", False) is not False:
+        yield (
+            "rollout.vllm.async_scheduling: a token in flight during a weight sync would get the wrong weight version; "
+            "remove it, or use rollout.weight_update=drain without schedule.partial_rollouts"
+        )
 
 
 def _stale(config: Sections) -> Iterator[str]:

@@ -26,7 +26,8 @@ class MismatchError(Untrustworthy):
 
 def check_agreement(config: Config, metrics: Metrics) -> Metrics:
     """Check and return mismatch_metrics of samples by the learner's weights. Raises MismatchError over the limit."""
-    limit = config.rollout.max_logprob_difference or LIMITS[config.model.precision]
+    precision = "fp8" if config.rollout.fp8_setting else config.model.precision
+    limit = config.rollout.max_logprob_difference or LIMITS[precision]
     renormalised = config.rollout.top_p < 1 or config.rollout.top_k > 0  # only by the engine, so log-probs differ
     if metrics and math.isnan(metrics["mismatch/mean"]):
         raise MismatchError(

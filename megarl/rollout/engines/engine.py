@@ -298,10 +298,10 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
     if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights
         raise UserError("rollout.expert_parallel=true: vLLM's MoE kernels for CPUs don't support it; use false")
-    if rollout.routing_replay:
+    if rollout.routing_replay and os.environ.get("VLLM_USE_V2_MODEL_RUNNER") != "1":
         raise UserError(
-            "rollout.routing_replay=true: vLLM captures routes only on GPUs, but the engines run on CPUs; use false, "
-            "or learner.replay_routes"
+            "rollout.routing_replay=true: vLLM captures routes only in its V2 model runner, which CPUs lack without "
+            "triton-cpu; use false, or learner.replay_routes"
         )
     if rollout.vllm.get("enable_chunked_prefill"):
         raise UserError("rollout.vllm.enable_chunked_prefill=true fails with seeded requests on CPUs; remove it")

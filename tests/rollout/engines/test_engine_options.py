@@ -1,0 +1,187 @@
+"""What a user may pass to vLLM, what is refused, and what a real engine reports about its KV cache."""
+
+import os
+import re
+from dataclasses import fields
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from megarl.config import parse_config
+from megarl.config.overrides import apply_overrides
+from megarl.config.vllm_arguments import OWNED, check_not_owned, engine_arguments
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.weights import manifest
+from megarl.preflight import check_machine
+from megarl.rollout.engines.engine import engine_environment, engine_options, local_caches
+from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.worker import routes_of
+from megarl.types import UserError
+
+CORRECTED = "recipe.mismatch=token_tis"
+IN_FLIGHT = ("schedule.max_staleness=1", "recipe.old_policy=rollout", "rollout.weight_update=in_flight")
+
+
+def config_of(*overrides):
+    values = {"model": {"path": "model"}, "data": {"train": "arithmetic"}, "recipe": "grpo"}
+    apply_overrides(values, overrides)
+    return parse_config(values)
+
+
+def test_arguments_reach_vllm_with_their_types_and_replace_defaults():
+    given = ("max_num_batched_tokens=4096", "compilation_config.mode=0", "cudagraph_capture_sizes=[1, 2]")
+    options = engine_options(config_of(*(f"rollout.vllm.{one}" for one in given)))
+    assert options["max_num_batched_tokens"] == 4096 and options["compilation_config"] == {"mode": 0}
+    assert options["cudagraph_capture_sizes"] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "said"),
+    [
+        (["rollout.vllm.max_num_seqs=4"], "rollout.vllm.max_num_seqs can't be set: use rollout.max_sequences"),
+        (["rollout.vllm.data_parallel_size=2"], "use rollout.engines"),
+        (["rollout.vllm.logprobs_mode=raw_logits"], "another distribution"),
+        (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
+        (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
+        (["rollout.vllm.quantization_config={ignore: [x]}"], "rollout.quantization, which is none"),
+        (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
+        (["rollout.vllm.max-num-batched-token=1"], "did you mean max_num_batched_tokens?"),
+        (["rollout.vllm.enable_chunked_prefill=true"], "on CPUs"),
+        (["rollout.quantization=fp8_per_block"], "set recipe.mismatch=token_tis"),
+        (["rollout.kv_cache_dtype=fp8"], "set recipe.mismatch=token_tis"),
+        (["rollout.quantization=fp8_per_block", CORRECTED], "needs FP8 kernels"),
+        (["rollout.routing_replay=true"], "only in its V2 model runner"),
+        (["rollout.routing_replay=true", "learner.packing=false"], "incompatible with learner.packing=false"),
+        (["rollout.routing_replay=true", "learner.replay_routes=true"], "set learner.replay_routes=false"),
+        (["rollout.routing_replay=true", "rollout.vllm.enable_prefix_caching=false"], "prefix cache"),
+        (["rollout.expert_parallel=true"], "rollout.tensor_parallel_size=1; raise it"),
+        (["rollout.expert_parallel=true", "rollout.tensor_parallel_size=2"], "kernels for CPUs"),
+        (["rollout.nodes_per_engine=2"], "does not divide rollout.tensor_parallel_size=1"),
+        (["rollout.nodes_per_engine=2", "rollout.tensor_parallel_size=2"], "does not divide the 1 node(s)"),
+    ],
+)
+def test_what_would_not_work_is_refused_in_one_line_before_anything_starts(overrides, said):
+    with pytest.raises(UserError, match=re.escape(said)) as refusal:
+        check_machine(config_of(*overrides))
+    assert "\n" not in str(refusal.value)
+
+
+def every_option():
+    rollout = ("quantization=fp8_per_block", "kv_cache_dtype=fp8", "routing_replay=true", "expert_parallel=true")
+    more = ("rollout.tensor_parallel_size=2", "run.profile_steps=[1, 1]", *IN_FLIGHT)
+    return engine_options(config_of(*(f"rollout.{one}" for one in rollout), *more), on_gpu=True)
+
+
+def test_every_argument_that_megarl_sets_exists_and_is_owned_or_harmless():
+    from fnmatch import filter as matching
+
+    options, known, free = every_option(), engine_arguments(), set()
+    assert set(options) <= set(known) and options["async_scheduling"] is False
+    for name in options:
+        try:
+            check_not_owned({name: None})
+            free.add(name)
+        except UserError:
+            pass
+    assert free == {"disable_log_stats", "async_scheduling"}
+    assert [pattern for text in OWNED.values() for pattern in text.split() if not matching(known, pattern)] == []
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_vllm_reads_the_gpu_only_options_as_they_are_meant():
+    from vllm import EngineArgs
+    from vllm.config.cache import CacheDType
+    from vllm.config.quantization import resolve_quantization_config
+
+    from megarl.config.rollout import RolloutConfig
+
+    assert engine_arguments() == [field.name for field in fields(EngineArgs)]
+    assert "fp8" in CacheDType.__args__
+    for scheme in RolloutConfig.model_fields["quantization"].annotation.__args__[1:]:
+        online = resolve_quantization_config(scheme, None)  # quantizes bf16 weights as they are loaded
+        assert online.linear.weight.dtype == online.moe.weight.dtype == torch.float8_e4m3fn
+
+
+def test_an_fp8_engine_is_held_to_the_limit_of_fp8():
+    from megarl.learner.agreement import MismatchError, check_agreement
+
+    metrics, bf16 = {"mismatch/mean": 0.15}, "model.precision=bf16"
+    assert check_agreement(config_of(bf16, "rollout.quantization=fp8_per_block", CORRECTED), metrics) == metrics
+    with pytest.raises(MismatchError):
+        check_agreement(config_of(bf16), metrics)
+
+
+@pytest.mark.parametrize("rows", [None, 4, 6])
+def test_routes_that_do_not_match_the_tokens_are_an_error(rows):
+    def completion(rows):
+        return SimpleNamespace(token_ids=[1] * 3, routed_experts=rows and np.zeros((rows, 2, 2), np.uint8))
+
+    request = Request([2] * 5, seed=0, due=0, routes_from=2)
+    assert len(routes_of(request, completion(5))) == 5
+    with pytest.raises(RuntimeError, match=f"of {rows or 0} tokens, not 5"):
+        routes_of(request, completion(rows))
+
+
+def test_a_multi_node_engine_takes_its_share_of_each_node_and_is_not_kept_to_loopback(monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    variables = engine_environment(config_of("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=2"), 1)
+    assert variables["CUDA_VISIBLE_DEVICES"] == "4,5,6,7" and "lo" not in variables.values()
+
+
+def test_kernels_are_cached_in_a_private_folder_of_the_node(monkeypatch, tmp_path):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setenv("TRITON_CACHE_DIR", "mine")
+    monkeypatch.delenv("VLLM_CACHE_ROOT", raising=False)
+    folder = tmp_path / f"megarl-kernels-{os.getuid()}"
+    assert local_caches()["VLLM_CACHE_ROOT"] == str(folder / "vllm") and "TRITON_CACHE_DIR" not in local_caches()
+    folder.chmod(0o777)
+    assert local_caches() == {}
+
+
+@pytest.fixture(scope="module")
+def pool(qwen2, tmp_path_factory):
+    """An engine of an environment's run, with a KV cache of four blocks of 128 tokens beside vLLM's null block."""
+    config = config_of(
+        f"model.path={qwen2}",
+        "environment.name=calculator",
+        "data.max_prompt_tokens=300",
+        "rollout.max_response_tokens=40",
+        "rollout.vllm={block_size: 128, num_gpu_blocks_override: 5}",
+    )
+    arch = architecture(read_hf_config(str(qwen2)))
+    with RolloutPool(config, tmp_path_factory.mktemp("logs"), manifest(arch)) as pool:
+        pool.update_weights(HuggingFaceFiles(str(qwen2)).tensors(arch), 0)
+        yield pool
+
+
+def metrics_of(pool, requests, tokens):
+    pool.take_metrics()
+    responses = pool.run(pool.generate(requests, Sampling(0.0, 1.0, 0, tokens)))
+    return responses, pool.take_metrics()
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_an_episodes_next_turn_finds_its_prefix_in_the_cache_and_the_next_step_does_not(pool):
+    prompt = np.random.default_rng(0).integers(2, 50, 200).tolist()
+    turns = [(prompt[:150], 0), (prompt, 0), (prompt, 1)]
+    found = [metrics_of(pool, [Request(ids, 0, due)], 2)[1] for ids, due in turns]
+    assert [metrics["engines/prefix_cache_hit_rate"] for metrics in found] == [0, 128 / 200, 0]
+    assert all(m["engines/kv_cache_max"] == 0.5 and m["engines/preemptions"] == 0 for m in found)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_responses_that_outgrow_the_cache_are_preempted_and_counted(pool):
+    requests = [Request(ids, 0, 2) for ids in np.random.default_rng(1).integers(2, 50, (4, 126)).tolist()]
+    responses, metrics = metrics_of(pool, requests, 8)
+    assert sum(len(response.token_ids) == 8 for response in responses) >= 3
+    assert metrics["engines/preemptions"] >= 1 and metrics["engines/kv_cache_max"] == 1
+    assert 0 < metrics["engines/kv_cache_mean"] < 1
