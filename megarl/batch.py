@@ -44,7 +44,7 @@ class Batch:
     returns: Tensor | None = None  # f32[T], what the critic learns
     correction: Tensor | None = None  # f32[T], factor that corrects the rollout mismatch
     held: Tensor | None = None  # f32[T], 1 on tokens under the proximal penalty; None: on all
-    routes: Tensor | None = None  # i16[T, layers, experts a token], chosen in this rank's stage, if updates replay them
+    routes: Tensor | None = None  # i16[T, layers, experts a token], of this rank's stage, if the policy replays them
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -141,6 +141,7 @@ class Kept:
         """These samples (i64[K]), in this order."""
         kept = [self._kept[i] for i in sequences.tolist()]
         parts = [part for _, prompt, sample in kept for part in (prompt.token_ids, sample.response_ids)]
+        routes = [sample.routes for _, _, sample in kept]
         return Samples(
             tokens=_joined(parts, np.int32),
             lengths=np.array([len(part) for part in parts], dtype=np.int64),
@@ -151,6 +152,7 @@ class Kept:
             sampled=_joined([_own(sample) for _, _, sample in kept], np.bool_)
             if any(sample.sampled is not None for _, _, sample in kept)
             else None,
+            routes=routes if any(rows is not None for rows in routes) else None,
         )
 
 
@@ -165,6 +167,7 @@ class Samples:
     rollout_logprobs: np.ndarray  # f32[sum of responses]
     weight_versions: np.ndarray  # i32[sum of responses]
     sampled: np.ndarray | None = None  # bool[sum of responses], the policy's own tokens; None: all
+    routes: list[np.ndarray | None] | None = None  # Sample.routes of each; a rank adds its stage's to the Batch
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)

@@ -81,6 +81,7 @@ class Sample:
     by_token: dict[str, list[Any]] | None = None  # recorded by megarl.monitoring.token_trace
     reason: str | None = None  # why there is no verdict, for the statuses timeout and error
     extra: dict[str, Any] = field(default_factory=dict)  # what the reward has logged
+    routes: np.ndarray | None = None  # u8 or u16[N, layers, topk], the engine's experts for the first N < P + R tokens
 
     @property
     def own_tokens(self) -> int:
@@ -129,6 +130,7 @@ class Rollout:
     probe: list[SampleGroup] = field(default_factory=list)  # sampled by the current weights, if the others may not be
     seconds: Metrics = field(default_factory=dict)  # durations of its parts, such as generation and grading
     restarts: int = 0  # engines that died and were restarted, so far
+    engines: Metrics = field(default_factory=dict)  # engines/*: their use of the KV cache since the previous step
 
     @property
     def samples(self) -> list[Sample]:

@@ -20,7 +20,7 @@ from megarl.algorithms.loss import Tokens, needs_advantage, next_kl_coef, policy
 from megarl.algorithms.mismatch import accepted, mismatch_weights
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
-from megarl.batch import Batch, Sequences
+from megarl.batch import Batch, Samples, Sequences
 from megarl.config import Config
 from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out
@@ -39,7 +39,7 @@ from megarl.learner.model import (
 )
 from megarl.learner.offload import Offload
 from megarl.learner.passes import Head, Outputs, run_pass
-from megarl.learner.routing import Routes, watch_routers
+from megarl.learner.routing import Routes, engine_routes, watch_routers
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
@@ -206,7 +206,11 @@ class Learner:
             )
             plan = make_plan(sequences, rules)
             parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))
-        return Deal(mesh.broadcast(plan), mesh.dp_rank, mesh.scatter(parts).batch())
+        plan, part = mesh.broadcast(plan), mesh.scatter(parts)
+        batch = part.batch()
+        if isinstance(part, Samples) and part.routes is not None:
+            batch.routes = engine_routes(self.policy.module, part.routes, batch.cu_seqlens)
+        return Deal(plan, mesh.dp_rank, batch)
 
     def annotate(self, deal: Deal, *, defer_first: bool = False) -> Deal:
         """Return the deal with what the recipe needs to learn from it. Call this before the step's first update.
@@ -270,6 +274,8 @@ class Learner:
         """
         module = self.reference if reference else self.policy.module
         assert module is not None, "no reference was asked for"
+        if reference:  # it chooses its own experts, also where it is the policy without its adapters
+            share = replace(share, batch=replace(share.batch, routes=None))
         chunks = list(module.chunks) if reference else self.policy.chunks
         with without_adapters(module) if reference else nullcontext():
             head = self._policy_head(module, share.batch, self.reference_arch if reference else self.arch)

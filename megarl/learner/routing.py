@@ -1,15 +1,17 @@
 """Count, record and replay the experts that tokens are routed to.
 
-Every update moves the routers too, and a token's probability jumps when its experts change. With replay, all updates of
-a step use the experts that the policy chose when the step began (Routing Replay: GSPO, arXiv 2507.18071, section 5.3;
-2510.11370).
+A token's probability jumps when its experts change, which rounding or an update of the router can cause. With
+learner.replay_routes, all updates of a step use the experts that the learner chose when the step began (Routing Replay:
+GSPO, arXiv 2507.18071, section 5.3). With rollout.routing_replay, every pass of the policy uses those that the engine
+chose while it sampled (Rollout Routing Replay, R3, arXiv 2510.11370).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -124,6 +126,20 @@ class Routes:
         total = torch.zeros(self.config.num_layers, self._counts.size(1), dtype=torch.float64)
         total[self.layers] = self._counts.cpu()
         return self.mesh.sum(total)[torch.tensor(self.config.layers_with_experts) > 0]
+
+
+def engine_routes(model: Stage, routes: Sequence[np.ndarray | None], cu_seqlens: Tensor) -> Tensor:
+    """Return the engine's routes of a batch's sequences as `Routes.of_tokens` has them, for this stage's layers.
+
+    The engine gives [tokens run, all layers, topk], by input token. Tokens beyond these get a free choice.
+    """
+    layers = [layer.layer_number - 1 for layer in mixtures(model)]
+    aligned = np.full((int(cu_seqlens[-1]), len(layers), model.config.moe_router_topk), -1, np.int16)
+    for rows, start, end in zip(routes, cu_seqlens[:-1].tolist(), cu_seqlens[1:].tolist(), strict=True):
+        if rows is not None:
+            assert len(rows) < end - start and rows.shape[1] == model.config.num_layers, "routes of another sequence"
+            aligned[start + 1 : start + 1 + len(rows)] = rows[:, layers]
+    return torch.from_numpy(aligned)
 
 
 def of_micro_batch(routes: Tensor, micro: MicroBatch, mesh: Mesh, config: TransformerConfig) -> Tensor:

@@ -66,6 +66,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "staleness/mean": float(staleness.mean()),  # weight versions that a token's sampler was behind
         "staleness/max": int(staleness.max()),
         "engines/restarts": rollout.restarts,
+        **rollout.engines,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
     }
 

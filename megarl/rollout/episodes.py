@@ -14,9 +14,10 @@ import socket
 import subprocess
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from megarl.plugins.snapshot import Snapshot
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.scheduling import Affinity
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, start_child, without_proxy
 from megarl.types import Prompt, UserError
@@ -39,6 +41,7 @@ STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode;
 PARTS = 20  # of environment.seconds, in which an episode's silence is counted
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
 SPREAD = 16  # processes for the second attempt, and at a time for the third
+Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
 
 
 class ProcessLost(Exception):
@@ -68,9 +71,11 @@ class Episodes:
     ) -> list[Response]:
         """Return a response for each request, as `RolloutPool.generate` does; each prompt has equally many requests."""
         group = len(requests) // max(len(prompts), 1)
+        # All turns of a prompt's episodes go to one engine, whose prefix cache has what came before.
+        engines = [partial(self.pool.generate, first=i, affinity=Affinity()) for i in range(len(prompts))]
 
         async def one(place: int, request: Request) -> Response:
-            response = await self._played(prompts[place // group], request, sampling, place // group)
+            response = await self._played(prompts[place // group], request, sampling, engines[place // group])
             on_response(place, response)
             return response
 
@@ -86,7 +91,7 @@ class Episodes:
         for process in self._processes:
             _kill(process.child)
 
-    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, group: int) -> Response:
+    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, generate: Generator) -> Response:
         """Play an episode to its end; return its response, which names the failure if there was one."""
         reason = ""
         for attempt in range(ATTEMPTS):
@@ -94,7 +99,7 @@ class Episodes:
             try:
                 shared = (0, 1 + request.seed % SPREAD, None)[attempt]
                 async with self._process(shared) as process:
-                    over = await self._episode(process, transcript, prompt, request, sampling, group)
+                    over = await self._episode(process, transcript, prompt, request, sampling, generate)
                     return transcript.response(self.pool.version or 0, over)
             except ProcessLost as lost:
                 reason = f"{lost}, {attempt + 1} times"
@@ -111,7 +116,7 @@ class Episodes:
         prompt: Prompt,
         request: Request,
         sampling: Sampling,
-        group: int,
+        generate: Generator,
     ) -> Over | Failed | None:
         """Play an episode in this process. Return how it ended; None: all tokens were used up."""
         if process.is_lost:
@@ -155,11 +160,9 @@ class Episodes:
                                 0, "the policy had ended its turn, and is asked again with nothing said to it"
                             )
                         behind = [*request.prompt_ids, *transcript.token_ids]
-                        asked = Request(behind, stable_hash(request.seed, next(turns)), request.due)
+                        asked = Request(behind, stable_hash(request.seed, next(turns)), request.due, transcript.routed)
                         limit = min(transcript.room, max_tokens or transcript.room)
-                        (response,) = await self.pool.generate(
-                            [asked], replace(sampling, max_tokens=limit, stop=stop), first=group
-                        )
+                        (response,) = await generate([asked], replace(sampling, max_tokens=limit, stop=stop))
                         transcript.hear(response)
                         if response.finish_reason == "length" and not transcript.room:
                             return None
@@ -318,6 +321,11 @@ class _Transcript:
         """The last token so far, or None."""
         return self.token_ids[-1] if self.token_ids else None
 
+    @property
+    def routed(self) -> int:
+        """With routing replay, the number of tokens, the prompt's included, whose routes earlier turns have brought."""
+        return sum(len(turn.routes) for turn in self._turns if turn.routes is not None)
+
     def hear(self, turn: Response) -> None:
         self._starts.append(len(self.token_ids))
         self._turns.append(turn)
@@ -337,6 +345,7 @@ class _Transcript:
             part = slice(start, start + len(turn.token_ids))
             sampled[part], logprobs[part] = True, turn.logprobs
             versions[part], versions[part.stop :] = turn.weight_versions, turn.weight_versions[-1]
+        routes = [turn.routes for turn in self._turns if turn.routes is not None]
         return Response(
             token_ids=np.array(token_ids, np.int32),
             logprobs=logprobs,
@@ -345,6 +354,7 @@ class _Transcript:
             sampled=sampled,
             score=end.score if isinstance(end, Over) else None,
             failure=end.reason if isinstance(end, Failed) else None,
+            routes=np.concatenate(routes) if routes else None,
         )
 
 

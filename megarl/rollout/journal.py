@@ -47,6 +47,10 @@ class KeptResponses:
         self._files: dict[int, IO[bytes]] = {}  # training step -> its open file
         self._found: dict[int, dict[int, Response]] = {}  # step -> seed -> response, of an earlier process
 
+    def is_open(self, step: int) -> bool:
+        """Whether `of` would answer for this step from memory; else it first reads and tidies the folder."""
+        return step == FIRST or step in self._files
+
     def of(self, requests: Sequence[Request], group: int) -> dict[int, Response]:
         """Return place -> response, for each `group` of requests that was finished."""
         if not requests or requests[0].due == FIRST:
@@ -174,7 +178,7 @@ def _encode(seed: int, response: Response) -> bytes:
     header = {
         "seed": seed,
         "fields": {name: value for name, value in vars(response).items() if name not in arrays},
-        "arrays": {name: [array.dtype.str, array.size] for name, array in arrays.items()},
+        "arrays": {name: [array.dtype.str, array.shape] for name, array in arrays.items()},
     }
     line = json.dumps(header, default=np.generic.item).encode() + b"\n"
     return line + b"".join(array.tobytes() for array in arrays.values())
@@ -189,8 +193,8 @@ def _decode(content: bytes) -> tuple[int, Response] | None:
         line, _, data = content.partition(b"\n")
         header, offset = json.loads(line), 0
         fields = header["fields"]
-        for name, (dtype, size) in header["arrays"].items():
-            fields[name] = np.frombuffer(data, dtype, size, offset).copy()
+        for name, (dtype, shape) in header["arrays"].items():  # earlier versions wrote a size for the shape
+            fields[name] = np.frombuffer(data, dtype, int(np.prod(shape)), offset).reshape(shape).copy()
             offset += fields[name].nbytes
         return int(header["seed"]), Response(**fields)
     except (RefusedPickle, ValueError, TypeError, KeyError, AttributeError):

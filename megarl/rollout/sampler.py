@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -49,6 +50,7 @@ class Sampler:
             Episodes(config, self._reader, self.pool, log.folder / "logs", log.say) if config.environment.name else None
         )
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=config.run.on_spike == "warn")
+        self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
         self._has_sampled = False  # for training
 
     async def sample(
@@ -81,7 +83,11 @@ class Sampler:
             for token_ids in [prompt.token_ids.tolist()]
             for i in range(first, first + n)
         ]
-        responses = self.kept.of(requests, n)
+        if self.kept.is_open(due):
+            responses = self.kept.of(requests, n)
+        else:
+            responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
+        writes: list[Future[None]] = []
         for place, response in responses.items():
             arrive(place, response)
         places = [place for place in range(len(requests)) if place not in responses]
@@ -90,7 +96,7 @@ class Sampler:
         def finish(i: int, response: Response) -> None:
             arrive(places[i], response)
             if not (self.episodes and got_sigterm()):  # which may have killed the episode's tools
-                self.kept.keep(asked[i], response)
+                writes.append(self._journal.submit(self.kept.keep, asked[i], response))
 
         if self.episodes:
             answers = await self.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)
@@ -99,6 +105,10 @@ class Sampler:
         responses |= zip(places, answers, strict=True)
         generated = time.monotonic()
         graded = await grading.results()
+        for write in writes:  # the step may be marked as complete once this returns
+            if not write.done():
+                await asyncio.wrap_future(write)
+            write.result()
         if seconds is not None:
             seconds["generation"] += generated - started
             seconds["grading"] += time.monotonic() - generated
@@ -118,6 +128,7 @@ class Sampler:
                 finish_reason=response.finish_reason,
                 weight_versions=response.weight_versions,
                 sampled=response.sampled,
+                routes=response.routes,
                 status=verdict.status,
                 score=verdict.score,
                 parts=verdict.parts,
@@ -142,6 +153,7 @@ class Sampler:
             self.episodes.close()
         self._grader.shutdown(wait=False, cancel_futures=True)
         self.rewards.close()
+        self._journal.shutdown()
         self.kept.close()
 
     def __enter__(self) -> Sampler:

@@ -41,6 +41,13 @@ def test_finished_groups_are_there_again_and_the_rest_is_asked_for(killed):
     assert all(same(found[i], response(i)) for i in found)
 
 
+def test_routes_keep_their_shape(tmp_path):
+    kept, routes = KeptResponses(tmp_path, print), np.arange(24, dtype=np.uint8).reshape(3, 4, 2)
+    kept.of(REQUESTS[:1], 1)
+    kept.keep(REQUESTS[0], replace(response(0), routes=routes))
+    assert np.array_equal(KeptResponses(tmp_path, print).of(REQUESTS[:1], 1)[0].routes, routes)
+
+
 def test_what_was_cut_off_or_damaged_is_asked_for_and_what_follows_is_kept(killed):
     (file,) = (killed / "rollouts").iterdir()
     whole = file.read_bytes()
