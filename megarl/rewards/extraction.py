@@ -51,7 +51,7 @@ def boxed_answer(text: str) -> str | None:
 
 
 def is_solution(reference: str) -> bool:
-    """Whether the reference is a worked solution, GSM8K's or one around a box: no response could equal it."""
+    """Whether the reference is a worked solution, GSM8K's or one around a box, rather than an answer alone."""
     if "\n####" in reference:
         return True
     boxed = boxed_answer(reference) if r"\boxed" in reference else None
@@ -61,7 +61,7 @@ def is_solution(reference: str) -> bool:
 TAIL = 4096  # characters at the end of a response in which a final expression is looked for
 LONGEST = 256  # characters of such an expression
 
-_NUMBER = r"-?(?:[0-9]{1,3}(?:,[0-9]{3})+(?![0-9])|[0-9]+)(?:\.[0-9]+)?|-?\.[0-9]+"
+_NUMBER = r"-?(?:[0-9]{1,3}(?:[, ][0-9]{3})+(?![0-9])|[0-9]+)(?:\.[0-9]+|(?:,[0-9]+)+)?|-?\.[0-9]+"
 _EXPRESSION = re.compile(
     rf"(?<![\\$])\$\$(?P<display>[^$]{{1,{LONGEST}}})\$\$"
     rf"|(?<!\\)\\\[(?P<bracket>(?:[^\\]|\\(?!\])){{1,{LONGEST}}})\\\]"
@@ -97,6 +97,11 @@ def lenient_answer(text: str) -> str | None:
             if near:
                 return _content(_after_equals(tail, match.end(), near))
     return _content(found[-1]) if found else None
+
+
+def expressions(text: str) -> list[tuple[int, int, str]]:
+    """Return the start, end and content of each formula or number in a text."""
+    return [(*match.span(), _content(match)) for match in _EXPRESSION.finditer(text)]
 
 
 def _after_equals(text: str, start: int, found: list[re.Match[str]]) -> re.Match[str]:

@@ -3,8 +3,6 @@ r"""Several answers in one: `1, 2`, `x = 1 \text{ or } x = 2`, `\{1, 2\}`, `\pm 
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -27,11 +25,14 @@ _SAID = re.compile(
     r"(?<=[0-9}]) ?\\text\s*\{([^{}]*?[A-Za-z][^{}]*?),? (?:and|or) ?([^{}]*)\}(?= ?[0-9\\])"
 )  # 3 red and 5 blue
 _BRACES = re.compile(
-    r"(?:(?:[A-Za-z]+|\\text\{[^{}]*\})\s*(?:\\in(?![A-Za-z])|=)\s*)?\\(?:left\s*\\)?\{(.*)\\\}", re.DOTALL
+    r"(?:(?:[A-Za-z]+|\\text\{[^{}]*\})\s*(?:\\in(?![A-Za-z])|=)\s*)?(?:\\\{|\{(?=.*,))(.*?)\\?\}", re.DOTALL
 )
 _NO_LIST = re.compile(
     r"\\mid(?![A-Za-z])|[|:]|\s*(?:\\(?:emptyset|varnothing)|∅)\s*$"
 )  # a set defined by a condition, or the empty set
+_LABEL = re.compile(  # of a part: (a), ii), \text{(2) }
+    r"(?:^|[\s,;]|\\q?quad|(?<=[0-9])(?=\())(?:\\text[a-z]*\{\s*)?[(\[]?([a-hA-H1-9]|[ivx]{1,4}|[IVX]{1,4})[)\]](?:[:\s]*\})?:?(?![)\]^])"
+)
 
 
 def split_answers(text: str) -> list[str]:
@@ -48,7 +49,7 @@ def split_answers(text: str) -> list[str]:
         parts = _split(wrapped[1])
         return [rf"\text{{{part}}}" for part in parts] if len(parts) > 1 else [text]
     braces = _BRACES.fullmatch(re.sub(r"\\(?:left|right)(?=\\[{}])", "", text))
-    if braces and not _NO_LIST.search(braces[1]) and _is_balanced(braces[1]) and braces[1].strip():
+    if braces and not _NO_LIST.search(braces[1]) and is_balanced(braces[1]) and braces[1].strip():
         text = braces[1]
     parts = [sign for part in _split(text) for sign in _both_signs(part)]
     return parts if 1 <= len(parts) <= MAX_ANSWERS else [text]
@@ -86,7 +87,7 @@ def groups_digits(text: str, comma: int) -> bool:
     return bool(_THOUSANDS_AFTER.match(text, comma) and _THOUSANDS_BEFORE.search(text[max(0, comma - 40) : comma]))
 
 
-def _is_balanced(text: str) -> bool:
+def is_balanced(text: str) -> bool:
     depth = 0
     for token in _TOKEN.finditer(text):
         depth += bool(token["open"]) - bool(token["close"])
@@ -96,41 +97,51 @@ def _is_balanced(text: str) -> bool:
 
 
 def _both_signs(part: str) -> list[str]:
-    if not re.search(r"\\pm(?![A-Za-z])|±", part):
+    signs = re.compile(r"(\\pm(?![A-Za-z])|±)|\\mp(?![A-Za-z])|∓")
+    if not signs.search(part):
         return [part]
-    plus = re.sub(r"\\pm(?![A-Za-z])|±", "+", re.sub(r"\\mp(?![A-Za-z])|∓", "-", part))
-    minus = re.sub(r"\\pm(?![A-Za-z])|±", "-", re.sub(r"\\mp(?![A-Za-z])|∓", "+", part))
-    return [plus, minus]
+    return [signs.sub(lambda sign: "+" if sign[1] else "-", part), signs.sub(lambda s: "-" if s[1] else "+", part)]
+
+
+def coordinates(text: str) -> list[str]:
+    """Split the content of a tuple. A single comma always separates, so (1,200) has two coordinates."""
+    return text[1:-1].split(",") if text.count(",") == 1 and ";" not in text else _split(text[1:-1])
+
+
+def labelled_parts(text: str) -> dict[str, str]:
+    """Return the parts of `(a) 2 (b) 4` by their labels; nothing for any other text."""
+    first, *pieces = _LABEL.split(text.replace("$", " ").replace("\\ ", " ").strip())
+    parts = [re.sub(r"^(?:\s|\\[,;:])+|(?:\\?[\s,;]|\\q?quad|\\\\|\band)+$", "", part) for part in pieces[1::2]]
+    labelled = dict(zip(map(str.casefold, pieces[::2]), parts, strict=True))
+    return (
+        labelled
+        if not first and 1 < len(labelled) == len(parts) and all(map(is_balanced, parts)) and all(parts)
+        else {}
+    )
 
 
 def match_lists(
     given: list[str], wanted: list[str], equal: Callable[[str, str], bool | None], rank: Callable[[str], Any]
 ) -> bool | None:
-    """Whether the given answers are exactly the wanted ones; None if `equal` leaves it undecided.
+    """Whether the given answers are exactly the wanted ones, in any order; None if `equal` leaves it undecided.
 
-    Lists of the same length are paired. Several spellings of a single answer are right if all are: `1/2 or 0.5`. `rank`
-    is a sort key that equal answers mostly share; it only orders the comparisons, so that a right list takes few.
+    An answer may be repeated, in any spelling: `1/2 or 0.5`. `rank` is a sort key that equal answers mostly share; it
+    only orders the comparisons, so that a right list takes few.
     """
-    if len(wanted) == 1:
-        return all_of(equal(answer, wanted[0]) for answer in given)
-    if len(given) != len(wanted):
+    if len(given) < len(wanted):
         return False
-    common = Counter(given) & Counter(wanted)
-    given, wanted = list((Counter(given) - common).elements()), list((Counter(wanted) - common).elements())
-    left, undecided = sorted((rank(reference), reference) for reference in wanted), False
-    for answer in given:
-        place = bisect_left(left, (rank(answer), ""))
-        for near in [*range(place, len(left)), *range(place - 1, -1, -1)]:
-            verdict = equal(answer, left[near][1])
-            if verdict is not False:
+    left, spare = sorted(wanted, key=rank), len(given) - len(wanted)
+    for answer in sorted(given, key=rank):
+        for reference in [answer] if answer in left else left + (wanted if spare else []):
+            if (verdict := equal(answer, reference)) is not False:
                 break
         else:
             return False
-        if verdict:
-            left.pop(near)
-        else:
-            undecided = True
-    return None if undecided else True
+        if verdict is None:
+            return None
+        if reference in left:
+            left.remove(reference)
+    return not left
 
 
 def all_of(verdicts: Iterable[bool | None]) -> bool | None:

@@ -8,39 +8,21 @@ from functools import lru_cache
 from math import factorial
 from unicodedata import normalize
 
-from megarl.rewards.math.lists import DOTS
-from megarl.rewards.math.units import split_unit, unit_named
+from megarl.rewards.math.lists import DOTS, is_balanced
+from megarl.rewards.math.units import bracketed_unit, split_unit, unit_named
 
 MAX_CHARACTERS = 512  # a longer answer counts only if equal as a string
 MAX_WRAPPINGS = 2  # around a whole answer, such as \underline{{5}}
 
-_CHARACTERS = {
-    "−–": "-",
-    "×": r"\times ",
-    "÷": r"\div ",
-    "·⋅": r"\cdot ",
-    "±": r"\pm ",
-    "≈": r"\approx ",
-    "≤": r"\le ",
-    "≥": r"\ge ",
-    "≠": r"\ne ",
-    "∞": r"\infty ",
-    "∪": r"\cup ",
-    "∩": r"\cap ",
-    "∈": r"\in ",
-    "∅": r"\emptyset ",
-    "ℝ": r"\mathbb{R}",
-    "π": r"\pi ",
-    "θ": r"\theta ",
-    "α": r"\alpha ",
-    "β": r"\beta ",
-    "λ": r"\lambda ",
-    "°": r"^\circ ",
-    "’′": "'",
-    "”″": '"',
-    "⟨": r"\langle ",
-    "⟩": r"\rangle ",
-}
+GREEK = (
+    r"\\(?:var)?(?:alpha|beta|gamma|delta|epsilon|zeta|eta|theta|iota|kappa|lambda|mu|nu|xi|rho|sigma|tau|upsilon|phi"
+    r"|chi|psi|omega|Gamma|Delta|Theta|Lambda|Xi|Sigma|Phi|Psi|Omega|ell)(?![A-Za-z])"
+)
+SUBSCRIPT = r"_(?:\{(?:[^{}]|\{[^{}]*\})*\}|\\[A-Za-z]+|[0-9A-Za-z])"
+
+_COMMANDS = "times div cdot cdot pm approx le ge ne infty cup cap in emptyset pi theta alpha beta lambda langle rangle"
+_CHARACTERS = {c: rf"\{name} " for c, name in zip("×÷·⋅±≈≤≥≠∞∪∩∈∅πθαβλ⟨⟩", _COMMANDS.split(), strict=True)}
+_CHARACTERS |= {"−–": "-", "ℝ": r"\mathbb{R}", "°": r"^\circ ", "’′": "'", "”″": '"'}
 _FULL_WIDTH = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {ord("﹣"): "-"}
 _FILLED = re.compile(r"([(\[]\s*)\{([^{}]*)\}(\s*(?:\\right)?\s*[)\]])")
 _UNICODE = str.maketrans({character: latex for characters, latex in _CHARACTERS.items() for character in characters})
@@ -48,10 +30,11 @@ _UNICODE |= {ord(c): r"\frac{{{}}}{{{}}}".format(*normalize("NFKC", c).split("�
 _SUPERSCRIPTS = re.compile(r"(?<=[A-Za-z0-9)\]}])[⁰¹²³⁴⁵⁶⁷⁸⁹⁻]+")
 _SUPERSCRIPT = str.maketrans("⁰¹²³⁴⁵⁶⁷⁸⁹⁻", "0123456789-")
 
-_TEXT = r"\\text\{([^{}]*)\}"
-_SYMBOL = r"\\(?:pi|alpha|beta|gamma|theta|lambda|mu|omega|phi|sigma|rho|tau)(?![A-Za-z])"
-_HAN_UNIT = "(?:(?:平方|立方)?[千厘毫分]?米|[千毫]?克|毫?升|[元角分秒度个])"
-HAN_UNIT = re.compile(rf"(?<![一-鿿])({_HAN_UNIT})[}} .$]*$")
+_SYMBOL = rf"(?:\\pi(?![A-Za-z])|{GREEK})"
+_BASES = re.findall(
+    r"\w+", "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen"
+)
+_BASE = rf"[0-9]+|{'|'.join(_BASES)}"
 _NUMBER = r"-?[0-9][0-9.,/:]*"
 
 
@@ -59,6 +42,10 @@ def _flat_units(match: re.Match[str]) -> str:
     r"""Move exponents out of text: \text{m s^{-1}} becomes \text{m s}^{-1}."""
     outside = re.sub(r"(\^\{-?[0-9]\})", r"}\1\\text{", match[1])
     return re.sub(r"\\text\{ *\}", "", rf"\text{{{outside}}}")
+
+
+def _in_base(match: re.Match[str]) -> str:
+    return f"{match[1]}_{{{_BASES.index(match[2]) + 2 if match[2] in _BASES else match[2]}}}"
 
 
 def _primes(match: re.Match[str]) -> str:
@@ -83,22 +70,21 @@ _SPELLING: tuple[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]], .
         (r"(?<=[0-9]) ?[xX] ?(?=10 ?\^)", r"\\times "),
         (r"\^ ?-([0-9]+)(?![0-9.])", r"^{-\1}"),
         (r"¢", r"\\text{ cents}"),
-        (r"(?:(?<=[0-9)}%])|(?<=\\pi ))(?:\\[,;: ]|~|\s)*(?:\\text ?\{[^{}\x00-\x7f]+\}|[一-鿿]+)$", ""),
-        (rf"(?<=[A-Za-z]){_HAN_UNIT}$", ""),
         (
-            r"^\(?([0-9A-F]+)\)?(?:\s|\\[ ,])*(?:\\text\s*\{)?\s*\(?(?:in )?base(?:\s|\\[ ,])*([0-9]+)\)?\s*\}?$",
-            r"\1_{\2}",
+            r"^(?:\\text\s*\{|[({])?([0-9A-F]+)[})]?"
+            rf"(?=\s*_|.*base)(?:[\s_({{}}]|\\[ ,]|\\(?:text|mathrm)|in\b|base)+({_BASE})[\s)}}]*$",
+            _in_base,
         ),
-        (r"^(?:\\text\s*\{|\()([0-9A-F]+)[})] ?_ ?(\{?[0-9]+\}?)$", r"\1_\2"),
-        (r"^([0-9A-F]+) ?_ ?\{(?: ?\\text\s*\{)? ?(?:\(|base ?)\}?([0-9]+)\)?\}?\}$", r"\1_{\2}"),
+        (r"(?<=[0-9])(?:\^\{?)?(?:\\(?:text|mathrm)\{)?(?:st|nd|rd|th)\}*$", ""),
+        (r"(?i)(?:\\text\{ ?infinity ?\}|(?<![A-Za-z\\])inf(?:inity)?\b)", r"\\infty "),
         (r"\\sqrt ?\[([^\[\]]*)\] ?([0-9A-Za-z])", r"\\sqrt[\1]{\2}"),
         (r"\\lg(?![A-Za-z])", r"\\log_{10}"),
         (r"\\log_ ?\{?e\}?(?![A-Za-z])", r"\\ln "),
         (r"(\\log_ ?(?:\{[^{}]*\}|[0-9a-z])) ?([0-9]+)(?= ?\\(?:cdot|times))", r"\1(\2)"),
-        (r"(?<!\\)\\[,;: ]|\\q?quad(?![A-Za-z])|~|\s", " "),
+        (r"(?<!\\)\\[,;: ]|\\q?quad|~|\s", " "),
         (r"\\(?:left|right)(?![A-Za-z])\s*\.?|\\[Bb]igg?[lr]?(?![A-Za-z])", ""),
         (r"\\[dtc]frac(?![A-Za-z])", r"\\frac"),
-        (r"\\(?:text(?:bf|it|rm|sf|tt|normal)|math(?:rm|bf|it|sf|tt)|emph|mbox)\s*\{", r"\\text{"),
+        (r"\\(?:text(?:bf|it|rm|sf|tt|normal)?|math(?:rm|bf|it|sf|tt)|emph|mbox)\s*\{", r"\\text{"),
         (r"\\text\{([ei])\}", r"\1"),
         (r"^(?:\\text\{)? ?Rs\.? ?\}? ?(?=[0-9])", ""),
         (r"\\text\{([^{}]*\^\{-?[0-9]\}(?:[^{}]|\^\{-?[0-9]\})*)\}", _flat_units),
@@ -107,13 +93,17 @@ _SPELLING: tuple[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]], .
         (r"\\(le|ge|ne)q(?:q|slant)?(?![A-Za-z])", r"\\\1 "),
         (r"\\lt(?![A-Za-z])|\\gt(?![A-Za-z])", lambda match: "<" if match[0] == r"\lt" else ">"),
         (r"<=|>=|(?<![0-9])!=", lambda match: {"<": r"\le ", ">": r"\ge ", "!": r"\ne "}[match[0][0]]),
-        (r"\{,\}", ","),
+        (r"\{,\}(?=[0-9]{1,2}(?![0-9])|[0-9]{4})|(?<=(?<![0-9])0)\{,\}", "."),
+        (r"\{ ?, ?\}", ","),
         (r"\\?%", "%"),
         (r" +", " "),
+        (
+            r"(?<=[0-9}])( ?)(?:\\text\{ ?\(([^(){}]+)\)[ .]*\}|[(\[](?:\\text\{([^{}]+)\}|([^(){}]+))[)\]])[ .]*$",
+            bracketed_unit,
+        ),
         (rf"^ ?\\text\{{ ?({_NUMBER}) ?([A-Za-z][^{{}}0-9]*)\}}[ .]*$", r"\1\\text{\2}"),
-        (rf"^ ?{_TEXT}[ .]*$", r"\1"),
+        (r"^ ?\\text\{([^{}]*)\}[ .]*$", r"\1"),
         (r"(?<![A-Za-z0-9]) | (?![A-Za-z0-9])", ""),
-        (r"(?<=[0-9])\(([A-Za-z][A-Za-z ]{3,})\)$", r"\\text{\1}"),
         (r"^(?:\\(?:approx|therefore|Rightarrow|Longrightarrow|implies)(?![A-Za-z])|[=∴⇒]) ?", ""),
         (r"^\\\{\\\}$", r"\\emptyset"),
         (rf"\\(frac|sqrt) ?({_SYMBOL}) ?", r"\\\1{\2}"),
@@ -123,9 +113,9 @@ _SPELLING: tuple[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]], .
         (r"\\sqrt ?([0-9])|\\sqrt ([A-Za-z])", r"\\sqrt{\1\2}"),
         (r"\\sqrt\[([0-9]*[13579])\]\{-((?:[^{}+-]|\{[^{}]*\})+)\}", r"(-\\sqrt[\1]{\2})"),
         (r"([\^_])\{([0-9A-Za-z])\}(?![0-9A-Za-z])", r"\1\2"),
-        (r"(?<=.)\.$", ""),
+        (r"(?<=.)\.$|(?<=[0-9])\(\)$", ""),
         (r"^([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))[eE]([+-]?[0-9]{1,4})(?=$| ?\\text\{| [A-Za-z])", r"\1\\times10^{\2}"),
-        (r"(?<=[0-9]) ?(?:\\text\{ ?(?:percent|pct|\\?%) ?\}|percent|pct)$", "%"),
+        (r"(?<=[0-9]) ?(?:\\text\{ ?(?:percent|pct|\\?%) ?\}|percent(?:age)?|pct)$", "%"),
     )
 )
 _LOOKS = re.compile(
@@ -145,9 +135,11 @@ _WRAPPED = re.compile(
 
 def narrow(answer: str) -> str:
     """Convert full-width characters to ASCII and drop braces that fill a bracket, before an answer is split."""
+    answer = answer if r"\begin" in answer else re.sub(r"\\\\(?=[A-Za-z]{2})", r"\\", answer)  # escaped twice
     return _FILLED.sub(r"\1\2\3", answer.translate(_FULL_WIDTH))
 
 
+@lru_cache(maxsize=1024)
 def normalise(answer: str, unit: str = "") -> str:
     """Remove what differs only in typesetting: spacing, delimiters, units, `1,234`, a final period.
 
@@ -165,6 +157,7 @@ def _computed(factorial_: re.Match[str], whole: bool) -> str:
     return value if whole else f"({value})"
 
 
+@lru_cache(maxsize=1024)
 def unit_of(answer: str, expected: str = "") -> str:
     """Return the canonical spelling of the answer's unit, such as cm^2 or mi/h; empty if it has none."""
     unit = split_unit(spell(answer), expected)[1]
@@ -182,7 +175,7 @@ def spell(answer: str) -> str:
         answer = bold[1]
     for _ in range(MAX_WRAPPINGS):
         wrapped = _WRAPPED.fullmatch(answer)
-        if wrapped and _is_group(wrapped[1]) and not _ONLY_TEXT.fullmatch(answer):
+        if wrapped and is_balanced(wrapped[1]) and not _ONLY_TEXT.fullmatch(answer):
             answer = wrapped[1]
     answer = _SUPERSCRIPTS.sub(lambda match: f"^{{{match[0].translate(_SUPERSCRIPT)}}}", answer).translate(_UNICODE)
     for pattern, replacement in _SPELLING:
@@ -204,13 +197,3 @@ def _ungrouped(text: str) -> str:
             parts.append(text[start : match.start()] + match[0].replace(",", ""))
             start = match.end()
     return "".join(parts) + text[start:]
-
-
-def _is_group(text: str) -> bool:
-    """Whether the braces in the text are balanced."""
-    depth = 0
-    for brace in re.findall(r"\\.|[{}]", text, re.DOTALL):
-        depth += (brace == "{") - (brace == "}")
-        if depth < 0:
-            return False
-    return depth == 0

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+from megarl.rewards.math.reference import reference_answer
+
 _DELIMITED = re.compile(r"(?<!\\)\$.*(?<!\\)\$|(?<!\\)\\[(\[]|\\boxed", re.DOTALL)
 _INTEGER = re.compile(r"-?(?:0|[1-9][0-9]{0,30})")
 
@@ -21,11 +23,12 @@ def fast_verdict(response: str, reference: str) -> bool | None:
 def verdict(response: str, reference: str) -> bool:
     r"""Return math-verify's verdict on a whole response. May take unbounded time: run it where it can be killed.
 
-    A reference without math delimiters is boxed first; the library would read a bare `2\sqrt{3}` as 2.
+    A bare formula as the reference is boxed first; the library would read a bare `2\sqrt{3}` as 2.
     """
     from math_verify import parse, verify
 
-    gold = parse(reference if _DELIMITED.search(reference) else rf"\boxed{{{reference}}}", parsing_timeout=None)
+    is_bare = not _DELIMITED.search(reference) and reference_answer(reference) == reference.strip()
+    gold = parse(rf"\boxed{{{reference}}}" if is_bare else reference, parsing_timeout=None)
     return bool(verify(gold, parse(response, parsing_timeout=None), timeout_seconds=None))
 
 

@@ -1,157 +1,121 @@
-r"""Text around an answer: `Answer: 5`, `f(x) = cx \text{ for any } c`, `5 \text{ (days)}`, a system in cases."""
+r"""Words in and around an answer: `Answer: 5`, `(B) 5`, `cx \text{ for any } c`, `3 hours 20 minutes`, `sqrt(2)`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
 
-from megarl.rewards.math.lists import all_of
+from megarl.rewards.math.lists import all_of, split_at
+from megarl.rewards.math.normalise import narrow, spell
 
-_TEXT = r"\\(?:text(?:bf|it|rm|sf|tt|normal)?|math(?:rm|bf|it)|mbox)\s*\{"
+_TEXT = r"\\(?:text[a-z]*|math(?:rm|bf|it)|mbox)\s*\{"
 _BLANK = r"(?:\s|\\[,;:! ]|\\q?quad(?![A-Za-z])|~)*"
-_LABEL = re.compile(
-    rf"^{_BLANK}(?:{_TEXT})?\s*(?:the\s+)?(?:final\s+)?answer(?:\s+is)?\s*[:=]?\s*\}}?\s*[:=]?", re.IGNORECASE
-)
+_LETTER = re.compile(r"\\text\{[^{}]*\}|\\[A-Za-z]+(?:\{[A-Z]\})?|[A-Za-z]{3,}|([a-zA-Z])")
 _DOMAIN = (
-    r"[A-Za-z](?:\s*,\s*[A-Za-z])*\s*(?:\\in(?![A-Za-z])|∈)\s*"
-    r"(?:\\(?:mathbb|mathbf|text|Bbb)\s*\{?\s*[NZQRC]\s*\}?|[ℕℤℚℝℂNZQRC])(?:\s*[\^_]\s*(?:\{[^{}]*\}|[+*0-9]))*"
+    r"(?:\\forall\s*)?([A-Za-z])(?:\s*,\s*[A-Za-z])*\s*(?:\\in(?![A-Za-z])|∈)\s*"
+    r"(?:\\(?:mathbb|mathbf|mathrm|text|Bbb)\s*\{?\s*([NZQRC])\s*\}?|([ℕℤℚℝℂNZQRC]))(?:\s*[\^_]\s*(?:\{[^{}]*\}|[+*0-9]))*"
 )
 _QUALIFIER = re.compile(
-    rf"{_BLANK}(?:"
-    rf"{_TEXT}\s*,?\s*(?:for|where|with)\s+(?:any|all|every|each|some|arbitrary|an?|integers?|constants?|real|natural|[A-Za-z]\s)(?!.*=).*"
-    rf"|(?<![A-Za-z])for\s+(?:any|all|every|some|each)\s.*"
-    rf"|,{_BLANK}(?:\\forall\s*)?{_DOMAIN}"
-    rf"|[\[(]\s*(?:\\forall\s*)?{_DOMAIN}\s*[\])]"
-    rf"|(?:\\forall)\s*{_DOMAIN}"
-    r")\.?\s*\$?$",
-    re.IGNORECASE | re.DOTALL,
-)
-_ENVIRONMENT = re.compile(
-    r"(?:\\left\s*(?:\\\{|\.))?\s*\\begin\{(cases|array|aligned|gathered)\}(?:\{[lcr|]*\})?(?P<rows>.*?)\\end\{\1\}\s*(?:\\right\s*\.?)?",
+    rf"(?<=[^\s,])[,\s]*{_BLANK}(?:(?:{_TEXT}\s*,?\s*|(?<![A-Za-z]))(?:for|where|with)[\s}}$]+"
+    r"(?:any|all|every|each|some|arbitrary|an?\b|integers?|constants?|real|natural"
+    r"|[A-Za-z][\s$]*(?:\\in|∈|(?:\\text\{)? ?is\b))(?!.*[=<>]).*"
+    rf"|(?:(?<![A-Za-z\\{{])|(?<=quad))[\[(]?\s*{_DOMAIN}\s*[\])]?)\.?\s*$",
     re.DOTALL,
 )
 _NUMBER = r"-?(?:[0-9]+(?:\.[0-9]+)?|[0-9]*\\[dt]?frac\s*(?:\{[^{}]*\}\s*\{[^{}]*\}|[0-9]{2})|[0-9]+/[0-9]+)"
-_RESTATED = re.compile(
-    rf"(?P<first>{_NUMBER}){_BLANK}(?:{_TEXT}\s*)?\(\s*(?:or|i\.e\.,?|=|\\approx)?\s*(?:\}}\s*)?(?P<second>{_NUMBER})\s*(?:\\?\))(?:\s*\}})?"
+_GROUP = r"\(((?:[^()]|\((?:[^()]|\([^()]*\))*\))*)\)"
+_WRITTEN = tuple(
+    (re.compile(pattern, re.DOTALL), replacement)
+    for pattern, replacement in (
+        (r"(?:(?<!\\)\\[,;:! ]|\\q?quad|\s){1,8}$", ""),
+        (rf"(?i)^{_BLANK}(?:{_TEXT})?\s*(?:the\s+)?(?:final\s+)?answer(?:\s+is)?[\s:=]*\}}?[\s:=]*(?=[^\s:=}}])", ""),
+        (
+            rf"^(?=.*(?:[./]|frac))({_NUMBER})(?![0-9(]){_BLANK}(?:{_TEXT}\s*)?\(\s*(?:or|i\.e\.,?|=|\\approx)?[\s}}]*"
+            rf"({_NUMBER})\s*\)[\s}}]*$",
+            r"\1 or \2",
+        ),
+        (rf"(?i)^(?:{_TEXT})? ?(?:(?:there (?:is|are) )?no (?:real )?solutions?|(?:the )?empty set)[ .}}]*$", "∅"),
+        (rf"(?i)^(?:{_TEXT})? ?(?:all|any|every) reals?(?: numbers?)?(?: [a-z])?[ .}}]*$", r"(-\\infty,\\infty)"),
+        (r"(?<=[0-9A-Za-z)}]) ?\*\* ?(?=[0-9A-Za-z({])", "^"),
+        (r"(?<=[0-9A-Za-z)}\]]) ?\* ?(?=[0-9A-Za-z(\\-])", r" \\cdot "),
+        (r"(?<![A-Za-z])(?:np|numpy|math)\.(?=[a-z])", ""),
+        (rf"(?<![A-Za-z\\])sqrt ?(?:{_GROUP}|([0-9]+)(?![0-9.]))", r"\\sqrt{\1\2}"),
+        (rf"(?<![A-Za-z\\])exp ?{_GROUP}", r"e^{\1}"),
+        (rf"(?<![A-Za-z\\])abs ?{_GROUP}", r"|\1|"),
+    )
 )
-_REMARK = re.compile(
-    rf"^(?P<value>.*[0-9)}}]){_BLANK}{_TEXT}\s*\(\s*(?P<unit>[A-Za-z][A-Za-z ]*)\)\s*\.?\s*\}}$", re.DOTALL
+_TYPED = re.compile(
+    r"\\text\{[^{}]*\}|(?<![A-Za-z\\])((?:arc)?(?:sin|cos|tan|cot)|sec(?= ?[(^])|csc|log|ln"
+    r"|pi|theta|alpha|beta|gamma|omega|sigma|rho|tau|lambda)(?![A-Za-z])"
 )
-_SUM = re.compile(r"[+-]")
-_SPOKEN_SETS = (
-    (
-        re.compile(r"(?:there (?:is|are) )?no (?:real )?solutions?(?: exists?)?|(?:the )?empty set", re.IGNORECASE),
-        r"\emptyset",
-    ),
-    (re.compile(r"(?:all|any|every) reals?(?: numbers?)?(?: [a-z])?", re.IGNORECASE), r"(-\infty,\infty)"),
+_SYSTEM = re.compile(
+    r"(?:\\left\s*(?:\\\{|\.))?\s*\\begin\{(cases|array|aligned|gathered)\}(?:\{[lcr|]*\})?(.*?)\\end\{\1\}\s*(?:\\right\s*\.?)?",
+    re.DOTALL,
 )
-_PLAIN_FUNCTION = re.compile(
-    r"(?<![A-Za-z\\])(sin|cos|tan|cot|sec|csc|log|ln|arcsin|arccos|arctan)"
-    r"(?= ?[(^]|_| [0-9\\]| [a-z](?![A-Za-z])| (?:alpha|beta|gamma|theta|omega)(?![A-Za-z]))"
+_CHOICE = re.compile(
+    r"(?:\\text\{\(?(?P<a>[A-J])[).:]\}|\(?(?P<b>[A-J])[).](?=-?[0-9$]|-?\\(?:frac|sqrt|text|pi)))"
+    r"(?!.+(?:\([A-J]\)|(?<![A-Za-z])[A-J][.):]))(?P<content>.+)"  # with more labels it lists all options
 )
-_PLAIN_CALL = re.compile(r"(?<![A-Za-z\\])(sqrt|exp|abs)(?= ?\()")
-_AS_CALLED = {"sqrt": r"\sqrt{%s}", "exp": "e^{%s}", "abs": "|%s|"}
-_PLAIN_ROOT = re.compile(r"(?<![A-Za-z\\])sqrt ?([0-9]+)(?![0-9.])")
-_PLAIN_GREEK = re.compile(r"(?<![A-Za-z\\])(pi|theta|alpha|beta|gamma|omega|sigma|rho|tau|lambda)(?![A-Za-z])")
-_LIBRARY = re.compile(r"(?<![A-Za-z])(?:np|numpy|math)\.(?=[a-z])")
-_PIECE = re.compile(rf"{_TEXT}(?P<words>[^{{}}]*)\}}|(?<![A-Za-z\\])(?P<bare>[A-Za-z]{{3,}})(?![A-Za-z(])")
-_OPEN, _CLOSED = re.compile(r"(?<!\\)\{"), re.compile(r"(?<!\\)\}")
-_SPOKEN = re.compile(r"[A-Za-z]{2,}|\([a-z]\)")
+_CHOSEN = re.compile(
+    r"\(?([A-J])\)?|(?i:(?:option|choice|answer)s? ?\(?)([A-Ja-j])\)?|\(?([A-Ja-j])\)?[:.)-] ?[A-Za-z][A-Za-z ,'-]{2,}"
+)
+_FOREIGN = re.compile("(?=[^\\W\\d_])[\u0400-\u1dff\u2e80-\ud7ff\uf900-\ufaff]|[\u2460-\u24ff]")  # in no formula
+_WORD = re.compile(r"\(?([A-Za-z][A-Za-z ']*|[A-Za-z ']{4,}(?:-[A-Za-z ']{4,})+)\)?")  # short parts are subtracted
+_WORDS = re.compile(r"(?<![_^])\\text\{([^{}]{2,}|.(?=\}[0-9]))\}|(?<![^ ])([A-Za-z]{3,})(?![^ ])")
 
 
 def bare(text: str) -> str:
-    """Remove labels, qualifiers and quotes, write plain functions in LaTeX, and list the rows of a system."""
-    text = text.strip().strip("$").strip()
-    if (label := _LABEL.match(text)) and text[label.end() :].strip(" }"):
-        text = text[label.end() :].strip()
-    if (qualifier := _QUALIFIER.search(text)) and re.search(r"[0-9A-Za-z]", text[: qualifier.start()]):
-        text = text[: qualifier.start()]
-    if system := _ENVIRONMENT.fullmatch(text.strip()):
-        rows = [row.replace("&", "").strip().rstrip(",.") for row in re.split(r"\\\\(?:\[[^\]]*\])?", system["rows"])]
-        text = ", ".join(row for row in rows if row)
-    if (remark := _REMARK.match(text)) and len(text) < 200:
-        text = rf"{remark['value']}\text{{ {remark['unit']}}}"
-    restated = _RESTATED.fullmatch(text.strip())
-    if restated and re.search(r"[./]|frac", text) and not re.search(r"[0-9}]\(", text):
-        text = f"{restated['first']} or {restated['second']}"
-    spoken = re.sub(rf"{_TEXT}([^{{}}]*)\}}", r"\1", text).strip(" .")
-    for pattern, meaning in _SPOKEN_SETS:
-        if pattern.fullmatch(spoken):
-            return meaning
-    return _in_latex(text)
+    """Remove labels and qualifiers, write typed functions in LaTeX, and list the rows of a system."""
+    text = narrow(text).strip('$" \n') if text.count('"') == 2 else narrow(text).strip("$ \n")
+    text = _QUALIFIER.sub("", text) if re.search(r"for|where|with|\\in|∈", text) and r"\}" not in text else text
+    if system := _SYSTEM.fullmatch(text):
+        rows = [row.replace("&", "").strip().rstrip(",.") for row in re.split(r"\\\\(?:\[[^\]]*\])?", system[2])]
+        text = ", ".join(filter(None, rows))
+    for pattern, replacement in _WRITTEN:
+        text = pattern.sub(replacement, text)
+    return _TYPED.sub(lambda match: rf"\{match[1]} " if match[1] else match[0], text)
 
 
-def _in_latex(text: str) -> str:
-    """Rewrite calls such as sqrt(2x) and sin(x), and products such as 2*x, in LaTeX."""
-    text = re.sub(r"(?<=[0-9A-Za-z)}]) ?\*\* ?(?=[0-9A-Za-z({])", "^", text)
-    if "*" in text and "**" not in text:
-        text = re.sub(r"(?<=[0-9A-Za-z)}\]]) ?\* ?(?=[0-9A-Za-z(\\-])", r" \\cdot ", text)
-    if r"\text" not in text and (re.search(r"[0-9^/+=(\\]", text) or _PLAIN_GREEK.fullmatch(text)):
-        text = _PLAIN_ROOT.sub(r"\\sqrt{\1}", _PLAIN_FUNCTION.sub(r"\\\1", _LIBRARY.sub("", text)))
-        text = _PLAIN_GREEK.sub(r"\\\1 ", text)
-    position = 0
-    while call := _PLAIN_CALL.search(text, position):
-        start = text.index("(", call.end())
-        end = _closing(text, start)
-        if end is None:
-            break
-        text = text[: call.start()] + _AS_CALLED[call[1]] % text[start + 1 : end] + text[end + 1 :]
-        position = call.start() + 1
-    return text
-
-
-def _closing(text: str, start: int) -> int | None:
-    depth = 0
-    for position in range(start, len(text)):
-        depth += (text[position] == "(") - (text[position] == ")")
-        if depth == 0:
-            return position
-    return None
-
-
-def phrase(text: str) -> tuple[list[str], list[str]] | None:
-    r"""Split `3 \text{ hours } 20 \text{ minutes}` into its words and its values, in order; None unless it has both."""
-    if r"\begin" in text:
+def with_parameter_of(reference: str, answer: str) -> str | None:
+    r"""Rename the answer's parameter to the one that the reference binds (`k \in Z`); None if their domains differ."""
+    own, domain = re.search(_DOMAIN, answer), re.search(_DOMAIN, reference)
+    if own and domain and len({re.sub("[^NZQRC]", "", spell(found[2] or found[3])) for found in (own, domain)}) > 1:
         return None
-    words: list[str] = []
-    values: list[str] = []
-    start, last_was_word = 0, False
-    several = text.count("\\text") > 1
-    for piece in _PIECE.finditer(text):
-        said = piece["words"] if piece["words"] is not None else piece["bare"]
-        is_symbol = len(said.strip()) == 1 and _SUM.search(text)  # \mathbf{a}+\mathbf{b}, not 3 h 20 m
-        if not (_SPOKEN.search(said) or (several and piece["words"] and said.strip().isalpha() and not is_symbol)):
-            continue
-        if len(_OPEN.findall(text, 0, piece.start())) != len(_CLOSED.findall(text, 0, piece.start())):
-            continue  # part of a name, as in v_{\text{max}}
-        if before := text[start : piece.start()].strip(" ,.$"):
-            values.append(before)
-            last_was_word = False
-        inner = re.sub(r"([0-9]+)", r" \1 ", said).casefold().split()
-        for word in inner:
-            if word.isdigit():
-                values.append(word)
-                last_was_word = False
-            else:
-                singular = re.sub(r"e?s$", "", word.strip(",.;:")) if len(word) > 3 else word.strip(",.;:")
-                if last_was_word:
-                    words[-1] += f" {singular}"
-                else:
-                    words.append(singular)
-                last_was_word = True
-        start = piece.end()
-    if rest := text[start:].strip(" ,.$"):
-        values.append(rest)
-    return (words, values) if words and values else None
+    if not (binding := domain or _QUALIFIER.search(reference)):
+        return answer
+    given, wanted = (set(_LETTER.findall(bare(side))) - {""} for side in (answer, reference))
+    bound, free = (wanted - given) & set(re.findall(r"\b[A-Za-z]\b", binding[0])), given - wanted - set("xye")
+    if len(bound) != 1 or len(free) != 1:
+        return answer
+    return _LETTER.sub(lambda match: min(bound) if match[1] in free else match[0], answer)
 
 
-def same_phrase(
-    answer: tuple[list[str], list[str]],
-    reference: tuple[list[str], list[str]],
-    same: Callable[[str, str], bool | None],
-) -> bool | None:
-    """Whether two phrases have the same words and equal values in the same order: 3 of 2 is not 2 of 3."""
-    (words, values), (wanted_words, wanted_values) = answer, reference
-    if words != wanted_words or len(values) != len(wanted_values):
+def choice(text: str) -> tuple[str, str]:
+    """Return a choice's letter and its content, "" if only the letter is given; ("", text) if the text is no choice."""
+    if found := _CHOICE.fullmatch(spell(text)):
+        return found["a"] or found["b"], found["content"]
+    letter = _CHOSEN.fullmatch(re.sub(r"\\text\{([^{}]*)\}", r"\1", spell(text)).strip())
+    return ("".join(letter.groups("")).upper(), "") if letter else ("", text)
+
+
+def same_words(answer: str, reference: str, is_text: bool, same: Callable[[str, str], bool | None]) -> bool | None:
+    """Compare words as text and the values between them in order, with `same`; math-verify would multiply them all."""
+    if _FOREIGN.search(answer + reference):
         return False
-    return all_of(map(same, values, wanted_values))
+    word, wanted = (_WORD.fullmatch(re.sub(r"\\cdot|\\times", "", side)) for side in (answer, reference))
+    if wanted and (is_text or len(wanted[1]) > 2 or (len(wanted[1]) == 2 and not wanted[1].islower())):
+        said, expected = (found[1].replace(" ", "") if found else "" for found in (word, wanted))
+        if word or len(expected) > 3 or expected.isupper():
+            any_case = is_text or len(said) > 3 or said.casefold() in ("no", "yes")
+            return said == expected or (any_case and said.casefold() == expected.casefold())
+    (words, values), (wanted_words, wanted_values) = _phrase(answer), _phrase(reference)
+    if not (words and wanted_words):
+        return same(answer, reference)
+    return words == wanted_words and len(values) == len(wanted_values) and all_of(map(same, values, wanted_values))
+
+
+def _phrase(text: str) -> tuple[list[str], list[str]]:
+    """Split a text into its words, in the singular and in lower case, and the values between them."""
+    values = split_at(_WORDS, text)
+    said = " ".join("".join(found) for found in _WORDS.findall(text)) if len(values) > 1 else ""
+    return [re.sub("(?<=...)e?s?$", "", w) for w in said.casefold().split()], [v.strip() for v in values if v.strip()]

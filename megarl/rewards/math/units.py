@@ -5,67 +5,29 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-# Canonical spelling -> names of a unit. Any other text after a number is a unit too, equal only to its own plural.
-_SYNONYMS = {
-    "mm": "mm millimeter millimetre",
-    "cm": "cm centimeter centimetre",
-    "m": "m meter metre",
-    "km": "km kilometer kilometre",
-    "in": "in inch inche",
-    "ft": "ft foot feet",
-    "yd": "yd yard",
-    "mi": "mi mile",
-    "mg": "mg milligram",
-    "g": "g gram",
-    "kg": "kg kilogram",
-    "lb": "lb pound",
-    "oz": "oz ounce",
-    "s": "s sec second",
-    "min": "min minute",
-    "h": "h hr hour",
-    "day": "day",
-    "week": "week",
-    "month": "month",
-    "year": "year yr",
-    "mi/h": "mph",
-    "km/h": "kph kmh",
-    "$": r"$ \$ dollar usd",
-    "€": "€ euro",
-    "£": "£",
-    "cent": "cent",
-    "°": "° degree deg",
-    "°C": "°c celsius",
-    "°F": "°f fahrenheit",
-    "l": "l L liter litre",
-    "ml": "ml milliliter millilitre",
-    "N": "N newton",
-    "J": "J joule",
-    "W": "W watt",
-    "V": "V volt",
-    "Hz": "hz hertz",
-    "Pa": "pa pascal",
-    "K": "K kelvin",
-    "rad": "rad radian",
-    "mol": "mol mole",
-    "am": "am",
-    "pm": "pm",
-    "": "unit",
-}
+# Names of each unit, the canonical one first. Other text after a number is a unit too, equal to its plural.
+_SYNONYMS = (
+    "mm millimeter millimetre, cm centimeter centimetre, m meter metre, km kilometer kilometre, in inch inche, "
+    "ft foot feet, yd yard, mi mile, mg milligram, g gram, kg kilogram, lb pound, oz ounce, s sec second, min minute, "
+    "h hr hour, day, week, month, year yr, mi/h mph, km/h kph kmh, $ dollar usd, € euro, £, cent, ° degree deg, "
+    "°C °c celsius, °F °f fahrenheit, l L liter litre, ml mL milliliter millilitre, N newton, J joule, W watt, V volt, "
+    "Hz hz hertz, Pa pa pascal, K kelvin, rad radian, mol mole, am, pm, A, eV, T, Ω ohm"
+)
 _PREFIXES = ("f", "p", "n", "u", "µ", "μ", "m", "c", "k", "M", "G", "T")
-_PREFIXED = tuple("mgslLNJWVAKCTFHΩ") + ("Hz", "Pa", "eV", "mol")
+_PREFIXED = tuple("mgslLNJWVAKCTFHBΩ") + ("Hz", "Pa", "eV", "mol")
 _UNIT_OF = {
     prefix + unit: prefix.replace("μ", "µ").replace("u", "µ") + unit for prefix in _PREFIXES for unit in _PREFIXED
 }
-_UNIT_OF |= {unit: unit for unit in ("A", "eV", "T", "Ω", "ohm")} | {"ohm": "Ω"}
-_UNIT_OF |= {name: unit for unit, names in _SYNONYMS.items() for name in names.split()}
+_UNIT_OF |= {name: names.split()[0] for names in _SYNONYMS.split(", ") for name in names.split()} | {"unit": ""}
 _POWER_WORDS = {"square": 2, "sq": 2, "cubic": 3}
 _SCALES = {"hundred": 2, "thousand": 3, "million": 6, "billion": 9, "trillion": 12}  # powers of ten
 
 # After a number, these words change it or make a statement, so they are no unit.
+_FRACTION = r"hal(?:f|ves)|(?:third|quarter|(?:four|fif|six|seven|eigh|nin|ten|hundred|thousand|million)th)s?"
 _NO_UNIT = re.compile(
-    r"\b(?:hal(?:f|ves)|(?:third|quarter|fourth|fifth|sixth|seventh|eighth|ninth|tenth|hundredth|thousandth|millionth)s?"
+    rf"\b(?:{_FRACTION}"
     r"|squared|cubed|factorial|sqrt|root|arc(?:sin|cos|tan|cot|csc)|(?:sin|cos|tan|log|exp)h?|plus|minus|over|mod|modulo|below|negative"
-    r"|than|is|are|not|no|if|or|and|for|with|where|when|only|base|to|but)\b",
+    r"|than|is|are|not|no|if|or|and|for|with|where|when|only|base|to|but)\b|[万亿百千]$|[万亿或不]|以[上下]",
     re.IGNORECASE,
 )
 
@@ -81,7 +43,7 @@ _SYMBOL = rf"(?:[A-Za-z]{{1,3}}|\\text\{{[^{{}}]*\}})(?:{_EXPONENT})?"
 _TAIL = re.compile(
     rf"(?P<text>(?:/|\^\\circ ?)?{_IN_TEXT}(?:(?:/|\\cdot ?|\*)?{_IN_TEXT})*)$"
     rf"| ?(?P<known>(?:(?:square|cubic|sq\.?) )?{_WRITTEN_OUT}(?:(?:/| per )(?:{_WRITTEN_OUT}|s|h))?(?:{_EXPONENT})?)$"
-    r"|(?P<celsius>\^\\circ ?[CF])$"
+    r"|(?P<han>[一-鿿]+)$|(?P<celsius>\^\\circ ?[CF])$"
     r"| (?P<meridiem>[AaPp]\.?[Mm]\.?)$"
     rf"|(?P<greek>(?<=[0-9])(?: ?[kMGm]?\\Omega|\\mu ?(?:[msglLFHCVAWN]|\\Omega|\\text\{{[^{{}}]*\}}))(?![A-Za-z]))$"
     rf"| (?P<symbols>{_SYMBOL}(?:(?:/|\\cdot ?|\*| ){_SYMBOL})*)$"
@@ -94,7 +56,7 @@ _FEET_OR_INCHES = re.compile(
 _SCALED = re.compile(rf"(?<=[0-9]) ?(\\text\{{)?({'|'.join(_SCALES)}|dozen)s?(?![A-Za-z])(?: of)?", re.IGNORECASE)
 _VALUE_END = re.compile(r"(?:[0-9)\]}%]|\\pi)$")
 _UNKNOWN = re.compile(r"(?<![A-Za-z\\])[A-Za-z]")
-_WORD = re.compile(r"(?P<word>[A-Za-z°$€£'µμΩ]+) ?(?:\^\{?(?P<power>-?[0-9])\}?)?")
+_WORD = re.compile(r"(?P<word>[A-Za-z°$€£'µμΩ一-鿿]+) ?(?:\^\{?(?P<power>-?[0-9])\}?)?")
 _PLURAL = re.compile(r"(?:i?e?s|ie|e|y)$")
 
 
@@ -123,6 +85,23 @@ def split_unit(text: str, expected: str = "") -> tuple[str, str]:
     return value, unit
 
 
+def is_measure(text: str) -> bool:
+    """Whether the text is a known unit, or a factor such as million."""
+    return text.casefold() in (*_SCALES, "dozen") or "_" not in (unit_named(text) or "_")
+
+
+def bracketed_unit(match: re.Match[str]) -> str:
+    """Set the brackets of `6 (kg)` or `6 (T-shirts)` as a unit's text; those of `6(m)` and `2 (a-b)` are a factor."""
+    text = re.sub(r"(?<=[a-z])([23])$", r"^\1", match[2] or match[3] or match[4])
+    letters = max(map(len, re.findall("[A-Za-z]+", text)), default=0) + bool(match[1] or not match[4])
+    is_word = letters > 3 and re.fullmatch(r"[A-Za-z .'/-]+", text)
+    if is_word and re.match(_FRACTION, text):
+        return ""  # 9 (quarters) counts coins
+    if text == "%" or is_word or (is_measure(text) and (letters > 1 or match[1])):
+        return re.sub(r"(\^[0-9])\}$", r"}\1", rf"\text{{{text}}}")
+    return match[0]
+
+
 def _is_long(symbols: str) -> bool:
     """Whether this is one symbol of several letters, such as nm or eV, which nobody writes for a product."""
     return bool(re.fullmatch(r" ?[A-Za-z]{2,}", symbols))
@@ -137,7 +116,7 @@ def unit_named(text: str) -> str | None:
     """Return a unit's canonical spelling, with an underscore before unknown names; None if the text is no unit."""
     text = re.sub(r"\\mu ?(?:\\text\{ ?([^{}]*)\}|(?=[A-Za-zΩ]))", r" µ\1", text.replace(r"\Omega", "Ω"))
     text = re.sub(r"\^\\circ ?", " °", re.sub(r"\\text\{([^{}]*)\}", r" \1 ", text)).replace(r"\cdot", " ")
-    text = re.sub(r"\b([ap]) m\b", r"\1m", re.sub(r"[*. ]+", " ", text), flags=re.IGNORECASE)
+    text = re.sub(r"\b([ap]) m\b", r"\1m", re.sub(r"[*. ]+|(?<=[A-Za-z])-(?=[A-Za-z])", " ", text), flags=re.IGNORECASE)
     text = re.sub(r"(?<=[A-Za-z]) squared\b", "^2", re.sub(r"(?<=[A-Za-z]) cubed\b", "^3", text))
     if _NO_UNIT.search(text):
         return None

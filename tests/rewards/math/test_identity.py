@@ -1,7 +1,7 @@
 import pytest
 
 from megarl.rewards.math import math_verify_verdict
-from megarl.rewards.math.algebra import equal
+from megarl.rewards.math.library import equal
 from megarl.rewards.pool import RewardPool
 
 
@@ -20,6 +20,9 @@ from megarl.rewards.pool import RewardPool
         (r"2\angle ABC", r"2\angle ACB"),
         (r"AB\cdot CD", r"AC\cdot BD"),
         (r"\sqrt{x^2}", "x"),
+        (r"\max(a,b)", "b"),
+        ("|a-1|", "a-1"),
+        (r"\lfloor\sqrt{n-2}\rfloor", r"\lfloor\sqrt{n-1}\rfloor"),
     ],
 )
 def test_values_that_only_nearly_agree_or_vanish_when_evaluated_differ(answer, reference):

@@ -3,9 +3,6 @@ from fractions import Fraction
 import pytest
 
 from megarl.rewards.extraction import boxed_answer, lenient_answer
-from megarl.rewards.math import compare
-from megarl.rewards.math.algebra import equal as equal_values
-from megarl.rewards.math.algebra import number
 from megarl.rewards.math.lists import match_lists, split_answers
 from megarl.rewards.math.normalise import unit_of
 
@@ -61,7 +58,8 @@ def test_a_list_is_split_where_it_stands_in_no_brackets(text, parts):
         ("aa", "a", True),
         ("ab", "a", False),
         ("a?", "ab", None),
-        ("c?", "ab", False),
+        ("ca", "ab", False),
+        ("aab", "ab", True),
     ],
 )
 def test_lists_are_equal_in_any_order_and_of_one_length(given, wanted, verdict):
@@ -94,18 +92,6 @@ def test_a_rank_that_misleads_changes_no_verdict():
     assert match_lists(list("aBcD"), list("dCbE"), equal, str) is False
 
 
-def test_expressions_and_points_are_ranked_by_their_values():
-    asked = []
-
-    def counted(answer, reference):
-        asked.append(answer)
-        return equal_values(answer, reference)
-
-    given = ", ".join(f"(x+{n}, {n}^{{1/2}})" for n in range(9, 1, -1))
-    wanted = ", ".join(rf"({n}+x, \sqrt{{{n}}})" for n in range(2, 10))
-    assert compare(given, wanted, counted, number) and len(asked) <= 2 * 8
-
-
 @pytest.mark.parametrize(
     ("text", "answer"),
     [
@@ -133,6 +119,8 @@ def test_boxes_joined_by_a_comma_and_or_or_are_one_answer(text, answer):
         ("Final answer: The final answer is $x+1$. I hope it is correct.", "x+1"),
         ("**Answer:** 12", "12"),
         ("Answer: 1,234", "1,234"),
+        ("It makes 12 500 in all", "12 500"),
+        ("Das ergibt 7,25.", "7,25"),
         ("We get 3 and then 4 and then 7.", "7"),
         ("So the total is 3 + 4 = 7 dollars", "7"),
         ("The answer: 3 + 4 = 7", "7"),

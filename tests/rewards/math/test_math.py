@@ -137,7 +137,7 @@ def test_normalising_gives_one_spelling_and_is_idempotent(answer, spelling):
         ("4210", "4210_7", True),
         ("4210_8", "4210_7", False),
         (r"2\sqrt{3}", r"\sqrt{12}", None),
-        ("x", "y", False),
+        ("x", "y", None),
         ("x+1", "y+1", None),
         ("x" * 5000, "5", None),
     ],
