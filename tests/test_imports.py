@@ -56,6 +56,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "triton": ["ops/kernels.py"],
     "math_verify": ["rewards/"],
     "sympy": ["rewards/"],
+    "wandb": ["monitoring/wandb_run.py"],
     "plotly": ["report/page.py"],
 }
 ABOVE_ALL = ("__init__.py", "_compat/adapters.py", "_compat/logprob.py")  # only the import hook loads adapters

@@ -82,6 +82,7 @@ class Job:
         while self.done < self.config.run.steps and not self.stop.reason:
             profiler.begin(self.done + 1)
             yield self.done
+        self.log.flush()
         if self._saved < self.done:
             self._save()
         self.store.commit(wait=True)
@@ -102,6 +103,8 @@ class Job:
         metrics = metrics | memory_of_ranks(self.mesh, learner.lent_bytes) | self.log.take_times()
         self.log.step(self.done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
         # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
+        if self._saved == self.done:
+            self.log.flush()
         self.store.commit(wait=self._saved < self.done)
         self.stop.after_step(metrics, self.done == self.config.run.steps)
 

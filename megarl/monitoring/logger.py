@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,6 @@ from rich.table import Table
 from rich.text import Text
 
 from megarl.config import Config, dump_config
-from megarl.data.prompts import stable_hash
 from megarl.monitoring.progress import Bars
 from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
@@ -56,6 +55,8 @@ class RunLog:
         self._taken = time.perf_counter()
         self._bars = Bars(start, config.run.steps)
         self._live = Live(self._bars, console=self.console)
+        self._writer = ThreadPoolExecutor(1, "samples")
+        self._writing: Future[None] | None = None  # the last step's samples
         if not leads:
             return
         self._watch = Watch(self.say)
@@ -76,20 +77,9 @@ class RunLog:
         self._board = SummaryWriter(str(self.folder / "tensorboard"), purge_step=start + 1)
         self._wandb = None
         if config.run.wandb_project:
-            import wandb
+            from megarl.monitoring.wandb_run import start_wandb
 
-            token = self.folder / "wandb_id"  # so that a resumed run goes on there too, but not a copy of its folder
-            if not token.is_file():
-                token.write_text(secrets.token_hex(8))
-            self._wandb = wandb.init(
-                project=config.run.wandb_project,
-                name=self.folder.name,
-                id=f"{stable_hash(token.read_text(), str(self.folder.resolve())):x}",
-                resume="allow",
-                dir=self.folder,
-                config=config.model_dump(),
-            )
-            self._wandb.define_metric("*", step_metric="step")  # its own count of steps can't go back to a checkpoint
+            self._wandb = start_wandb(config, self.say)
         self._exporter = None
         if config.run.prometheus_port:
             from megarl.monitoring.prometheus import Exporter
@@ -141,11 +131,19 @@ class RunLog:
         os.fsync(self._metrics.fileno())  # before the checkpoint that relies on it
         self._publish(step, metrics)
         if rollout:
-            self.samples(f"step_{step:06d}", [*rollout.groups, *rollout.replaced])
+            self.flush()
+            groups = [*rollout.groups, *rollout.replaced]
+            self._writing = self._writer.submit(self.samples, f"step_{step:06d}", groups)  # else all ranks would wait
         if step and self._live.is_started:
             self._bars.end_step(step, metrics["time/step"], in_short(metrics))
         elif step:
             self.console.print(f"step {step}/{self._steps}  {in_short(metrics)}")
+
+    def flush(self) -> None:
+        """Wait until the samples of all recorded steps are written. Raises the error if that failed."""
+        writing, self._writing = self._writing, None
+        if writing:
+            writing.result()
 
     def amend(self, step: int, metrics: Metrics) -> None:
         """Add metrics to the record of a step that an earlier process has run."""
@@ -211,7 +209,9 @@ class RunLog:
     def __enter__(self) -> RunLog:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object = None, *_: object) -> None:
+        self._writer.shutdown()
+        failed = error or self._writing and self._writing.exception()
         self._watchdog.close()
         self._live.stop()
         if self._leads:
@@ -219,9 +219,11 @@ class RunLog:
             self._metrics.close()
             self._board.close()
             if self._wandb:
-                self._wandb.finish()
+                self._wandb.finish(exit_code=1 if failed else 0)
             if self._exporter:
                 self._exporter.close()
+        if not error:
+            self.flush()
 
 
 def in_short(metrics: Metrics) -> str:
