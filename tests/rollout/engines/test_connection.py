@@ -125,3 +125,15 @@ def test_silent_strangers_keep_nobody_waiting_and_are_refused_in_time(monkeypatc
     _, said = with_door(silent)
     assert said[0] == "refused a connection from 127.0.0.1: it said nothing in time"
     assert len(said) == 101 and all(line.startswith("refused a connection") for line in said)
+
+
+def test_an_engines_connection_has_no_deadline_for_reading_but_a_hosts_has():
+    """TCP_USER_TIMEOUT also expires while a live peer doesn't read, as an engine that imports torch doesn't."""
+
+    async def deadlines(door, expected):
+        with await door.invitation.accept(NUMBER) as theirs, await expected as ours:
+            before = [end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for end in (ours, theirs)]
+            connection.limit_delivery(ours)
+            return before, ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+    assert with_door(deadlines)[0] == ([0, 0], 30_000)
