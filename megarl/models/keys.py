@@ -48,6 +48,7 @@ SIZES = (
 SILENT = {
     "attn_implementation",
     "dtype",  # model.precision decides
+    "gradient_checkpointing",  # learner.recompute decides
     "initializer_range",
     "is_llama_config",
     "max_sequence_length",
@@ -61,13 +62,17 @@ SILENT = {
     "unk_token_id",
     "unsloth_fixed",
     "unsloth_version",
+    "use_flash_attention_2",
+    "use_flash_attn",
 }
 FIXED: dict[str, tuple[Any, ...]] = {
     "attention_dropout": (0, None),
     "hidden_act": ("silu",),
+    "hidden_dropout": (0, None),
     "partial_rotary_factor": (1, None),
     "quantization_config": (None,),
     "rope_interleaved": (False, None),
+    "shared_expert_intermediate_size": (0, None),
     "use_mrope": (False, None),
     "use_sliding_window": (False, None),
     # Written by older versions of transformers for every model.
@@ -133,7 +138,7 @@ class Family:
 def check_keys(config: Mapping[str, Any], family: Family) -> None:
     """Raises UserError for a key of a config.json that isn't understood, or has a value that isn't."""
     check_values(config, family)
-    known = READ | _silent() | _fixed().keys() | family.fixed.keys() | {*family.read, *family.silent}
+    known = READ | _silent() | _fixed_of(family).keys() | {*family.read, *family.silent}
     for key, value in config.items():
         if key not in known and not key.startswith("_"):
             raise UserError(
@@ -145,7 +150,7 @@ def check_keys(config: Mapping[str, Any], family: Family) -> None:
 
 def check_values(config: Mapping[str, Any], family: Family) -> None:
     """Raises UserError if a key of the configuration has a value that this family can't represent."""
-    fixed = _fixed() | dict(family.fixed) | {"architectures": ([family.architecture],)}
+    fixed = _fixed_of(family) | {"architectures": ([family.architecture],)}
     for key, values in fixed.items():
         if key in config and key not in family.read and config[key] not in values:
             _refuse(family, key, config[key], values)
@@ -212,6 +217,12 @@ def _fixed() -> dict[str, tuple[Any, ...]]:
     base = json.loads(json.dumps(PreTrainedConfig().to_dict()))
     others = base.keys() - READ - _silent()
     return FIXED | {key: (base[key],) for key in others if not key.startswith("_")}
+
+
+def _fixed_of(family: Family) -> dict[str, tuple[Any, ...]]:
+    """Return the keys that are understood at certain values only, including those that restate a trait of a family."""
+    traits = {"qkv_bias": family.qkv_bias, "use_qk_norm": family.qk_norm}
+    return _fixed() | {key: (value,) for key, value in traits.items() if isinstance(value, bool)} | dict(family.fixed)
 
 
 def _refuse(family: Family, key: str, value: Any, allowed: Collection[Any]) -> None:

@@ -143,6 +143,8 @@ LLAMA31 = {
 }
 # The keys of published models, with the sizes of a small one.
 UNDERSTOOD = {
+    "Qwen3-Coder-480B": {**QWEN3_MOE, "qkv_bias": False, "use_qk_norm": True, "shared_expert_intermediate_size": 0},
+    "a fine-tuned Llama": {**LLAMA, "gradient_checkpointing": False},
     "Llama 2": {**LLAMA, "bos_token_id": 1, "eos_token_id": 2, "pretraining_tp": 1, "rope_scaling": None},
     "Llama 2 chat": {**LLAMA, "_name_or_path": "x", "max_length": 4096, "pad_token_id": 0, "temperature": 0.9},
     "Vicuna": {**LLAMA, "max_sequence_length": 2048, "pad_token_id": 0},
@@ -205,6 +207,9 @@ UNDERSTOOD = {
 }
 # name -> (the file, the key that the refusal names)
 REFUSED = {
+    "a bias that the family lacks": ({**QWEN3_MOE, "qkv_bias": True}, "qkv_bias=true is not supported"),
+    "no bias where the family has one": ({**QWEN2, "qkv_bias": False}, "qkv_bias=false is not supported"),
+    "a shared expert": ({**QWEN3_MOE, "shared_expert_intermediate_size": 8}, "shared_expert_intermediate_size=8"),
     "some layers without experts": ({**QWEN3_MOE, "mlp_only_layers": [0]}, "mlp_only_layers=[0]"),
     "Mistral 7B, version 0.1": ({**MISTRAL, "sliding_window": 4096}, "sliding_window=4096"),
     "rotary part": ({**LLAMA, "partial_rotary_factor": 0.5}, "partial_rotary_factor=0.5"),
