@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from os.path import expanduser, realpath
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeVar, get_args
 
-import yaml
 from pydantic import BaseModel, ValidationError
-from yaml.parser import ParserError
-from yaml.scanner import ScannerError
 
 from megarl.algorithms.recipe import Recipe, compose, nearest
 from megarl.algorithms.recipes import RECIPES, variant_fields
@@ -27,9 +25,11 @@ from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
 from megarl.runtime.records import config_file, recorded_in
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)
+FREE_TEXTS = ("prompt_template", "system_prompt", "answer_pattern")  # keys whose text may well contain a #
 ADVICE = {"bool_type": ", true or false", "string_type": "; put it in quotes"}
 
 
@@ -76,7 +76,11 @@ def parse_config(values: dict[str, Any]) -> Config:
     published = setting if isinstance(setting, str) and setting in SETTINGS else None
     base, changes = _base_and_changes(values.get("recipe", DEFAULT_RECIPE))
     variant = variant_fields(published or "paper", base)
-    recipe = values["recipe"] = compose(RECIPES.get(base, Recipe()), changes, variant)
+    try:
+        recipe = values["recipe"] = compose(RECIPES.get(base, Recipe()), changes, variant)
+    except (TypeError, AttributeError):  # composing reads fields before they are validated: name the mistyped one
+        validated(Recipe, changes, ("recipe",))
+        raise
     if published:
         for section, keys in published_values(published, recipe).items():
             if isinstance(own := values.get(section, {}), dict):
@@ -95,16 +99,27 @@ def read_yaml(path: str | Path, expected: str) -> dict[str, Any]:
     """Return the mapping in a YAML file. Raises UserError naming the file and line, or saying what was `expected`."""
     path = find_config(Path(path).expanduser())
     try:
-        values = yaml12.load(path.read_text(encoding="utf-8"))
-    except (yaml.YAMLError, UnicodeDecodeError) as error:
-        mark = getattr(error, "problem_mark", None)
-        where = f", line {mark.line + 1}" if mark else ""
-        problem = str(getattr(error, "problem", None) or error).splitlines()[0]
-        quotes = "; a text with {, [, # or ': ' needs quotes" if isinstance(error, ParserError | ScannerError) else ""
-        raise UserError(f"{path}{where}: not valid YAML ({problem}{quotes})") from None
+        with path.open(encoding="utf-8") as file:
+            values = yaml12.load(file.read(yaml12.MAX_CHARACTERS + 1), partial(_check_comment, path))
+    except UnicodeDecodeError as error:
+        raise UserError(f"{path}: not valid YAML ({error})") from None
+    except yaml12.InvalidYAML as error:
+        where = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
+        quotes = "; a text with {, [, # or ': ' needs quotes" if error.is_syntax else ""
+        raise UserError(f"{path}{where}: not valid YAML ({error.problem}{quotes})") from None
     if not isinstance(values, dict):
         raise UserError(f"{path}: expected {expected}")
     return values
+
+
+def _check_comment(path: Path, key: Any, line: int, comment: str) -> None:
+    """Refuse a text that ends at ##, which hardly begins a comment. Warn unless a comment is set off as usual."""
+    is_usual = comment[:2].isspace() and comment.lstrip().startswith("# ")
+    if str(key).rpartition(".")[2] in FREE_TEXTS and not is_usual:
+        words = f"{path}, line {line}: YAML takes {comment.strip():.40} for a comment, not for a part of {key}"
+        if comment.startswith(" ##"):
+            raise UserError(f"{words}; put the text in single quotes")
+        warn(f"{words}; to keep it, put the text in single quotes")
 
 
 def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-import yaml
 from pydantic import BaseModel
 
 from megarl.algorithms.recipe import BOUNDS_OF, Recipe
@@ -55,7 +54,7 @@ def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> Non
         raise UserError(f"override '{override}' would rename the recipe that this config spells out; use recipe={text}")
     try:
         value = _read(text, declared(model, [*parents, last]))
-    except yaml.YAMLError:
+    except yaml12.InvalidYAML:
         raise UserError(f"override '{override}': '{text}' is not a YAML value") from None
     if parents == ["recipe"] and last in BOUNDS_OF:
         base = RECIPES.get(str(node.get("base", node.get("name"))), Recipe())

@@ -142,3 +142,9 @@ def test_every_key_that_takes_text_is_read_as_text():
                 values = {}
                 apply_overrides(values, [f"{section}.{key}=#: [x"])
                 assert values[section][key] == "#: [x", f"{section}.{key}"
+
+
+@pytest.mark.parametrize("override", ["scale.x=1", "rejection.x=b", "clip.x=none"])
+def test_a_recipe_field_of_the_wrong_type_is_refused_by_its_key(load, override):
+    with pytest.raises(UserError, match=f"^recipe.{override.partition('.')[0]}="):
+        load(f"recipe.{override}")

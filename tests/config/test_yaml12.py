@@ -6,7 +6,8 @@ import pytest
 import yaml
 from texts import TEXTS, VALUES, strings
 
-from megarl.config import yaml12
+from megarl.config import load_config, yaml12
+from megarl.types import UserError
 
 
 @pytest.mark.parametrize("text", VALUES)
@@ -42,6 +43,9 @@ def test_a_number_is_no_key_like_another_and_there_are_no_merge_keys():
         "a: b: c",
         "--- 1\n--- 2",
         "{[a]: 1}",
+        '"\\U99999999"',
+        "%YAML 1.3\n--- 1",
+        "0x" + "f" * 5000,
     ],
 )
 def test_what_the_core_schema_lacks_is_refused(text):
@@ -74,3 +78,40 @@ def test_line_breaks_of_yaml_1_1_are_text():
 def test_numbers_come_back_from_a_dump(number):
     back = yaml12.load(yaml12.dump(number))
     assert (back, type(back)) == (number, type(number))
+
+
+def laughs(levels, item="1"):
+    lists = [f"- &a{i + 1} [{', '.join([f'*a{i}'] * 9)}]" for i in range(levels)]
+    return "\n".join([f"- &a0 {item}", *lists])
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (laughs(10), "line 6: not valid YAML (more than 20,000 values or 1,048,576 characters, with aliases expanded"),
+        (laughs(3, "x" * 2000), "line 4: not valid YAML (more than 20,000 values"),
+        ("a0: &a0 1\n" + "".join(f"a{i + 1}: &a{i + 1} [*a{i}]\n" for i in range(60)), "the limit is 50 levels"),
+        ("[" + '{"question": "1+1=", "answer": "2"}, ' * 200_000 + "]", "longer than 1,048,576 characters"),
+    ],
+    ids=["aliases", "aliases of a long text", "aliases in depth", "a data set"],
+)
+def test_a_config_beyond_the_limits_is_refused_in_one_line(tmp_path, text, words):
+    (tmp_path / "c.yaml").write_text(text)
+    with pytest.raises(UserError) as caught:
+        load_config(tmp_path / "c.yaml")
+    assert words in str(caught.value) and len(str(caught.value)) < 300
+    assert len(yaml12.load(laughs(3))[-1]) == 9
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+def test_a_template_that_a_comment_cuts_short_is_not_used_in_silence(tmp_path, capsys, mark):
+    def template(text):
+        before = f"{mark}model: {{path: m}} ## m\ndata:\n  train: t\n"
+        (tmp_path / "c.yaml").write_text(f"{before}  prompt_template: {text}\n")
+        return load_config(tmp_path / "c.yaml").data.prompt_template, capsys.readouterr().err
+
+    with pytest.raises(UserError, match="line 4: YAML takes #### please for a comment.*in single quotes"):
+        template("Solve {problem} and put the result after #### please")
+    assert "line 4: YAML takes #1 first for a comment" in template("Solve {problem}, part #1 first")[1]
+    assert template("'Solve {problem} #### please' ## mine") == ("Solve {problem} #### please", "")
+    assert template("Solve {problem}  # mine") == ("Solve {problem}", "")

@@ -67,6 +67,6 @@ def test_every_package_that_megarl_imports_is_declared():
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and not node.level:
                 imported.add(node.module.partition(".")[0])
-    packages = {"megatron": "megatron_core", "yaml": "pyyaml"}
+    packages = {"megatron": "megatron_core", "yaml": "pyyaml", "ruamel": "ruamel.yaml"}
     needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
     assert "torch" in needed and needed - declared == set()
