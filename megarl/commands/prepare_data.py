@@ -20,8 +20,9 @@ from megarl.data.benchmarks import BOXED, EVALUATION_SETS, LIST, TRAINING_SETS, 
 from megarl.data.decontamination import NGRAM
 from megarl.data.prepare import REASONS, Preparation, prepare
 from megarl.data.sources import is_file_name
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
-from megarl.runtime.terminal import PlainConsole, error_lines
+from megarl.runtime.terminal import error_lines
 from megarl.types import UserError
 
 EXAMPLES = """\

@@ -1,13 +1,9 @@
-"""Show users' text in a terminal as text: no control characters, no rich markup, no emoji codes."""
+"""Show users' text in a terminal as text: control characters escaped, errors limited in length."""
 
 from __future__ import annotations
 
 import re
 import sys
-from typing import Any
-
-from rich.console import Console
-from rich.text import Text
 
 # C0 and C1 controls except tab and newline, and the marks that reorder text.
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
@@ -34,13 +30,3 @@ def error_lines(message: str) -> list[str]:
 
 def warn(message: str) -> None:
     print(f"megarl: warning: {printable(shortened(message, MAX_LINE))}", file=sys.stderr)
-
-
-class PlainConsole(Console):
-    """A console that prints every string literally, in tables and titles too. Styles come from rich's Text objects."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(markup=False, emoji=False, highlight=False, **options)
-
-    def render_str(self, text: str, **options: Any) -> Text:  # type: ignore[override]
-        return super().render_str(printable(text), **(options | {"markup": False, "emoji": False}))
