@@ -36,7 +36,6 @@ from megarl.rewards.pool import RewardPool, Verdict
 from megarl.runtime.versions import package_versions
 
 WORKERS = 2
-WARM_UP = 100  # responses
 Item = tuple[str, str]  # response, reference
 
 
@@ -81,10 +80,10 @@ def read(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def make_batch(problems: list[dict[str, Any]], rollouts: list[dict[str, Any]], limit: int) -> dict[str, list[Item]]:
+def make_batch(problems: list[dict[str, Any]], rollouts: list[dict[str, Any]]) -> dict[str, list[Item]]:
     """Return the batch by the source of its responses, and a warm-up of solutions to all other problems."""
     parts: dict[str, list[Item]] = {"model": [], "own solution": [], "next solution": [], "warm-up": []}
-    used = {row["problem"] for row in rollouts} or set(range(limit))
+    used = {row["problem"] for row in rollouts}
     for i, problem in enumerate(problems):
         reference, following = problem["answer"], problems[(i + 1) % len(problems)]
         parts["model"] += [(row["response"], reference) for row in rollouts if row["problem"] == i]
@@ -92,9 +91,9 @@ def make_batch(problems: list[dict[str, Any]], rollouts: list[dict[str, Any]], l
         if i in used:
             parts["own solution"] += [own] * 2
             parts["next solution"] += [wrong] * 2
-        elif len(parts["warm-up"]) < WARM_UP:
+        else:
             parts["warm-up"] += [own, wrong]
-    return {name: part for name, part in parts.items() if part}
+    return parts
 
 
 def direct(item: Item) -> bool:
@@ -113,8 +112,8 @@ def accepts(pool: RewardPool, items: list[Item]) -> list[bool]:
 
 
 def run(options: argparse.Namespace) -> None:
-    parts = make_batch(read(options.problems), read(options.rollouts) if options.rollouts else [], options.limit)
-    warm_up = parts.pop("warm-up", [])
+    parts = make_batch(read(options.problems), read(options.rollouts))
+    warm_up = parts.pop("warm-up")
     batch = [item for part in parts.values() for item in part]
     distinct = list(dict.fromkeys(batch))
     seconds: dict[str, list[float]] = {}
@@ -204,7 +203,6 @@ def report(result: dict[str, Any], arguments: list[str]) -> str:
     machine, rates = result["machine"], result["answers_per_second"]
     base = statistics.median(rates["math-verify, 1 process"])
     responses, agreement = result["responses"], result["agreement"]
-    parts = [name for name in responses if name not in ("all", "distinct")]
     versions = ", ".join(f"{name} {machine[name]}" for name in ("python", "math-verify") if name in machine)
     command = " ".join(Path(word).name if word.endswith(".jsonl") else word for word in arguments)
     lines = [
@@ -213,8 +211,8 @@ def report(result: dict[str, Any], arguments: list[str]) -> str:
         f"`python tools/bench/grading.py {command}` on {machine['cores']} cores ({machine['cpu']}), {versions}; load "
         f"average at the end {machine['load_average'][0]:.1f}. Numbers: [grading.json](grading.json).",
         "",
-        f"{responses['all']} responses ({responses['distinct']} distinct) to problems of MATH500: "
-        f"{responses.get('model', 0)} by a model, {responses['own solution']} solutions of the data set's (right) "
+        f"{responses['all']} responses ({responses['distinct']} distinct) to problems of MATH500: {responses['model']} "
+        f"by SmolLM2-135M-Instruct at temperature 1, {responses['own solution']} solutions of the data set's (right) "
         f"and {responses['next solution']} of another problem's (wrong), each twice, as groups of samples do.",
         "Every repeat has fresh processes, warmed up on other problems.",
         f"megarl gave {result['given_to_workers']} answers to its workers; its verdicts: "
@@ -227,10 +225,10 @@ def report(result: dict[str, Any], arguments: list[str]) -> str:
     for name, values in rates.items():
         median = statistics.median(values)
         lines.append(f"| {name} | {median:.0f} | {min(values):.0f} to {max(values):.0f} | {median / base:.1f} |")
-    lines += ["", f"| accepted | {' | '.join(parts)} |", "|---" * (len(parts) + 1) + "|"]
+    lines += ["", "| accepted | model | own solution | next solution |", "|---|---|---|---|"]
     for name, shares in result["accepted"].items():
         lines.append(f"| {name.split(',')[0]} | " + " | ".join(f"{share:.1%}" for share in shares.values()) + " |")
-    lines += ["", f"| agrees with math-verify | {' | '.join(parts)} | all |", "|---" * (len(parts) + 2) + "|"]
+    lines += ["", "| agrees with math-verify | model | own solution | next solution | all |", "|---|---|---|---|---|"]
     for name, shares in agreement.items():
         lines.append(f"| {name.split(',')[0]} | " + " | ".join(f"{share:.1%}" for share in shares.values()) + " |")
     return "\n".join(lines) + "\n"
@@ -246,8 +244,7 @@ def main() -> None:
     sampling.add_argument("--max-tokens", type=int, default=320)
     sampling.set_defaults(function=sample)
     running = commands.add_parser("run")
-    running.add_argument("--rollouts", type=Path, help="from `sample`; without them, only the data set's solutions")
-    running.add_argument("--limit", type=int, default=200, help="problems, without --rollouts")
+    running.add_argument("--rollouts", type=Path, required=True)
     running.add_argument("--repeats", type=int, default=3)
     running.add_argument("--show", type=int, default=0, help="print so many disagreements")
     running.set_defaults(function=run)
