@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
+from itertools import pairwise
 from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from megarl.types import Sample, SampleGroup
+from megarl.types import Prompt, Sample, SampleGroup
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ class Batch:
     correction: Tensor | None = None  # f32[T], factor that corrects the rollout mismatch
     held: Tensor | None = None  # f32[T], 1 on tokens under the proximal penalty; None: on all
     routes: Tensor | None = None  # i16[T, layers, experts a token], of this rank's stage, if the policy replays them
+    inputs: Tensor | None = None  # i64[T], what the model reads, if that differs from the `tokens` that it predicts
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -125,7 +127,11 @@ class Kept:
         self._kept = [samples[i] for i in credit.keep.nonzero().flatten().tolist()]
         self._advantages = credit.advantages[credit.keep].float()
         self.prompt_index = torch.tensor([i for i, _, _ in self._kept], dtype=torch.int64)
-        self.prompt_lengths = torch.tensor([len(prompt.token_ids) for _, prompt, _ in self._kept], dtype=torch.int64)
+        prompts = [_prompt_ids(prompt, sample) for _, prompt, sample in self._kept]
+        self.prompt_lengths = torch.tensor([len(ids) for ids in prompts], dtype=torch.int64)
+        neighbours = pairwise(zip(self.prompt_index.tolist(), prompts, strict=True))
+        # Whether the episodes of a group have different prompts, which then can't be shared.
+        self.prompts_differ = any(i == j and a is not b and not np.array_equal(a, b) for (i, a), (j, b) in neighbours)
         self.response_tokens = torch.tensor([sample.own_tokens for _, _, sample in self._kept], dtype=torch.int64)
         responses = torch.tensor([len(sample.response_ids) for _, _, sample in self._kept], dtype=torch.int64)
         self.lengths = self.prompt_lengths + responses
@@ -140,12 +146,16 @@ class Kept:
     def select(self, sequences: Tensor) -> Samples:
         """These samples (i64[K]), in this order."""
         kept = [self._kept[i] for i in sequences.tolist()]
-        parts = [part for _, prompt, sample in kept for part in (prompt.token_ids, sample.response_ids)]
+        parts = [part for _, prompt, sample in kept for part in (_prompt_ids(prompt, sample), sample.response_ids)]
+        inputs = None
+        if any(sample.context_ids is not None for _, _, sample in kept):
+            inputs = _joined([part for _, prompt, sample in kept for part in _read(prompt, sample)], np.int32)
         routes = [sample.routes for _, _, sample in kept]
         return Samples(
             tokens=_joined(parts, np.int32),
             lengths=np.array([len(part) for part in parts], dtype=np.int64),
             prompt_index=self.prompt_index[sequences],
+            inputs=inputs,
             advantages=self._advantages[sequences],
             rollout_logprobs=_joined([sample.rollout_logprobs for _, _, sample in kept], np.float32),
             weight_versions=_joined([sample.weight_versions for _, _, sample in kept], np.int32),
@@ -168,9 +178,11 @@ class Samples:
     weight_versions: np.ndarray  # i32[sum of responses]
     sampled: np.ndarray | None = None  # bool[sum of responses], the policy's own tokens; None: all
     routes: list[np.ndarray | None] | None = None  # Sample.routes of each; a rank adds its stage's to the Batch
+    inputs: np.ndarray | None = None  # i32[T], what the policy read; None: `tokens`
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
+        batch.inputs = None if self.inputs is None else torch.from_numpy(self.inputs).long()
         response = batch.mask > 0
         batch.rollout_logprobs = torch.zeros(len(response)).masked_scatter_(
             response, torch.from_numpy(self.rollout_logprobs)
@@ -183,11 +195,22 @@ class Samples:
         return batch
 
 
-def build_demonstration_batch(pairs: Sequence[tuple[np.ndarray, np.ndarray]]) -> Batch:
-    """Demonstrations (prompt ids, response ids), each with advantage 1."""
+def build_demonstration_batch(pairs: Sequence[Sequence[np.ndarray]]) -> Batch:
+    """Demonstrations (prompt ids, response ids, and maybe more of both in turn), each with advantage 1."""
     parts = [part for pair in pairs for part in pair]
-    lengths = np.array([len(part) for part in parts], dtype=np.int64)
-    return _flat(_joined(parts, np.int32), lengths, torch.ones(len(pairs)), torch.arange(len(pairs)))
+    lengths = np.array([n for first, *rest in pairs for n in (len(first), sum(map(len, rest)))], dtype=np.int64)
+    batch = _flat(_joined(parts, np.int32), lengths, torch.ones(len(pairs)), torch.arange(len(pairs)))
+    masks = [np.full(len(part), i % 2, np.float32) for pair in pairs for i, part in enumerate(pair)]
+    batch.mask = torch.from_numpy(_joined(masks, np.float32))
+    return batch
+
+
+def _prompt_ids(prompt: Prompt, sample: Sample) -> np.ndarray:
+    return prompt.token_ids if sample.context_ids is None else sample.context_ids[: -len(sample.response_ids)]
+
+
+def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
+    return [prompt.token_ids, sample.response_ids] if sample.context_ids is None else [sample.context_ids]
 
 
 def _own(sample: Sample) -> np.ndarray:

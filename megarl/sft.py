@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-
 from megarl.algorithms.recipes import SFT
+from megarl.algorithms.reductions import Sums
 from megarl.batch import build_demonstration_batch
 from megarl.config import Config
-from megarl.data.problems import Problem, Problems
-from megarl.data.prompts import Splits, load_prompts
-from megarl.data.templates import frame
-from megarl.data.token_counts import TokenCounter
+from megarl.data.demonstrations import STATE, Demonstrations, is_legacy
+from megarl.data.prompts import Splits
+from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job, checked
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
+from megarl.types import Metrics
 
 
 def _without_reference(config: Config) -> Config:
@@ -32,14 +29,20 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
     Stopped after a save because of SIGTERM or a time limit.
     """
     with checked(config, "sft", problems, resume) as found, Job(config, resume) as job:
-        mesh, log = job.mesh, job.log
-        chosen: Demonstrations | None = None
-        if mesh.rank == 0:
-            chosen = Demonstrations(config, load_tokenizer(config.model.path), found["train"])
-            log.say(f"{mesh.layout}; {chosen}")
+        mesh, log, legacy = job.mesh, job.log, is_legacy(job.checkpoint)
+        chosen, held_out, ends = _load(job, found, legacy) if mesh.rank == 0 else (None, None, None)
+        ends, validates = mesh.broadcast((ends or set(), held_out is not None))
         learner = Learner(_without_reference(config), SFT, read_hf_config(config.model.path), mesh)
         job.restore(learner)
-        for step in job.steps(lambda: job.store.write(job.done, learner.stored, config.model.path, {})):
+        if validates and not job.checkpoint:
+            before = _validate(job, learner, held_out)
+            log.step(0, before)
+            log.say(f"validation loss before training: {before['validation/loss']:.4f}")
+
+        def save() -> None:
+            job.store.write(job.done, learner.stored, config.model.path, {} if legacy else dict(STATE), ends)
+
+        for step in job.steps(save):
             batch = build_demonstration_batch(chosen.at_step(step)) if chosen else None
             with log.phase("update"):
                 shares = learner.updates(learner.deal(batch))
@@ -47,41 +50,42 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
             metrics = update_metrics(SFT, updates, mesh, job.alarms.max_norm)
             metrics |= job.alarms.look(metrics, updates)
             job.done = step + 1
+            if validates and job.is_due(config.run.evaluate_every):
+                metrics |= _validate(job, learner, held_out)
             job.checkpoint_if_due()
             job.record(learner, updates, metrics)
         if config.run.export and not job.stop.reason:
-            learner.export(log.folder / "hf")
+            learner.export(log.folder / "hf", ends)
             log.say(f"trained model: {log.folder}/hf")
 
 
-class Demonstrations:
-    """Prompts with their responses, tokenised when they are learned from; those over the token limits are dropped."""
+def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Demonstrations | None, set[int]]:
+    """Return the demonstrations to train and to validate on, and the tokens that end them. For rank 0."""
+    config, say = job.config, job.log.say
+    tokenizer = load_tokenizer(config.model.path)
+    chosen = Demonstrations(config, tokenizer, problems["train"], legacy=legacy)
+    say(f"{job.mesh.layout}; {chosen}")
+    for warning in chosen.warnings:
+        say(f"warning: {warning}")
+    if legacy and config.data.chat_template:
+        say("warning: an older version began this run, which goes on training on each answer's content and EOS alone")
+    held_out = None
+    if "eval" in problems and config.data.validation:
+        held_out = Demonstrations(config, tokenizer, problems["eval"], "eval", legacy=legacy)
+        say(f"validation: {held_out}")
+    elif config.data.eval:
+        say("sft doesn't use data.eval; for a validation loss, set data.validation")
+    return chosen, held_out, ends_of_turn(config.data, config.model.path, tokenizer)
 
-    def __init__(self, config: Config, tokenizer: Any, problems: Problems | None = None) -> None:
-        self._config, self._tokenizer = config, tokenizer
-        self._opened = frame(config.data, tokenizer).opened  # the part of the response that the prompt already contains
-        count, limit = TokenCounter(tokenizer, add_special_tokens=False), config.rollout.max_response_tokens - 1
 
-        def fits(problems: list[Problem]) -> list[bool]:
-            return [tokens <= limit for tokens in count([self._response(p.answer) for p in problems], limit)]
-
-        self.prompts = load_prompts(config.data, "train", tokenizer, problems, fits)
-        what = "demonstrations of data.train that fit the token limits"
-        self.prompts.check_step(config.schedule.prompts_per_step, what)
-
-    def at_step(self, step: int) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Return the prompt and response ids of a training step; responses include the end-of-sequence token."""
-        chosen = self.prompts.at_step(step, self._config.schedule.prompts_per_step, self._config.run.seed)
-        responses = self._tokenizer([self._response(p.answer) for p in chosen], add_special_tokens=False)["input_ids"]
-        end = self._tokenizer.eos_token_id
-        return [
-            (prompt.token_ids, np.array([*response, end], np.int32))
-            for prompt, response in zip(chosen, responses, strict=True)
-        ]
-
-    def _response(self, answer: str) -> str:
-        with_space = answer.startswith(self._opened)
-        return answer.removeprefix(self._opened if with_space else self._opened.strip())
-
-    def __str__(self) -> str:
-        return f"{len(self.prompts.prompts)} demonstrations, {self.prompts.dropped} over the token limits dropped"
+def _validate(job: Job, learner: Learner, held_out: Demonstrations | None) -> Metrics:
+    """Return the mean negative log-likelihood of all held-out target tokens. Collective; only rank 0 has the rows."""
+    size, sums = job.config.schedule.prompts_per_step, Sums(job.mesh)
+    count: int = job.mesh.broadcast(len(held_out.prompts.prompts) if held_out else None)
+    with job.log.phase("validation", count) as advance:
+        for first in range(0, count, size):
+            deal = learner.deal(build_demonstration_batch(held_out.between(first, first + size)) if held_out else None)
+            logprobs, _ = learner.score(deal.whole())
+            sums.add("loss", -logprobs[deal.batch.mask > 0])
+            advance(min(first + size, count))
+    return {"validation/loss": sums.reduce().mean("loss"), "validation/tokens": sums.count("loss")}

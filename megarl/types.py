@@ -79,6 +79,9 @@ class Sample:
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a reward that is a sum
     sampled: np.ndarray | None = None  # bool[R], whether the policy sampled the token, not an environment; None: all
     by_token: dict[str, list[Any]] | None = None  # recorded by megarl.monitoring.token_trace
+    # i32[P + R], the tokens that the policy read, if they are not prompt and response: an episode may have its own
+    # prompt, and a chat template may end an earlier turn with another token than the one that was sampled
+    context_ids: np.ndarray | None = None
     reason: str | None = None  # why there is no verdict, for the statuses timeout and error
     extra: dict[str, Any] = field(default_factory=dict)  # what the reward has logged
     routes: np.ndarray | None = None  # u8 or u16[N, layers, topk], the engine's experts for the first N < P + R tokens

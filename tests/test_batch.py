@@ -7,7 +7,7 @@ import torch
 from megarl.batch import OF_SEQUENCE, Batch, Credit, Kept, build_demonstration_batch
 from megarl.types import Prompt, Sample, SampleGroup
 
-ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "routes")
+ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
 
 
 def make_group(prompt_ids, *responses):

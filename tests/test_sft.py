@@ -7,12 +7,16 @@ import subprocess
 import sys
 
 import pytest
+import torch
+from chat_templates import TEMPLATES, tokenizer_for
 from odd_tokenizers import THINKING, byte_level
 from small_runs import metrics_of, write_config
+from tiny_models import make_model
 
 from megarl.config.sections import Config, DataConfig, ModelConfig, RolloutConfig, ScheduleConfig
 from megarl.data import arithmetic
 from megarl.data.prompts import stable_hash
+from megarl.models.generation import generation_settings
 from megarl.report.status import read_status
 from megarl.sft import Demonstrations
 
@@ -32,9 +36,8 @@ def test_a_response_goes_on_behind_what_the_prompt_has_opened(tmp_path, between)
     demonstrations = Demonstrations(config, tokenizer)
     ((prompt, response),) = demonstrations.at_step(0)
     whole = tokenizer.decode([*prompt, *response])
-    assert whole == (
-        "<|im_start|>user\n1+1?<|im_end|>\n<|im_start|>assistant\n<think>\ntwo</think> <answer>2</answer></s>"
-    )
+    assert whole == f"<|im_start|>user\n1+1?<|im_end|>\n<|im_start|>assistant\n{said['content']}<|im_end|>"
+    assert tokenizer.decode(response).startswith("two</think>")
     assert str(demonstrations) == "1 demonstrations, 0 over the token limits dropped"
 
 
@@ -81,3 +84,53 @@ def test_a_killed_run_goes_on_to_what_an_undisturbed_one_ends_with(qwen2, tmp_pa
     assert metrics_of(killed) == metrics_of(whole) and "alarms/spikes" in metrics_of(whole)[-1]
     assert (killed / "hf/model.safetensors").read_bytes() == (whole / "hf/model.safetensors").read_bytes()
     assert read_status(killed).state == "finished"
+
+
+@pytest.mark.processes
+def test_a_chat_run_reports_the_validation_loss_and_its_model_stops_at_the_end_of_turn(tmp_path):
+    from transformers import AutoModelForCausalLM
+
+    tokenizer = tokenizer_for(TEMPLATES["gemma3"])
+    end, eos = tokenizer.convert_tokens_to_ids("<end_of_turn>"), tokenizer.eos_token_id
+    model = make_model(tmp_path / "model", "llama", vocab_size=len(tokenizer), eos_token_id=eos, num_hidden_layers=2)
+    tokenizer.save_pretrained(model)
+    texts = [(f"{i}?", "ok", "Sure?", "yes" + "!" * (i % 3)) for i in range(13)]
+    chats = [[{"role": ("user", "assistant")[i % 2], "content": one} for i, one in enumerate(row)] for row in texts]
+    for name, part in (("train", chats[:8]), ("held_out", chats[8:])):
+        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in part))
+    data = {"train": str(tmp_path / "train.jsonl"), "validation": str(tmp_path / "held_out.jsonl")}
+    data |= {"prompt_key": "messages", "answer_key": "messages", "chat_template": True, "assistant_turns": "all"}
+    config = write_config(
+        tmp_path,
+        model,
+        20,
+        data=data | {"max_prompt_tokens": 100},
+        run={"steps": 20, "evaluate_every": 10, "dir": str(run := tmp_path / "run")},
+        schedule={"prompts_per_step": 4},
+        optim={"lr": 3e-3},
+        learner={"world_size": 2},
+    )
+    done = subprocess.run([sys.executable, "-m", "megarl.cli", "sft", str(config)], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+    def loss(folder):
+        """By transformers, on every answer and its end-of-turn token."""
+        reference, losses = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32), []
+        for chat in chats[8:]:
+            for count in (2, 4):
+                ids = torch.tensor(tokenizer.apply_chat_template(chat[:count], return_dict=False)[:-1])
+                every = torch.nn.functional.cross_entropy(
+                    reference(ids[None]).logits[0, :-1], ids[1:], reduction="none"
+                )
+                losses += every[-len(chat[count - 1]["content"]) - 1 :].tolist()
+        return sum(losses) / len(losses)
+
+    losses = {row["step"]: row["validation/loss"] for row in metrics_of(run) if "validation/loss" in row}
+    assert list(losses) == [0, 10, 20] and losses[20] < losses[0] / 2
+    assert (losses[0], losses[20]) == pytest.approx((loss(model), loss(run / "hf")), abs=1e-4)
+    for folder in (run / "hf", run / "checkpoints/step_000020/hf"):
+        assert generation_settings(folder)["eos_token_id"] == [eos, end]
+    prompt = tokenizer.apply_chat_template(chats[8][:1], add_generation_prompt=True, return_tensors="pt")
+    generated = AutoModelForCausalLM.from_pretrained(run / "hf").generate(**prompt, max_new_tokens=20)
+    assert generated[0, -1] == end and generated.size(1) < prompt["input_ids"].size(1) + 10
+    assert read_status(run).state == "finished"

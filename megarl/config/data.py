@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from os.path import expanduser
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field, field_validator
 
@@ -30,6 +30,11 @@ class DataConfig(Section):
     )
     eval_split: str = Field("test", description="split of a hub data set to evaluate on, unless it is a known one")
     eval_limit: int | None = Field(None, ge=1, description="use the first N problems of each set")
+    validation: str | None = Field(
+        None,
+        description="sft: held-out demonstrations for the validation loss, read like train with eval_split and "
+        "eval_limit; null: none",
+    )
     subset: str | None = Field(None, description="configuration name of a hub data set, e.g. main")
     prompt_key: str = Field("question", description="column of the problem: a text, or messages with role and content")
     answer_key: str | None = Field(
@@ -53,6 +58,9 @@ class DataConfig(Section):
     chat_template_kwargs: dict[str, bool | int | float | str] = Field(
         {}, description="values for the chat template's own switches, e.g. {enable_thinking: false}"
     )
+    assistant_turns: Literal["last", "all"] = Field(
+        "last", description="sft: which assistant messages of a conversation are trained on"
+    )
     max_prompt_tokens: int = Field(1024, ge=1, description="longer prompts are dropped and counted")
 
     @property
@@ -74,6 +82,11 @@ class DataConfig(Section):
         if not shares or not all(isinstance(x, int | float) and not isinstance(x, bool) and x > 0 for x in shares):
             raise ValueError("expected a data set, or {source: its share of a step, a number above 0}")
         return {place(str(source)): float(share) for source, share in value.items()}
+
+    @field_validator("validation")
+    @classmethod
+    def _validation_is_a_place(cls, value: str | None) -> str | None:
+        return value and place(value)
 
     @field_validator("columns")
     @classmethod

@@ -50,6 +50,8 @@ def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resu
     load = partial(load_problems, data, whole_rows=whole_rows, strict=command != "sft" and not resume)
     held_out: Splits = {"eval": load("eval")} if data.eval and command != "sft" else {}
     train: Splits = {"train": load("train")} if command != "eval" else {}
+    if data.validation and command == "sft":
+        held_out = {"eval": Problems(_Loader(data, "eval", whole_rows=False, strict=False).validation(data.validation))}
     return {**train, **held_out}
 
 
@@ -98,6 +100,10 @@ class _Loader:
             rows = Rows(f"data.eval.{chosen.name}" if chosen.is_named else "data.eval", source, subset, split)
             for i, problem in enumerate(self._problems(chosen.name, rows, data.eval_limit, known), 1):
                 yield replace(problem, id=f"{chosen.name}:{i}") if chosen.is_named else problem
+
+    def validation(self, source: str) -> Iterator[Problem]:
+        rows = Rows("data.validation", source, self.data.subset, self.data.eval_split)
+        return self._problems(source, rows, self.data.eval_limit, None)
 
     def _problems(self, source: str, rows: Rows, limit: int | None, known: ProblemSet | None) -> Iterator[Problem]:
         """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""

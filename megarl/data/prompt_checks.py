@@ -2,22 +2,36 @@
 
 from __future__ import annotations
 
+import json
 import re
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from heapq import nlargest
 from typing import Any, Literal
 from unicodedata import normalize
 
 from megarl.config import DataConfig
+from megarl.data.conversations import Turn
+from megarl.data.demonstrations import targets_for
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts, prompt_texts
-from megarl.data.templates import CLOCK, chat_of, check_opens_turn, closing_tokens, special_ids
+from megarl.data.templates import (
+    CLOCK,
+    QUESTION,
+    chat_of,
+    check_opens_turn,
+    check_written,
+    closing_tokens,
+    shape_of,
+    special_ids,
+)
+from megarl.data.token_counts import is_overlong
 from megarl.types import UserError
 
 SPREAD = 32  # rows spread over the set
 LONGEST = 8  # longest rows, which show what is cut off
 CHARACTERS = 512  # at most so many rows with a character that no earlier row has
+SHAPES = 512  # at most so many rows with roles, tool calls or tools in an order that no earlier row has
 BAD_SHARE = 0.25  # if the tokenizer changes at least this share of the checked rows, the check fails
 REPEATED = 64  # prompts that are encoded again, to see whether they differ
 GONE = "…"  # replaces a message that was found
@@ -36,11 +50,16 @@ def check_prompts(
     Control tokens are searched in all rows, the other checks use a sample of them. `vocabulary` is the size of the
     embedding. `with_responses` checks the responses of sft too.
     """
-    rows = sample_rows(problems)
+    limit = data.max_prompt_tokens
+    rows = sample_rows(problems, lambda row: is_overlong(row.text, limit) or is_overlong(row.answer, limit))
+    texts = prompt_texts(data, rows, tokenizer) if rows else []
+    rows = [row for row, text in zip(rows, texts, strict=True) if not is_overlong(text, limit)]
+    if not rows:  # too long to be tokenised; load_prompts drops and counts such rows
+        return []
     texts, prompts = prompt_texts(data, rows, tokenizer), encode_prompts(data, rows, tokenizer)
     if data.chat_template:
         _check_switches(data, tokenizer)
-        check_opens_turn(data, tokenizer, chat_of(data, rows[0].text, rows[0].turns), rows[0].id)
+        check_opens_turn(data, tokenizer, [QUESTION], rows[0].id)
     repeats = 1 + REPEATED // len(rows)
     same_text = texts * repeats == prompt_texts(data, rows * repeats, tokenizer)
     if not same_text or prompts * repeats != encode_prompts(data, rows * repeats, tokenizer):
@@ -49,17 +68,20 @@ def check_prompts(
     changes: dict[str, bool] = {}  # the tokenizer's change to a row -> whether it remains under NFKC
     for row, text, ids in zip(rows, texts, prompts, strict=True):
         _check_row(data, row, text, ids, tokenizer, vocabulary)
-        if change := _change(data, row, _read(tokenizer, ids), "NFC"):
-            changes[change] = bool(_change(data, row, _read(tokenizer, ids), "NFKC"))
+        if change := _change(data, row, text, _read(tokenizer, ids), "NFC"):
+            changes[change] = bool(_change(data, row, text, _read(tokenizer, ids), "NFKC"))
     told = [f"{next(iter(changes))} ({len(changes)} of {len(rows)} rows looked at)"] if changes else []
     if sum(changes.values()) >= BAD_SHARE * len(rows):
         raise UserError(f"{told[0]}; {RESTORE}")
     if with_responses:
         check_responses(rows, tokenizer)
+        targets = targets_for(data, tokenizer)
+        targets.fits(rows, None)
+        told += [f"{first}: {loss}" for loss, (_, first) in targets.losses.items()]
     first: dict[tuple[int, ...], Problem] = {}
     for row, ids in zip(rows, prompts, strict=True):
         same = first.setdefault(tuple(ids), row)
-        if normalize("NFKC", same.text).strip() != normalize("NFKC", row.text).strip():
+        if _asked(same) != _asked(row):
             raise UserError(f"{same.id} and {row.id} are different problems, but become the same prompt")
     return told + _warnings(data, problems, texts[0], prompts[0], tokenizer)
 
@@ -74,20 +96,43 @@ def check_responses(rows: Sequence[Problem], tokenizer: Any) -> None:
             )
 
 
-def sample_rows(problems: Sequence[Problem]) -> list[Problem]:
-    """Return rows spread over the set, the longest rows, and those with a character that no earlier row has."""
+def sample_rows(problems: Sequence[Problem], skip: Callable[[Problem], bool] = lambda row: False) -> list[Problem]:
+    """Return rows spread over the set, the longest, and those with a character or a shape that no earlier row has."""
     count = len(problems)
     chosen = {i * (count - 1) // (SPREAD - 1) for i in range(SPREAD)}
     characters: set[str] = set()
+    shapes: dict[tuple[Any, ...], int] = {}
     found, lengths = 0, array("q")
     for i, problem in enumerate(problems):
-        lengths.append(len(problem.text))
+        lengths.append(-1 if skip(problem) else len(problem.text))
+        if lengths[i] < 0:
+            continue
         if found < CHARACTERS and not characters.issuperset(problem.text):
             characters.update(problem.text)
             chosen.add(i)
             found += 1
-    chosen |= set(nlargest(LONGEST, range(count), key=lengths.__getitem__))
-    return [problems[i] for i in sorted(chosen)]
+        if len(shapes) < SHAPES and (problem.turns or problem.reply or problem.tools):
+            shapes.setdefault(shape_of([*problem.turns, *problem.reply], problem.tools), i)
+    chosen |= {*nlargest(LONGEST, range(count), key=lengths.__getitem__), *shapes.values()}
+    return [problems[i] for i in sorted(chosen) if lengths[i] >= 0]
+
+
+def _asked(row: Problem) -> str:
+    """Return what tells a problem from others: earlier assistant turns may differ in what templates drop."""
+    text = "\n".join(turn["content"] for turn in row.turns if turn["role"] != "assistant") or row.text
+    return normalize("NFKC", text).strip()
+
+
+def _expected(turn: Turn, text: str) -> str:
+    """Return the part of a message that its prompt's `text` must have.
+
+    Templates drop earlier reasoning and the text beside a tool call by design, and some write tool results as JSON.
+    """
+    content: str = turn["content"].strip()
+    if turn["role"] == "assistant":
+        return "" if turn.get("tool_calls") else content.rpartition("</think>")[2].strip()
+    escaped = json.dumps(content, ensure_ascii=False)[1:-1]
+    return escaped if turn["role"] in ("tool", "ipython") and escaped in text else content
 
 
 def _check_switches(data: DataConfig, tokenizer: Any) -> None:
@@ -103,14 +148,19 @@ def _check_switches(data: DataConfig, tokenizer: Any) -> None:
 def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokenizer: Any, vocabulary: int) -> None:
     """Check that a prompt's text has all messages (white space around them may go) and that its tokens add nothing."""
     turns, left = chat_of(data, row.text, row.turns), text
-    for turn in sorted(turns, key=lambda turn: -len(turn["content"])):  # a short message may be part of a longer one
-        if (content := turn["content"].strip()) not in left:
-            of, instead = "problem", "use data.chat_template=false"
-            if turn["role"] == "system":
-                of, instead = "system message", "put it into data.prompt_template"
-            lost = _difference(content, left)
-            raise UserError(f"{row.id}: this model's chat template changes or drops the {of}: {lost}; {instead}")
-        left = left.replace(content, GONE, 1)
+    contents = [_expected(turn, text) for turn in turns]
+    for i in sorted(range(len(turns)), key=lambda i: -len(contents[i])):  # a short message may be part of a longer one
+        if contents[i] not in left:
+            of, instead = f"message {i + 1} (role {turns[i]['role']})", "change it, or use another template"
+            if turns[i]["role"] == "system":
+                of, instead = "the system message", "put it into data.prompt_template"
+            elif [turn["role"] for turn in turns] in (["user"], ["system", "user"]):
+                of, instead = "the problem", "use data.chat_template=false"
+            lost = _difference(contents[i], left)
+            raise UserError(f"{row.id}: this model's chat template changes or drops {of}: {lost}; {instead}")
+        left = left.replace(contents[i], GONE, 1)
+    if data.chat_template:
+        check_written(data, tokenizer, turns, row.id, row.tools)
     if not ids:
         raise UserError(f"{row.id} has no tokens; this model's tokenizer drops all of its text")
     if max(ids) >= vocabulary:
@@ -118,7 +168,7 @@ def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokeni
             f"{row.id} has token {max(ids)} ({tokenizer.convert_ids_to_tokens(max(ids))!r}), but the model has "
             f"{vocabulary} embeddings; take the tokenizer that it was trained with"
         )
-    last, said = normalize("NFC", turns[-1]["content"]).strip(), normalize("NFC", _read(tokenizer, ids))
+    last, said = normalize("NFC", contents[-1]) or GONE, normalize("NFC", _read(tokenizer, ids))
     behind, expected = ("".join(each.rpartition(last)[2].split()) for each in (said, normalize("NFC", text)))
     is_ended = ids[-1] == tokenizer.eos_token_id and not text.rstrip().endswith(tokenizer.eos_token)
     if is_ended or last in said and behind != expected:
@@ -133,11 +183,11 @@ def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokeni
         raise UserError(f"{row.id}: the prompt begins with {tokenizer.bos_token!r} twice; take it out of {where}")
 
 
-def _change(data: DataConfig, row: Problem, decoded: str, form: Literal["NFC", "NFKC"]) -> str | None:
+def _change(data: DataConfig, row: Problem, text: str, decoded: str, form: Literal["NFC", "NFKC"]) -> str | None:
     """Describe the first message that the text of the tokens lacks, both normalised to `form`; None if it has all."""
     said = normalize(form, decoded)
     for turn in chat_of(data, row.text, row.turns):
-        if (content := normalize(form, turn["content"]).strip()) not in said:
+        if (content := normalize(form, _expected(turn, text)).strip()) not in said:
             return f"{row.id}: this model's tokenizer changes the prompt: {_difference(content, said)}"
     return None
 
@@ -167,6 +217,8 @@ def _warnings(data: DataConfig, problems: Sequence[Problem], text: str, ids: lis
         found.append(
             "the prompts are messages, but the model gets plain text; a model for chats needs chat_template=true"
         )
+    if problems[0].tools and not data.chat_template:
+        found.append("the column `tools` is not in the prompts; it needs data.chat_template=true")
     if data.chat_template and re.search(r"\bstrftime_now\b", str(tokenizer.chat_template)):
         found.append(
             f"the chat template writes the date: it is {CLOCK:%d %b %Y} in every prompt, whenever the run goes on"

@@ -213,7 +213,7 @@ def prompt_texts(data: DataConfig, problems: Sequence[Problem | str], tokenizer:
     rows = [Problem("", row, "", "") if isinstance(row, str) else row for row in problems]
     if data.chat_template:
         chats = [chat_of(data, row.text, row.turns) for row in rows]
-        return render_all(data, tokenizer, chats, [row.id for row in rows])
+        return render_all(data, tokenizer, chats, [row.id for row in rows], [row.tools for row in rows])
     return ["\n".join(turn["content"] for turn in chat_of(data, row.text, row.turns)) for row in rows]
 
 

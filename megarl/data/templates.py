@@ -1,26 +1,39 @@
-"""Put problems into prompt templates, with a fixed clock, and find what a prompt already writes of the response."""
+"""Render conversations with a model's chat template, and find out by probing it how it frames the assistant's turn."""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Container, Sequence
+from contextlib import suppress
 from datetime import datetime
+from os.path import commonprefix
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
-from megarl.data.columns import Turn
+from megarl.data.conversations import Turn
 from megarl.models.generation import generation_settings, stop_tokens
 from megarl.types import UserError
 
+Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API
+
 CLOCK = datetime(2024, 7, 26)  # the date that chat templates write: Llama 3's own default without a clock
 ANSWER = "4megarl2"  # placeholder for an assistant's answer
+REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
 
+# Probes: what a template makes of them shows how it writes real messages.
+QUESTION: Turn = {"role": "user", "content": "1"}
+CALL_ID = "a1b2c3d4e"  # Mistral's templates require nine letters or digits
+TOOL_NAME = "megarl_probe"
+_SCHEMA = {"type": "object", "properties": {"text": {"type": "string", "description": "A text."}}, "required": ["text"]}
+TOOL = {"type": "function", "function": {"name": TOOL_NAME, "description": "A tool.", "parameters": _SCHEMA}}
+
 
 class Unwritable(UserError):
-    """A chat template can't or won't render these messages."""
+    """A chat template rejects or drops a message."""
 
 
 class Frame(NamedTuple):
@@ -31,19 +44,67 @@ class Frame(NamedTuple):
 
 
 def chat_of(data: DataConfig, text: str, turns: Sequence[Turn] = ()) -> list[Turn]:
-    """Return the conversation that the model is to continue: the row's own `turns`, or the problem's `text`."""
-    *before, last = turns or ({"role": "user", "content": text},)
-    has_own = any(turn["role"] == "system" for turn in before)
-    system = [{"role": "system", "content": data.system_prompt}] if data.system_prompt and not has_own else []
-    return [*system, *before, last | {"content": fill(data, last["content"])}]
+    """Return the conversation that the model is to continue: the row's own `turns`, or the problem's `text`.
+
+    The last user message is put into data.prompt_template.
+    """
+    chat = list(turns) or [{"role": "user", "content": text}]
+    for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][-1:]:
+        chat[i] = chat[i] | {"content": fill(data, chat[i]["content"])}
+    if data.system_prompt and not any(turn["role"] == "system" for turn in chat):
+        chat.insert(0, {"role": "system", "content": data.system_prompt})
+    return chat
 
 
 def fill(data: DataConfig, text: str) -> str:
     return data.prompt_template.replace("{problem}", text)
 
 
+def reasoning_of(turn: Turn) -> str:
+    return next((turn[key] for key in REASONING if isinstance(turn.get(key), str) and turn[key].strip()), "")
+
+
+def calls_of(turn: Turn) -> list[dict[str, Any]]:
+    """Return a message's tool calls as templates expect them: a `function` each, with `arguments` as a mapping."""
+    calls = _decoded(turn.get("tool_calls")) or []
+    found = []
+    for call in calls if isinstance(calls, list) else [calls]:
+        call = call if isinstance(call, dict) else {"name": call}
+        function = call.get("function")
+        if not isinstance(function, dict):
+            function = {key: call[key] for key in ("name", "arguments") if key in call}
+        arguments = _decoded(function.get("arguments") or {})
+        found.append({"type": "function", **call, "function": function | {"arguments": arguments}})
+    return found
+
+
+def _decoded(value: Any) -> Any:
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value
+
+
+def _for_template(turn: Turn) -> Turn:
+    """Return a message with its tool calls decoded, and its reasoning under every name that a template may read."""
+    if turn["role"] != "assistant":
+        return turn
+    message = {key: value for key, value in turn.items() if key != "tool_calls"}  # templates test for the key
+    if calls := calls_of(turn):
+        message["tool_calls"] = calls
+    if reasoning := reasoning_of(turn):
+        has_both = calls and turn["content"]  # gpt-oss's template rejects `thinking` beside both
+        message |= dict.fromkeys(REASONING[:2] if has_both else REASONING, reasoning)
+    return message
+
+
 def render(
-    data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str = "", add_generation_prompt: bool = True
+    data: DataConfig,
+    tokenizer: Any,
+    chat: Sequence[Turn],
+    where: str = "",
+    add_generation_prompt: bool = True,
+    tools: Tools = (),
 ) -> str:
     """Render a chat with the tokenizer's template.
 
@@ -55,40 +116,114 @@ def render(
         named = f"none named default, but {', '.join(templates)}" if templates else "no chat template"
         raise UserError(f"data.chat_template=true but this model's tokenizer has {named}; use false, or add one")
     try:
-        return _rendered(data, tokenizer, chat, add_generation_prompt)
+        return _rendered(data, tokenizer, chat, add_generation_prompt, tools)
     except Exception as error:  # a template is a program: it raises jinja's errors, Python's and its own
-        reason = (str(error).splitlines() or [type(error).__name__])[0]
-        fix = "use data.chat_template=false, or mend the template"
-        if chat[0]["role"] == "system" and _can_render(data, tokenizer, chat[1:]):
-            fix = "put the system message (data.system_prompt) into data.prompt_template"
+        on, fix = _culprit(data, tokenizer, chat, add_generation_prompt, tools)
         at = f"{where}: " if where else ""
-        raise Unwritable(f"{at}this model's chat template fails: {reason}; {fix}") from None
+        raise Unwritable(f"{at}this model's chat template fails{on}: {_reason(error)}; {fix}") from None
 
 
-def render_all(data: DataConfig, tokenizer: Any, chats: Sequence[list[Turn]], places: Sequence[str]) -> list[str]:
-    """Render several chats at once, faster than `render` does one by one."""
-    try:
-        return _rendered(data, tokenizer, chats, True)
-    except Exception:  # any type, as in `render`, which then says what is wrong and where
-        return [render(data, tokenizer, chat, where) for chat, where in zip(chats, places, strict=True)]
+def render_all(
+    data: DataConfig, tokenizer: Any, chats: Sequence[list[Turn]], places: Sequence[str], tools: Sequence[Tools] = ()
+) -> list[str]:
+    """Render several chats at once, faster than `render` does one by one. `tools`: those of each chat."""
+    if not any(tools):
+        with suppress(Exception):  # any type, as in `render`, which then says what is wrong and where
+            return _apply(data, tokenizer, [[*map(_for_template, chat)] for chat in chats], True, ())
+    each = zip(chats, places, tools or [()] * len(chats), strict=True)
+    return [render(data, tokenizer, chat, where, tools=own) for chat, where, own in each]
 
 
-def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Any], add_generation_prompt: bool) -> Any:
+def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_prompt: bool, tools: Tools) -> Any:
     """Return the text of a chat, or the texts of a list of chats."""
+    options: dict[str, Any] = {"tools": list(tools)} if tools else {}
     return tokenizer.apply_chat_template(
-        list(chat),
+        chat,
         add_generation_prompt=add_generation_prompt,
         tokenize=False,
         strftime_now=CLOCK.strftime,
-        **data.chat_template_kwargs,
+        **data.chat_template_kwargs | options,
     )
 
 
-def _can_render(data: DataConfig, tokenizer: Any, chat: Sequence[Turn]) -> bool:
+def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
+    return _apply(data, tokenizer, [*map(_for_template, chat)], generation, tools)
+
+
+def _attempt(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
+    """Return the text of a chat, or an empty one if the template fails."""
     try:
-        return bool(_rendered(data, tokenizer, chat, True))
+        return _rendered(data, tokenizer, chat, generation, tools)
     except Exception:  # as in `render`
-        return False
+        return ""
+
+
+def _reason(error: Exception) -> str:
+    return (str(error).splitlines() or [type(error).__name__])[0][:300]
+
+
+def _culprit(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools) -> tuple[str, str]:
+    """Return what a template fails on, and the fix."""
+    if not _attempt(data, tokenizer, [QUESTION], True):
+        return "", "use data.chat_template=false, or fix the template"
+    if tools and _attempt(data, tokenizer, chat, generation):
+        return " on the tools", "give each a name, a description and parameters"
+    if chat[0]["role"] == "system" and _attempt(data, tokenizer, chat[1:], generation):
+        return "", "put the system message (data.system_prompt) into data.prompt_template"
+    first = int(chat[0]["role"] == "system" and len(chat) > 1)  # many templates can't render a system message alone
+    failing = (i for i in range(first, len(chat)) if not _attempt(data, tokenizer, chat[: i + 1], False))
+    i = next(failing, len(chat) - 1)
+    return f" on message {i + 1} (role {chat[i]['role']})", "change that message, or use another template"
+
+
+def shape_of(chat: Sequence[Turn], tools: Tools = ()) -> tuple[Any, ...]:
+    """Return what decides which parts of a chat a template writes: `check_written` treats equal shapes alike."""
+    parts = ((t["role"], bool(t["content"].strip()), bool(reasoning_of(t)), len(calls_of(t))) for t in chat)
+    return bool(tools), *parts
+
+
+def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str, tools: Tools = ()) -> None:
+    """Raise Unwritable if the template drops a message or a tool call, and UserError if it drops the tools.
+
+    If the chat ends with an assistant message, only that one is checked. Reasoning and the text beside a tool call may
+    be dropped: templates do that by design.
+    """
+    is_prompt = chat[-1]["role"] != "assistant"
+    marked, marks = _marked(chat)
+    render(data, tokenizer, chat, where, is_prompt, tools)  # so that an error is about the real messages
+    text = render(data, tokenizer, marked, where, is_prompt, [TOOL] if tools else ())
+    if tools and TOOL_NAME not in text:
+        raise UserError(
+            f"{where}: this model's chat template drops `tools`; describe them in the system message instead, or use a "
+            "template that supports tools"
+        )
+    for mark, (i, what) in marks.items():
+        if mark not in text and (is_prompt or i == len(chat) - 1):
+            is_odd = not what and chat[i]["role"] not in ("user", "assistant")
+            fix = "send its text as role user" if is_odd else "use a template that writes it"
+            raise Unwritable(
+                f"{where}: this model's chat template drops {what}message {i + 1} (role {chat[i]['role']}); {fix}"
+            )
+
+
+def _marked(chat: Sequence[Turn]) -> tuple[list[Turn], dict[str, tuple[int, str]]]:
+    """Return the chat with a unique mark for each text and tool name, and mark -> (message number, which part).
+
+    Marks survive trimming and JSON escaping, and unlike a short text they can't be found by accident.
+    """
+    marked, marks = [], {}
+    for i, turn in enumerate(chat):
+        calls = calls_of(turn)
+        for j, call in enumerate(calls):
+            call["function"]["name"] = mark = f"megarl{i}call{j}x"
+            marks[mark] = i, f"tool call {j + 1} of "
+        if calls:
+            turn = turn | {"tool_calls": calls}
+        elif turn["content"].strip() or turn["role"] != "system":
+            turn = turn | {"content": (mark := f"megarl{i}text")}
+            marks[mark] = i, ""
+        marked.append(turn)
+    return marked, marks
 
 
 def frame(data: DataConfig, tokenizer: Any) -> Frame:
@@ -105,9 +240,40 @@ def frame(data: DataConfig, tokenizer: Any) -> Frame:
 
 
 def closing_tokens(data: DataConfig, tokenizer: Any) -> set[int]:
-    """Return the special tokens with which the chat template ends an assistant's turn."""
-    closing = frame(data, tokenizer).closing
-    return special_ids(tokenizer) & {*tokenizer(closing, add_special_tokens=False)["input_ids"]} if closing else set()
+    """Return the special tokens with which the chat template ends an assistant's answer or tool call."""
+    if not data.chat_template:
+        return set()
+    special = special_ids(tokenizer)
+    if closing := special & {*_encoded(tokenizer, frame(data, tokenizer).closing)}:
+        return closing | special & {*_encoded(tokenizer, probe_call(data, tokenizer))[-1:]}
+    return {*role_tokens(data, tokenizer).values()}
+
+
+def role_tokens(data: DataConfig, tokenizer: Any) -> dict[str, int]:
+    """Return role -> the special token that opens its messages, if that token is what ends the assistant's turn.
+
+    That is so for templates without an end-of-turn token, such as GLM's. For all others the result is empty.
+    """
+    found = {}
+    if not frame(data, tokenizer).closing:
+        for role in ("user", "tool"):
+            with suppress(Unwritable):
+                first = messages_behind(data, tokenizer, [{"role": role, "content": "1"}])[0]
+                found |= {role: first} if first in special_ids(tokenizer) else {}
+    return found
+
+
+def probe_call(data: DataConfig, tokenizer: Any) -> str:
+    """Return the assistant's turn in which it calls TOOL with the text ANSWER; empty if the template writes none."""
+    prompt = _attempt(data, tokenizer, [QUESTION], True, [TOOL])
+    whole = _attempt(data, tokenizer, [QUESTION, _calling(TOOL_NAME)], False, [TOOL])
+    shared = commonprefix([prompt.removesuffix(frame(data, tokenizer).opened), whole])
+    return whole[len(shared) :].rstrip() if ANSWER in whole else ""
+
+
+def _calling(name: str) -> Turn:
+    call = {"id": CALL_ID, "type": "function", "function": {"name": name, "arguments": {"text": ANSWER}}}
+    return {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
 def ends_of_turn(data: DataConfig, model: str | Path, tokenizer: Any) -> set[int]:
@@ -117,18 +283,60 @@ def ends_of_turn(data: DataConfig, model: str | Path, tokenizer: Any) -> set[int
 
 
 def messages_behind(
-    data: DataConfig, tokenizer: Any, messages: Sequence[Turn], last: int | None = None, ends: Container[int] = ()
+    data: DataConfig,
+    tokenizer: Any,
+    messages: Sequence[Turn],
+    last: int | None = None,
+    ends: Container[int] = (),
+    called: str = "tool",
 ) -> list[int]:
-    """Return the tokens that the template writes behind an assistant's answer.
+    """Return the tokens that the template writes behind an assistant's turn. Raises Unwritable, naming the role.
 
-    They are the end of that turn, these messages, and the opening of the next answer. The end of the turn is left out
-    if the answer's `last` token already is that end, or another one of the `ends`.
+    They are the end of that turn, these messages, and the opening of the next turn. The first is left out if the turn's
+    `last` token already is that one, or one of the `ends`. `called` is the tool that the turn has called.
     """
-    answered = [{"role": "user", "content": "1"}, {"role": "assistant", "content": ANSWER}]
-    behind = render(data, tokenizer, [*answered, *messages]).partition(ANSWER)[2]
-    token_ids = list(tokenizer(behind, add_special_tokens=False)["input_ids"])
-    has_ended = token_ids[:1] == [last] or last in ends and _around_answer(data, tokenizer, answered[:1])[1]
-    return token_ids[1:] if has_ended else token_ids
+    messages = [{"tool_call_id": CALL_ID} | turn if turn["role"] == "tool" else turn for turn in messages]
+    try:
+        token_ids = _encoded(tokenizer, _behind(data, tokenizer, messages, called))
+    except Unwritable:
+        render(data, tokenizer, [QUESTION])  # the template may be missing or broken
+        for count in range(1, len(messages)):  # name the first message at fault
+            _behind(data, tokenizer, messages[:count], called)
+        raise
+    return token_ids[1:] if token_ids[:1] == [last] or last in ends else token_ids
+
+
+def _behind(data: DataConfig, tokenizer: Any, messages: Sequence[Turn], called: str) -> str:
+    """Render messages behind a stand-in for the policy's turn: an answer, or a tool call if the template needs one."""
+    marked, marks = _marked(messages)
+    role, fault = messages[-1]["role"], ""
+    stand_ins = [{"role": "assistant", "content": ANSWER}, _calling(called)][: 1 + (messages[0]["role"] == "tool")]
+    for turn in stand_ins:
+        try:
+            probed, text = (
+                _rendered(data, tokenizer, [QUESTION, turn, *turns], True).partition(ANSWER)[2]
+                for turns in (marked, messages)
+            )
+        except Exception as error:  # as in `render`
+            fault = fault or _reason(error)
+            continue
+        if all(mark in probed for mark in marks):
+            return text.removeprefix(_rest_of_call(data, tokenizer, turn) if "tool_calls" in turn else "")
+    does = f"fails on a message of role {role} ({fault})" if fault else f"drops a message of role {role}"
+    fix = "join it with the message before" if role == "user" else "send its text as role user"
+    raise Unwritable(f"this model's chat template {does} after the policy's turn; {fix}")
+
+
+def _rest_of_call(data: DataConfig, tokenizer: Any, turn: Turn) -> str:
+    """Return what a template writes between a call's last argument and the end of the turn."""
+    rest = _attempt(data, tokenizer, [QUESTION, turn], False).partition(ANSWER)[2].rstrip()
+    if not rest or not _around_answer(data, tokenizer, [QUESTION])[1]:
+        return rest
+    return rest.removesuffix(tokenizer.convert_ids_to_tokens(_encoded(tokenizer, rest)[-1]))
+
+
+def _encoded(tokenizer: Any, text: str) -> list[int]:
+    return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 
 def check_opens_turn(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str) -> None:

@@ -92,7 +92,7 @@ def test_a_system_message_whose_words_are_in_the_problem_is_missed_all_the_same(
     deaf = byte_level(CHATML.replace("in messages", "in messages[-1:]"))
     assert "drops the system message" in refusal(deaf, ["Solve. 1+1", "Solve. 2+2"], system_prompt="Solve.")
     turns = tuple({"role": role, "content": "1"} for role in ("user", "assistant", "user"))
-    with pytest.raises(UserError, match="drops the problem"):
+    with pytest.raises(UserError, match=r"drops message 2 \(role assistant\)"):
         rows = [Problem("rows.jsonl:1", "1", "1", "rows.jsonl", turns)]
         check_prompts(DataConfig(train="x", chat_template=True), rows, deaf, 1000)
 
@@ -107,7 +107,7 @@ def test_a_template_that_shows_the_last_messages_only_is_refused():
     data = DataConfig(train="x", chat_template=True)
     assert check_prompts(data, rows, byte_level(CHATML), 1000) == []
     forgetful = byte_level(CHATML.replace("in messages", "in messages[-2:]"))
-    with pytest.raises(UserError, match="rows.jsonl:1: this model's chat template changes or drops the problem"):
+    with pytest.raises(UserError, match="rows.jsonl:1: this model's chat template changes or drops message 1 "):
         check_prompts(data, rows, forgetful, 1000)
 
 
@@ -220,10 +220,10 @@ def test_composed_characters_are_the_same_text_and_rewritten_ones_a_warning():
     assert warning.startswith("rows.jsonl:1: this model's tokenizer changes the prompt: ") and "x\u00b2" in warning
 
 
-def test_different_problems_that_become_the_same_prompt_are_refused():
+def test_a_problem_whose_text_the_template_has_by_accident_is_missed_all_the_same():
     template = "2 or 3?{% if add_generation_prompt %} {% endif %}"
     message = refusal(byte_level(template), ["2", "3"])
-    assert message.startswith("rows.jsonl:1 and rows.jsonl:2 are different problems, but become the same prompt")
+    assert message.startswith("rows.jsonl:1: this model's chat template drops message 1 (role user)")
 
 
 def test_different_problems_of_unknown_words_are_refused_as_few_as_they_are():

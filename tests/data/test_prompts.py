@@ -378,7 +378,7 @@ def test_a_row_that_a_template_fails_on_is_named_among_others(tmp_path):
     path = write(tmp_path / "rows.jsonl", GOOD, {"question": "2", "answer": "2"}, GOOD)
     failing = CHATML + "{% if messages[0]['content'] == '2' %}{{ raise_exception('no 2') }}{% endif %}"
     message = refusal(load_prompts, DataConfig(train=path, chat_template=True), "train", byte_level(failing))
-    assert message.startswith("rows.jsonl:2: this model's chat template fails: no 2")
+    assert message.startswith("rows.jsonl:2: this model's chat template fails on message 1 (role user): no 2")
 
 
 def prompt_set(count):

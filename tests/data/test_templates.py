@@ -24,7 +24,7 @@ def test_a_missing_or_broken_chat_template_is_refused_in_one_line():
         row = Problem("rows.jsonl:1", "1+1?", "2", "rows.jsonl")
         message = refusal(byte_level(broken), row)
         assert message.startswith("rows.jsonl:1: this model's chat template fails: ")
-        assert message.endswith("; use data.chat_template=false, or mend the template")
+        assert message.endswith("; use data.chat_template=false, or fix the template")
     assert encode_prompts(DataConfig(train="x", chat_template=True), ["1"], byte_level({"default": CHATML}))
 
 
@@ -40,7 +40,7 @@ def test_a_template_that_refuses_the_system_role_is_told_from_one_that_refuses_a
     )
     turns = ({"role": "user", "content": "1"}, {"role": "user", "content": "2"})
     message = refusal(byte_level(strict), Problem("rows.jsonl:7", "1\n2", "3", "rows.jsonl", turns))
-    assert message.startswith("rows.jsonl:7: this model's chat template fails: Roles must alternate; use data.chat")
+    assert message.startswith("rows.jsonl:7: this model's chat template fails on message 2 (role user): Roles must")
 
 
 @pytest.mark.parametrize(
