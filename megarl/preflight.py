@@ -6,6 +6,8 @@ import importlib.util
 import os
 import sys
 from collections import Counter
+from contextlib import closing
+from pathlib import Path
 
 import numpy as np
 
@@ -310,11 +312,16 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
     Warnings go to standard error.
     """
     from megarl.data import prompt_checks as faithful
+    from megarl.data.demonstrations import is_legacy, text_only
     from megarl.data.tokenizer import load_tokenizer
+    from megarl.models.find_checkpoint import latest_checkpoint
     from megarl.rollout.decoding import Reader
+    from megarl.rollout.parsing import Parser
 
     tokenizer = load_tokenizer(config.model.path)
     vocabulary = read_hf_config(config.model.path).vocab_size
+    if command == "sft" and is_legacy(latest_checkpoint(Path(config.run.dir) / "checkpoints")):
+        problems = {split: text_only(rows) for split, rows in problems.items()}
     warnings = [
         warning
         for split in problems.values()
@@ -323,7 +330,10 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
         )
     ]
     if command != "sft":
-        Reader(config, tokenizer).check(config)
+        (reader := Reader(config, tokenizer)).check(config)
+        if config.environment.name:
+            with closing(Parser(config, reader)) as parser:
+                parser.check()
     for warning in dict.fromkeys(warnings):
         print(f"megarl: warning: {warning}", file=sys.stderr)
 

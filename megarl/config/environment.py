@@ -21,6 +21,14 @@ class EnvironmentConfig(Section):
         "null: responses have one turn",
     )
     seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes leave the loss")
+    tool_parser: str = Field(
+        "auto",
+        min_length=1,
+        description="vLLM's --tool-call-parser; auto: the one that reads tool calls as the chat template writes them",
+    )
+    reasoning_parser: str | None = Field(
+        None, description="vLLM's --reasoning-parser, which moves reasoning out of a message's content; null: none"
+    )
 
     @field_validator("name")
     @classmethod

@@ -15,7 +15,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from megarl.batch import Batch, Sequences
+from megarl.batch import Batch, Kept, Sequences
 
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]
@@ -170,7 +170,7 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     unshared = sum(lengths[i] for i in run)
     shared = unshared - sum(prefixes[i] for i in run) + sum({prompts[i]: prefixes[i] for i in run}.values())
     share = rules.share_prompts == "auto" and rules.packing and shared <= WORTH_SHARING * unshared
-    share = share or rules.share_prompts is True
+    share = (share or rules.share_prompts is True) and not (isinstance(sequences, Kept) and sequences.prompts_differ)
     if rules.pad_each:
         lengths = [rules.padded(length) for length in lengths]
     members = _updates(sequences.prompt_index, rules)

@@ -96,10 +96,10 @@ def _micro_batch(
         if cu_seqlens is not None:  # padding is a segment of its own
             cu_seqlens = torch.cat([cu_seqlens, cu_seqlens[-1:] + padding])
             prefix = None if prefix is None else F.pad(prefix, (0, 1), value=-1)
-    real = source >= 0
+    real, inputs = source >= 0, batch.tokens if batch.inputs is None else batch.inputs
     token = torch.where(real, source + 1, -1)
     return MicroBatch(
-        inputs=torch.where(real, batch.tokens[source.clamp(min=0)], 0),
+        inputs=torch.where(real, inputs[source.clamp(min=0)], 0),
         targets=torch.where(real, batch.tokens[token.clamp(min=0)], 0),
         token=token,
         cu_seqlens=cu_seqlens,

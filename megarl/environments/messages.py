@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 Turn = dict[str, Any]  # a message of a conversation: role, content
+Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,8 @@ class Begin:
     source: str = ""
     columns: dict[str, Any] = field(default_factory=dict)
     conversation: Sequence[Turn] = ()
+    tools: Sequence[Turn] = ()
+    template_kwargs: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,7 @@ class Said:
     finish_reason: str  # stop | length (max_tokens reached)
     read: int  # tokens, including the prompt's
     written: int
+    message: Turn = field(default_factory=dict)  # if the turn was parsed
 
 
 @dataclass(frozen=True)
@@ -78,6 +82,16 @@ class Generate:
     turn: int  # number that the answer repeats
     stop: tuple[str, ...]
     max_tokens: int | None
+    parse: Parse = "nothing"
+
+
+@dataclass(frozen=True)
+class Open:
+    """Replace the prompt, before the policy's first turn."""
+
+    number: int
+    conversation: Sequence[Turn]
+    tools: Sequence[Turn]
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,4 @@
-"""Plays episodes: the environment's code runs in processes of its own, the policy's tokens stay in this one.
-
-A response is then everything behind the prompt: the policy's tokens as they were sampled, and between them the
-environment's texts, each encoded by itself. Nothing is ever decoded and encoded again.
-"""
+"""Plays episodes: the environment's code runs in processes of its own, the policy's tokens stay in this one."""
 
 from __future__ import annotations
 
@@ -16,22 +12,33 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from megarl.config import ENVIRONMENTS, Config
-from megarl.data.prompts import stable_hash
-from megarl.data.templates import Unwritable, chat_of, messages_behind
-from megarl.environments.messages import Begin, Begun, End, Failed, Generate, Over, Ping, Pong, Refused, Said, Say, Turn
+from megarl.data.templates import Unwritable
+from megarl.environments.messages import (
+    Begin,
+    End,
+    Failed,
+    Generate,
+    Open,
+    Over,
+    Ping,
+    Pong,
+    Refused,
+    Said,
+    Say,
+)
 from megarl.plugins.snapshot import Snapshot
 from megarl.rollout.decoding import Reader
+from megarl.rollout.dialogue import Dialogue
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.scheduling import Affinity
+from megarl.rollout.parsing import Parser
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, start_child, without_proxy
 from megarl.types import Prompt, UserError
@@ -58,6 +65,7 @@ class Episodes:
         self._say, self._has_said = say, False
         self._files = Snapshot([config.environment.name or ""])
         self._numbers = itertools.count()
+        self._parser = Parser(config, reader, log_dir / "parser.log")
         self._shared: dict[int, asyncio.Task[_Process]] = {}
         self._alone = asyncio.Semaphore(SPREAD)
         self._processes: list[_Process] = []
@@ -88,6 +96,7 @@ class Episodes:
 
     def close(self) -> None:
         """Kill the processes; only when no episode is being played any more."""
+        self._parser.close()
         for process in self._processes:
             _kill(process.child)
 
@@ -95,101 +104,75 @@ class Episodes:
         """Play an episode to its end; return its response, which names the failure if there was one."""
         reason = ""
         for attempt in range(ATTEMPTS):
-            transcript = _Transcript(sampling.max_tokens, self.reader.tokenizer.eos_token_id)
+            dialogue = Dialogue(self.config, self.reader, prompt, request, sampling.max_tokens)
             try:
                 shared = (0, 1 + request.seed % SPREAD, None)[attempt]
                 async with self._process(shared) as process:
-                    over = await self._episode(process, transcript, prompt, request, sampling, generate)
-                    return transcript.response(self.pool.version or 0, over)
+                    over = await self._episode(process, dialogue, prompt, sampling, generate)
+                    return dialogue.response(self.pool.version or 0, over)
             except ProcessLost as lost:
                 reason = f"{lost}, {attempt + 1} times"
                 if not self._has_said:
                     self._has_said = True
                     blocks = ": await what takes time, or call it by asyncio.to_thread" if "stuck" in str(lost) else ""
                     self._say(f"alarm: {lost}; its episodes begin again, the slow way{blocks}")
-        return transcript.response(self.pool.version or 0, Failed(0, reason))
+        return dialogue.response(self.pool.version or 0, Failed(0, reason))
 
     async def _episode(
         self,
         process: _Process,
-        transcript: _Transcript,
+        dialogue: Dialogue,
         prompt: Prompt,
-        request: Request,
         sampling: Sampling,
         generate: Generator,
     ) -> Over | Failed | None:
         """Play an episode in this process. Return how it ended; None: all tokens were used up."""
         if process.is_lost:
             raise ProcessLost("the environment's process is gone")
-        number, turns = next(self._numbers), itertools.count()
+        number = next(self._numbers)
         process.episodes[number] = asyncio.Queue()
-        chat = chat_of(self.config.data, prompt.text, prompt.turns)
-        process.stream.send(Begin(number, prompt.text, prompt.answer, prompt.source, prompt.columns, chat))
-        messages: list[Turn] = []  # said and not written yet: they are written together, before the policy's next turn
-        is_plain = False  # whether the last of them was said without a role
+        row = prompt.text, prompt.answer, prompt.source, prompt.columns
+        kwargs = self.config.data.chat_template_kwargs
+        process.stream.send(Begin(number, *row, dialogue.conversation, dialogue.tools, kwargs))
         try:
             while True:
-                message = await process.next(number, self.config.environment.seconds)
-                if isinstance(message, Say) and not isinstance(message.words, str):
-                    if not transcript.has_answer:
-                        return Failed(
-                            0, "the environment said a message before the policy's first turn; say it as text"
-                        )
-                    messages, is_plain = [*messages, *message.words], False
-                    continue
-                if isinstance(message, Say) and self._has_ended(transcript) and (is_plain or not messages):
-                    said = messages.pop()["content"] if messages else ""
-                    messages, is_plain = [*messages, {"role": "user", "content": f"{said}{message.words}"}], True
-                    continue
-                if messages:
-                    try:
-                        transcript.say(self._encoded(messages, transcript))
-                    except Unwritable as reason:
-                        return Failed(0, str(reason))
-                    messages = []
-                match message:
-                    case Begun():
-                        pass
+                match await process.next(number, self.config.environment.seconds):
+                    case Open(_, conversation, tools):
+                        dialogue.open(conversation, tools)
                     case Say(_, words):
-                        transcript.say(self._encoded(words, transcript))
-                    case Generate(_, turn, stop, max_tokens):
-                        if not transcript.room:
+                        dialogue.say(words)
+                    case Generate() as asked:
+                        if not (said := await self._turn(dialogue, asked, sampling, generate)):
                             return None
-                        if self._has_ended(transcript):
-                            return Failed(
-                                0, "the policy had ended its turn, and is asked again with nothing said to it"
-                            )
-                        behind = [*request.prompt_ids, *transcript.token_ids]
-                        asked = Request(behind, stable_hash(request.seed, next(turns)), request.due, transcript.routed)
-                        limit = min(transcript.room, max_tokens or transcript.room)
-                        (response,) = await generate([asked], replace(sampling, max_tokens=limit, stop=stop))
-                        transcript.hear(response)
-                        if response.finish_reason == "length" and not transcript.room:
-                            return None
-                        text = _up_to(stop, self.reader.text_of(response.token_ids))
-                        told = Said(number, turn, text, response.finish_reason, len(behind), len(response.token_ids))
-                        process.stream.send(told)
+                        process.stream.send(said)
                     case Over() | Failed() as end:
+                        if isinstance(end, Over):
+                            dialogue.flush()
                         return end
+        except Unwritable as reason:
+            return Failed(0, str(reason))
         finally:
             del process.episodes[number]
             if not process.is_lost:
                 process.stream.send(End(number))
 
-    def _has_ended(self, transcript: _Transcript) -> bool:
-        """Whether the policy's turn is over, as a chat template sees it: only a message can follow."""
-        return self.config.data.chat_template and transcript.has_answer and transcript.last in self.reader.ends
-
-    def _encoded(self, words: str | Sequence[Turn], transcript: _Transcript) -> list[int]:
-        tokenizer = self.reader.tokenizer
-        if isinstance(words, str):
-            return list(tokenizer(words, add_special_tokens=False)["input_ids"])
-        if not self.config.data.chat_template:
-            raise UserError(
-                f"environment.name={self.config.environment.name} speaks in messages (say with a role, or "
-                "chat_endpoint), which are written by a chat template; set data.chat_template=true"
-            )
-        return messages_behind(self.config.data, tokenizer, words, transcript.last, self.reader.ends)
+    async def _turn(self, dialogue: Dialogue, asked: Generate, sampling: Sampling, generate: Generator) -> Said | None:
+        """Sample the policy's next turn. Return None if the episode's tokens are used up."""
+        dialogue.flush()
+        if not dialogue.room:
+            return None
+        request, limit = dialogue.next_request(), min(dialogue.room, asked.max_tokens or dialogue.room)
+        (response,) = await generate([request], replace(sampling, max_tokens=limit, stop=asked.stop))
+        dialogue.hear(response)
+        if response.finish_reason == "length" and not dialogue.room:
+            return None
+        text, message = _up_to(asked.stop, self.reader.text_of(response.token_ids)), {}
+        if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
+            content = min([text, *map(text.removesuffix, asked.stop)], key=len)
+            tools = dialogue.tools if asked.parse == "tools" else ()
+            message = dialogue.message(await self._parser.parse(content, tools))
+        counts = len(request.prompt_ids), len(response.token_ids)
+        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message)
 
     @asynccontextmanager
     async def _process(self, number: int | None) -> AsyncIterator[_Process]:
@@ -296,66 +279,6 @@ class _Process:
         how = "was stuck in code that awaits nothing" if was_killed else describe_exit(code)
         for inbox in self.episodes.values():
             inbox.put_nowait(ProcessLost(f"the environment's process {how}"))
-
-
-@dataclass
-class _Transcript:
-    """What the policy and the environment have said behind a prompt."""
-
-    limit: int  # most tokens of both together
-    silence: int  # the token that stands for an empty response
-    token_ids: list[int] = field(default_factory=list)
-    _turns: list[Response] = field(default_factory=list)  # of the policy
-    _starts: list[int] = field(default_factory=list)
-
-    @property
-    def room(self) -> int:
-        return self.limit - len(self.token_ids)
-
-    @property
-    def has_answer(self) -> bool:
-        return bool(self._turns)
-
-    @property
-    def last(self) -> int | None:
-        """The last token so far, or None."""
-        return self.token_ids[-1] if self.token_ids else None
-
-    @property
-    def routed(self) -> int:
-        """With routing replay, the number of tokens, the prompt's included, whose routes earlier turns have brought."""
-        return sum(len(turn.routes) for turn in self._turns if turn.routes is not None)
-
-    def hear(self, turn: Response) -> None:
-        self._starts.append(len(self.token_ids))
-        self._turns.append(turn)
-        self.token_ids += turn.token_ids.tolist()
-
-    def say(self, token_ids: list[int]) -> None:
-        """Add the environment's tokens, as far as there is room."""
-        self.token_ids += token_ids[: self.room]
-
-    def response(self, version: int, end: Over | Failed | None) -> Response:
-        """Return the transcript as a response. `version`: of the weights, for one without any sampled tokens."""
-        token_ids = self.token_ids or [self.silence]
-        count = len(token_ids)
-        sampled, logprobs = np.zeros(count, bool), np.zeros(count, np.float32)
-        versions = np.full(count, self._turns[0].weight_versions[0] if self._turns else version, np.int32)
-        for start, turn in zip(self._starts, self._turns, strict=True):
-            part = slice(start, start + len(turn.token_ids))
-            sampled[part], logprobs[part] = True, turn.logprobs
-            versions[part], versions[part.stop :] = turn.weight_versions, turn.weight_versions[-1]
-        routes = [turn.routes for turn in self._turns if turn.routes is not None]
-        return Response(
-            token_ids=np.array(token_ids, np.int32),
-            logprobs=logprobs,
-            finish_reason="stop" if end else "length",
-            weight_versions=versions,
-            sampled=sampled,
-            score=end.score if isinstance(end, Over) else None,
-            failure=end.reason if isinstance(end, Failed) else None,
-            routes=np.concatenate(routes) if routes else None,
-        )
 
 
 def start_process(

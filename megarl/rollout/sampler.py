@@ -128,6 +128,7 @@ class Sampler:
                 finish_reason=response.finish_reason,
                 weight_versions=response.weight_versions,
                 sampled=response.sampled,
+                context_ids=response.context_ids,
                 routes=response.routes,
                 status=verdict.status,
                 score=verdict.score,

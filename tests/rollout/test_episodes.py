@@ -22,8 +22,6 @@ pytestmark = pytest.mark.processes
 
 ENVIRONMENTS = """
 import asyncio, enum, os, time
-import pytest
-from openai import BadRequestError
 
 async def working(episode):
     line = await episode.generate(stop=";")
@@ -76,28 +74,15 @@ async def agent(episode):
             return answer.choices[0]
 
         messages = [{"role": "user", "content": episode.problem}]
-        with pytest.raises(BadRequestError, match="where the episode's conversation has user: "):
-            await ask([{"role": "system", "content": "You are an agent."}, *messages])
-        with pytest.raises(BadRequestError, match="tools=.* can't be had of a policy in training"):
-            await ask(messages, tools=[{"type": "function", "function": {"name": "add"}}])
-        with pytest.raises(BadRequestError, match="KeyError: 'text'"):
-            await ask([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "x"}}]}])
-        with pytest.raises(BadRequestError, match="n=2 can't be had of a policy in training"):
-            await ask(messages, n=2)
         first = await ask(messages, max_tokens=2)
         assert first.finish_reason == ("length" if len(first.message.content) > 1 else "stop")
-        with pytest.raises(BadRequestError, match="the policy has answered this"):
-            await ask(messages)
-        assert (await ask(messages, extra_headers={"x-stainless-retry-count": "1"})) == first
         messages += [first.message, {"role": "tool", "content": "12;"}, {"role": "user", "content": "1+1="}]
-        with pytest.raises(BadRequestError, match="an answer that the policy never gave"):
-            await ask([*messages, {"role": "assistant", "content": "2"}])
         second = await ask(messages)
         return 0.5 if second.message.content else 0.25
 
 async def hasty(episode):
     episode.say("12;", role="user")
-    await episode.generate()
+    return 0.5 if (await episode.chat())["role"] == "assistant" else 0
 
 async def two_tools(episode):
     await episode.generate()
@@ -279,7 +264,7 @@ def test_an_agent_that_speaks_to_an_endpoint_has_its_policys_tokens_learned(samp
     turns = "{% for m in messages %}{{ m.content }}{% if m.role == 'assistant' %}{{ eos_token }}{% endif %}{% endfor %}"
     monkeypatch.setattr(tokenizer, "chat_template", turns)
     said = tokenizer("12;1+1=", add_special_tokens=False)["input_ids"]
-    with pytest.raises(UserError, match="environment.name=played:agent speaks in messages .* data.chat_template=true"):
+    with pytest.raises(UserError, match="environment.name=played:agent sends chat messages .* data.chat_template=true"):
         play(sampler, "agent", prompts[:1], n=1)
     for group in play(sampler, "agent", prompts, chat_template=True):
         for sample in group.samples:
@@ -299,8 +284,9 @@ def test_messages_in_a_row_are_written_together_and_the_last_costs_no_score(samp
         between = sample.response_ids[~sample.sampled].tolist()
         assert sample.reward == 0.5 and between[between[0] == tokenizer.eos_token_id :][: len(said)] == said
     (group,) = play(sampler, "hasty", prompts[:1], n=1, chat_template=True)
-    assert group.samples[0].status is RewardStatus.ERROR
-    assert any("a message before the policy's first turn" in line for line in sampler.log.said)
+    (sample,) = group.samples  # a message before the first turn joins the prompt
+    assert sample.reward == 0.5 and sample.sampled.all()
+    assert tokenizer.decode(sample.context_ids[: -len(sample.response_ids)]) == f"{prompts[0].text}12;="
     (group,) = play(sampler, "silent", prompts[:1], n=1, chat_template=True)
     assert group.samples[0].status is RewardStatus.ERROR
     assert any("is asked again with nothing said to it" in line for line in sampler.log.said)
@@ -317,7 +303,7 @@ def test_a_score_that_is_worth_less_than_running_out_of_tokens_is_refused(sample
         ("one_fails", "ValueError: no x here"),
         ("one_says_none", "TypeError: an environment says texts, not None"),
         ("one_stops_at_a_token", "TypeError: an environment says texts, not 5"),
-        ("one_speaks_out_of_turn", "this model's chat template fails: no tools here"),
+        ("one_speaks_out_of_turn", "chat template fails on a message of role tool (no tools here)"),
         ("one_says_nothing", "the environment was silent for 2 s"),
         ("one_blocks", "was stuck in code that awaits nothing, 3 times"),
         ("one_polls_and_blocks", "was stuck in code that awaits nothing, 3 times"),
@@ -327,7 +313,8 @@ def test_a_score_that_is_worth_less_than_running_out_of_tokens_is_refused(sample
 def test_what_goes_wrong_costs_its_own_episode_alone(sampler, prompts, monkeypatch, name, reason):
     monkeypatch.setattr(episodes, "STUCK_SECONDS", 2.0)
     turns = (
-        "{% for m in messages %}{% if m.role == 'tool' %}{{ raise_exception('no tools here') }}{% endif %}{% endfor %}"
+        "{% for m in messages %}{% if m.role == 'tool' %}{{ raise_exception('no tools here') }}{% endif %}"
+        "{{ m.content }}{% endfor %}"
     )
     monkeypatch.setattr(sampler.episodes.reader.tokenizer, "chat_template", turns)
     expected = play(sampler, "working", prompts[:1], n=1)  # the engine is as it was
