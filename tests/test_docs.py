@@ -64,6 +64,7 @@ def test_the_commands_of_a_page_are_legal(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # with the files that the pages speak of
     (tmp_path / "configs").symlink_to(ROOT / "configs")
     shutil.copy(CONFIGS["quickstart"], "CONFIG")
+    shutil.copy(CONFIGS["quickstart"], "mine.yaml")
     shutil.copy(CONFIGS["study_minimal"], "MY_STUDY.yaml")
     for _, _, text in blocks(page, "yaml"):
         if name := re.match(r"# (\S+\.yaml)\n", text):
