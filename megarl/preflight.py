@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import os
 import sys
-from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
@@ -350,12 +349,12 @@ def _check_first_verdict(pool: RewardPool, name: str, split: str, problem: Probl
 def check_reward(config: Config, command: str, problems: Splits) -> None:
     """Check that a worker can import the user's function, as in the run, and that the reward can use the references."""
     from megarl.rewards.countdown import parse_reference
-    from megarl.rewards.extraction import is_solution
+    from megarl.rewards.references import CHECKED, report_unmatchable
     from megarl.rollout.sampler import reward_pool
 
     if command == "sft":
         return
-    compares = {"math", "countdown"} & terms(config.reward.name).keys() and not config.environment.name
+    compares = set() if config.environment.name else CHECKED.keys() & terms(config.reward.name).keys()
     if compares and not all(members[0].answer for members in problems.values()):
         raise UserError(
             f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their column"
@@ -365,22 +364,6 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
             pool.check()
             for split, members in problems.items():
                 _check_first_verdict(pool, config.reward.name, split, members[0])
-    if "math" in terms(config.reward.name):
-        for split, members in problems.items():
-            counts, worked = Counter[str](), Counter[str]()  # per source
-            first: dict[str, str] = {}
-            for problem in members:
-                counts[problem.source] += 1
-                if is_solution(problem.answer):
-                    worked[problem.source] += 1
-                    first.setdefault(problem.source, problem.id)
-            for source, place in first.items():
-                if worked[source] > counts[source] / 2:
-                    raise UserError(
-                        f"{place} (data.{split}), like most of its source, has a worked solution as its ground "
-                        "truth; extract the answer with data.answer_pattern ('#### (.*)' for GSM8K's), or run "
-                        "megarl prepare-data on it"
-                    )
     if "countdown" in terms(config.reward.name):
         for split, members in problems.items():
             for problem in members:
@@ -388,3 +371,7 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
                     parse_reference(problem.answer)
                 except ValueError as error:
                     raise UserError(f"{problem.id} (data.{split}): {error}") from None
+    for name in sorted(compares):
+        for split, members in problems.items():
+            for warning in report_unmatchable(name, split, members):
+                print(f"megarl: warning: {warning}", file=sys.stderr)

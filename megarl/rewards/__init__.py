@@ -49,6 +49,7 @@ REWARDS = {
         math.prepare,
         guards.outweighs,
         restates,
+        reference=lambda prompt: math.within_guards(prompt.answer),
         accepts=((r"\boxed{1}", "1"),),
     ),
     "math_verify": Reward(

@@ -3,13 +3,11 @@
 import re
 import shutil
 import tempfile
-from contextlib import nullcontext
 
 import numpy as np
 import pytest
 
 from megarl.config import DataConfig, RewardConfig, parse_config
-from megarl.data.problems import Problem
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_reward
 from megarl.rewards.pool import RewardPool
@@ -275,22 +273,6 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
     problems = load_splits(config("countdown").data, "train")
     with pytest.raises(UserError, match=r"\(data.train\): a countdown reference is like '3, 5, 7, 8 = 24'"):
         check_reward(config("countdown"), "train", problems)
-
-
-@pytest.mark.parametrize(
-    ("answer", "is_refused"),
-    [
-        ("She sold 48/2 = 24 clips.\n#### 72", True),
-        (r"Adding both gives $2+3=5$, so the answer is $\boxed{5}$.", True),
-        (r"$\boxed{\text{the first one of them}}$", False),
-        ("72", False),
-    ],
-)
-def test_worked_solutions_are_refused_as_references_before_the_run(answer, is_refused):
-    others = [Problem("other:1", "?", "1", "other")] * 9
-    problems = {"train": [*others, Problem("set:1", "?", "1", "set"), *[Problem("set:2", "?", answer, "set")] * 2]}
-    with pytest.raises(UserError, match=r"set:2 \(data.train\), like most of its so") if is_refused else nullcontext():
-        check_reward(config("math"), "train", problems)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ processes that it can kill. Text of a model is parsed, never evaluated.
 
 from __future__ import annotations
 
-from megarl.rewards.math import library
+from megarl.rewards.math import guards, library
 from megarl.rewards.math.comparison import compare
 from megarl.rewards.math.normalise import MAX_CHARACTERS
 from megarl.rewards.math.reference import reference_answer
@@ -27,6 +27,11 @@ def math_verify_verdict(answer: str, reference: str) -> bool:
     """Return the final verdict. May take unbounded time: run it where it can be killed. Raises only MemoryError."""
     library.forget()
     return answer.strip() == reference.strip() or bool(compare(answer, reference_answer(reference), library.equal))
+
+
+def within_guards(reference: str) -> str:
+    """Return the reference, or only its answer if the guards would refuse the text around that."""
+    return reference_answer(reference) if guards.guard(reference) else reference
 
 
 def prepare() -> None:

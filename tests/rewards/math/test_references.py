@@ -3,18 +3,21 @@
 import re
 from pathlib import Path
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference_forms import RIGHT, WRONG
 
+from megarl.config import parse_config
 from megarl.data.problems import Problem
+from megarl.preflight import check_reward
 from megarl.rewards.extraction import boxed_answer, lenient_answer
 from megarl.rewards.math import fast_verdict, math_verify_verdict, plain, reference_answer
 from megarl.rewards.math.guards import guard
 from megarl.rewards.pool import RewardPool
 from megarl.rewards.references import report_unmatchable
-from megarl.types import UserError
+from megarl.types import Prompt, UserError
 
 PAGE = Path(__file__).parents[3] / "docs" / "math_grader.md"
 VETOES = re.findall(r"`([^`]+)` for `([^`]+)`", PAGE.read_text().partition("## Vetoes")[2].partition("\n## ")[0])
@@ -59,6 +62,15 @@ def test_runs_of_spaces_and_conjunctions_are_no_answer(padded):
 
 
 @pytest.mark.processes
+def test_a_long_worked_solution_is_a_reference():
+    solution = r"Since $5! = 120$ and $\sum_k k$ is small, " * 200 + r"the length is $\boxed{\sqrt{12}}$."
+    with RewardPool() as pool:
+        reference = pool.reference(Prompt("1", "?", np.zeros(0), solution, "set"))
+        verdicts = pool.grade([(rf"\boxed{{{n}\sqrt3}}", reference, False) for n in (2, 3)])
+    assert [verdict.status for verdict in verdicts] == ["correct", "wrong"]
+
+
+@pytest.mark.processes
 def test_the_plain_library_reads_whole_responses_and_its_timeout_is_a_wrong_answer():
     items = [("So it is 0.333333", "1/3"), (r"$\sqrt{12}$", r"2\sqrt3"), ("2", r"2\sqrt3"), ("$9^{9^{9^9}}$", "x+1")]
     with RewardPool(reward="math_verify", cpu_seconds=1.0) as pool:
@@ -87,3 +99,10 @@ def test_a_source_that_mostly_cannot_be_matched_is_refused_from_a_sample():
     rows = problems(*(f'{{"value": {n}}}' for n in range(20_000)))
     with pytest.raises(UserError, match="mapping.* 4999 more of 5000 sampled"):
         report_unmatchable("math", "train", rows)
+
+
+def test_the_check_before_a_run_accepts_worked_solutions_and_warns_of_the_rest(capsys):
+    config = parse_config({"model": {"path": "built-in"}, "data": {"train": "arithmetic"}})
+    check_reward(config, "train", {"train": problems("2 + 3 = 5\n#### 5", r"It is $\boxed{x}$.", r"\frac{1}{2")})
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("megarl: warning: set:3 (data.train): reward.name=math can't match")
