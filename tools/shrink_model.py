@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,8 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
     """The config.json of the small model."""
     heads = published["num_attention_heads"]
     free = FAMILIES[published["model_type"]].own_head_dim
-    sizes = {"hidden_size": 64 if free else heads * HEAD, "num_hidden_layers": layers}
+    hidden = math.lcm(64, heads) if free else heads * HEAD  # transformers wants a multiple of the heads
+    sizes = {"hidden_size": hidden, "num_hidden_layers": layers}
     sizes |= {name: size for name, size in FEATURES.items() if name in published}
     if published.get("layer_types"):
         sizes["layer_types"] = published["layer_types"][:layers]
