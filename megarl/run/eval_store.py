@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from megarl.config import Config, dump_config
-from megarl.run.fingerprints import inputs
+from megarl.run.fingerprints import compared, inputs
 from megarl.run.resume import HELD, REWARD_RUNTIME, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.records import config_name
 from megarl.runtime.versions import package_versions
@@ -74,7 +74,7 @@ class EvaluationFolder:
 
     def __init__(self, config: Config) -> None:
         self.config, self.folder = config, Path(config.run.dir)
-        self.console = Console(highlight=False, soft_wrap=True)
+        self.console = PlainConsole(soft_wrap=True)
         self.rows: list[Row] = []
         self._end = 0  # length of `rows` in problems.jsonl, in bytes
         self._progress: Progress | None = None
@@ -169,7 +169,7 @@ class EvaluationFolder:
         )
 
     def say(self, text: str) -> None:
-        self.console.print(text, markup=False)
+        self.console.print(text)
 
     def show(self, renderable: Any) -> None:
         self._stop()
@@ -224,7 +224,7 @@ class EvaluationFolder:
         """Raise UserError unless the record has the values `now`, or for a key of `also`, that value."""
         try:
             before = json.loads((self.folder / name).read_text(encoding="utf-8"))
-            keys = [*now, *before.keys() - now.keys()]
+            keys = compared(now, before)
         except (OSError, ValueError, AttributeError):
             raise UserError(
                 f"{self.folder / name} is missing or damaged: the inputs of problems.jsonl can't be verified; "

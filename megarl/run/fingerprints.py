@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from megarl.config import Config
-from megarl.data.problems import Problem, digests
+from megarl.data.loading import rows_are_used
+from megarl.data.problems import Problem, digests, further_digests
 from megarl.plugins.loader import terms
 from megarl.plugins.snapshot import files_of
 from megarl.runtime.files import fingerprint
 from megarl.types import Prompt
 
 MODEL_FILES = (".safetensors", ".json", ".model", ".jinja", ".txt", ".tiktoken")  # weights, configuration, tokenizer
+REVISION = " (revision)"  # of a hub data set: recorded to name it later, but only its problems must stay the same
+NEWER = (" (messages)", " (columns)")  # the records of earlier releases lack these
 
 
-def inputs(config: Config, model: Path, problems: Mapping[str, Iterable[Problem | Prompt]]) -> dict[str, str]:
+def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem | Prompt]]) -> dict[str, str]:
     """Return the fingerprint of each input. `problems`: config key -> problems, which are compared, not their files."""
     folders = {"model.path": model}
     if (reference := config.model.reference) and Path(reference).is_dir():  # an evaluation doesn't need it
@@ -35,10 +39,23 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Iterable[Problem 
     with ThreadPoolExecutor() as pool:  # hashing releases Python's global interpreter lock
         found = dict(zip(files, pool.map(fingerprint, files.values()), strict=True))
     for key, members in problems.items():
+        further, revisions = further_digests(members), getattr(members, "revisions", {})
         for name, digest in digests(members).items():
             short = f"{key}/{name.rpartition('/')[2]}"
-            found[f"{key}/{name}" if short in found else short] = digest  # two sources can share the short name
+            shown = f"{key}/{name}" if short in found else short  # two sources can share the short name
+            found[shown] = digest
+            for part, of_part in further[name].items():
+                if part != "columns" or rows_are_used(config):
+                    found[f"{shown} ({part})"] = of_part
+            if name in revisions:
+                found[shown + REVISION] = revisions[name]
     return found
+
+
+def compared(now: Mapping[str, Any], record: Mapping[str, Any]) -> list[str]:
+    """Return the names of the fingerprints that must be the same now as in an earlier record."""
+    names = [*now, *record.keys() - now.keys() - {"command"}]
+    return [name for name in names if not name.endswith(REVISION) and (name in record or not name.endswith(NEWER))]
 
 
 def _shown(file: Path) -> Path:

@@ -20,7 +20,7 @@ from typing import Any
 from megarl.config import Config, load_config
 from megarl.data.prompts import Splits, load_splits
 from megarl.models.find_checkpoint import latest_checkpoint, step_folders, step_of
-from megarl.run.fingerprints import inputs
+from megarl.run.fingerprints import compared, inputs
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
@@ -150,7 +150,7 @@ def check_inputs(
         print(f"megarl: {folder} has no inputs.json: its inputs are not checked for changes", file=sys.stderr)
         return now
     now = now or _inputs(config, held, problems)
-    for name in [*now, *record.keys() - now.keys() - {"command"}]:
+    for name in compared(now, record):
         if now.get(name) != record.get(name):
             what = "is new" if name not in record else "is gone" if name not in now else "has changed"
             was, found = (values.get(name, "nothing") for values in (record, now))
@@ -263,7 +263,7 @@ def keys_of(config: Config) -> dict[str, Any]:
 
 
 def _inputs(config: Config, command: str, problems: Splits | None) -> dict[str, str]:
-    problems = load_splits(config.data, command) if problems is None else problems
+    problems = load_splits(config.data, command, resume=True) if problems is None else problems
     return inputs(config, Path(config.model.path), {f"data.{split}": members for split, members in problems.items()})
 
 

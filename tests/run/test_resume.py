@@ -216,8 +216,12 @@ def test_copies_and_what_is_not_read_change_nothing(project):
     (project / "model/README.md").write_text("about")
     rewrite("other.py", b"1", b"2")(project)
     rewrite("held_out.jsonl", b'"8+2="', b'"8+9="')(project)  # behind eval_limit
-    rewrite("rows.jsonl", b'{"question"', b'{"note": "new", "question"')(project)
+    rewrite("rows.jsonl", b'{"question"', b'{ "question"')(project)
     check_inputs(load(project))
+    without_rows = ("reward.name=math", f"run.dir={project}/math")  # a function of the user's may read any column
+    begin(project, *without_rows)
+    rewrite("rows.jsonl", b'{ "question"', b'{"note": "new", "question"')(project)
+    check_inputs(load(project, *without_rows))
 
 
 def test_what_was_read_for_the_checks_is_not_read_again(project):
@@ -378,3 +382,20 @@ def test_a_run_may_lie_beside_its_data(project):
     (project / "data/problems.jsonl").write_text(ROWS.splitlines()[0])
     with pytest.raises(UserError, match="has a problems.jsonl that no evaluation has written"):
         check_continues(load(project, f"run.dir={project}/data"))
+
+
+def test_columns_and_messages_are_compared_unless_the_record_is_older_than_that(project):
+    def write(tests, role):
+        asked = [{"role": role, "content": "Be brief."}, {"role": "user", "content": "1+1="}]
+        (project / "rows.jsonl").write_text(json.dumps({"question": asked, "answer": 2, "tests": tests}) + "\n")
+
+    config = load(project, "data.chat_template=true")
+    write("a", "system")
+    begin(project, "data.chat_template=true")
+    for tests, role, part in (("b", "system", "columns"), ("a", "developer", "messages")):
+        write(tests, role)
+        with pytest.raises(UserError, match=rf"data.train/rows.jsonl \({part}\) has changed"):
+            check_inputs(config)
+    record = project / "run/inputs.json"
+    record.write_text(json.dumps({name: x for name, x in json.loads(record.read_text()).items() if "(" not in name}))
+    check_inputs(config)
