@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 from torch import Tensor
@@ -24,6 +23,7 @@ from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
 from megarl.types import UserError
 
@@ -115,7 +115,7 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
         return torch.cat([reading.logprobs[place] for reading, place in zip(readings, places, strict=True)])
 
     by = {"engine": by_engine, "learner": of_responses(ours), "transformers": of_responses(theirs)}
-    console = Console(highlight=False)
+    console = PlainConsole()
     table = Table(title=f"log-probs of {len(by_engine)} sampled tokens, {precision}", title_justify="left")
     for column in ("difference", "mean", "largest"):
         table.add_column(column, justify="left" if column == "difference" else "right")

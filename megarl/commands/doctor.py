@@ -27,10 +27,10 @@ from typing import TYPE_CHECKING, Literal
 
 import psutil
 from packaging.requirements import Requirement
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory, has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.processes import cores, memory_limit
@@ -79,7 +79,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
     if as_json:
         print(json.dumps([{"name": part, **asdict(finding)} for part, finding in findings.items()], indent=2))
     else:
-        Console(highlight=False).print(_table(findings))
+        PlainConsole().print(_table(findings))
     return all(finding.verdict != "fails" for finding in findings.values())
 
 

@@ -15,13 +15,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 
 from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
 from megarl.models.find_checkpoint import latest_checkpoint
 from megarl.run.metrics_file import read_metrics
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.phases import VARIABLE
 from megarl.runtime.processes import python_command, python_path
@@ -53,7 +53,7 @@ def main(arguments: list[str], program: str) -> None:
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
     config = load_config(options.config, settings)
     whole, killed = options.out / "whole", options.out / "killed"
-    console = Console(highlight=False)
+    console = PlainConsole()
     first, second = (kill.format(2 * options.steps) for kill in KILLS)
     for folder, resume, kill in (
         (whole, False, ""),

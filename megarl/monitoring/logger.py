@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -20,6 +19,7 @@ from megarl.config import Config, dump_config
 from megarl.monitoring.progress import Bars
 from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import write_whole
 from megarl.runtime.memory import give_back, gpu_used
 from megarl.runtime.phases import Watch, phase
@@ -46,7 +46,7 @@ class RunLog:
 
     def __init__(self, config: Config, *, leads: bool, start: int = 0) -> None:
         self.folder = Path(config.run.dir)
-        self.console = Console(quiet=not leads, highlight=False, soft_wrap=True)
+        self.console = PlainConsole(quiet=not leads, soft_wrap=True)
         self.stop_file = self.folder / "STOP"
         self._leads, self._steps = leads, config.run.steps
         self._watchdog = Watchdog(self.folder / "logs", 60 * config.run.stall_minutes)
@@ -199,7 +199,7 @@ class RunLog:
                     file.write(json.dumps(row) + "\n")
 
     def say(self, text: str) -> None:
-        self.console.print(text, markup=False)
+        self.console.print(text)
 
     def show(self, renderable: Any) -> None:
         """Print the last thing of a run, below the progress bars."""

@@ -20,6 +20,7 @@ from megarl.report.runs import Run, read_so_far
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import holder
 from megarl.runtime.records import config_file
+from megarl.runtime.terminal import printable
 from megarl.types import Metrics, UserError
 
 
@@ -48,7 +49,7 @@ def show_status(folder: Path, as_json: bool) -> None:
         print(json.dumps(asdict(status), indent=2))
         return
     for name, text in _sentences(status) if isinstance(status, Status) else status.sentences():
-        print(f"{name:<12}{text}")
+        print(f"{name:<12}{printable(text)}")
 
 
 def _held_and_state(folder: Path) -> tuple[str | None, str]:

@@ -13,6 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megarl.runtime.terminal import error_lines, printable
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -182,11 +183,11 @@ def say_last_words(message: str, details: str) -> None:
     """Report one line per mistake, after `details`: to `launch`, which shows the cause, else to stderr, once a job."""
     folder = os.environ.get(LAST_WORDS)
     if folder and "RANK" in os.environ:
-        (Path(folder) / f"{os.environ['RANK']}.details").write_text(details)
+        (Path(folder) / f"{os.environ['RANK']}.details").write_text(printable(details))
         (Path(folder) / os.environ["RANK"]).write_text(message)
     elif _speaks_first():
-        sys.stderr.write(details)
-        for line in message.splitlines():
+        sys.stderr.write(printable(details))
+        for line in error_lines(message):
             print(f"megarl: error: {line}", file=sys.stderr)
 
 

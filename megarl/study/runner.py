@@ -14,7 +14,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
@@ -32,6 +31,7 @@ from megarl.run.stopping import (
     job_end,
     stop_files,
 )
+from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.processes import python_command, python_path
 from megarl.study.config import Row, Study
@@ -56,7 +56,7 @@ def run_study(study: Study) -> list[str]:
 
     Raises Stopped if a STOP file, SIGTERM or the job's time limit ends the study first.
     """
-    console = Console(highlight=False, soft_wrap=True)
+    console = PlainConsole(soft_wrap=True)
     pending = [row for row in study.rows if not is_finished(row)]
     skipped = len(study.rows) - len(pending)
     console.print(f"{len(study.rows)} rows in {study.folder}" + (f", {skipped} finished before" if skipped else ""))
@@ -89,10 +89,10 @@ def _stop_file(study: Study) -> Path | None:
     return next((file for file in stop_files(study.folder) if file.exists()), None)
 
 
-def _stop(study: Study, status: int, console: Console) -> NoReturn:
+def _stop(study: Study, status: int, console: PlainConsole) -> NoReturn:
     causes = {TIME_IS_UP: "before the job's time limit", TERMINATED: "by SIGTERM"}
     cause = causes.get(status) or f"by {_stop_file(study)}, which must be removed"
-    console.print(f"the study is stopped {cause}; the same command continues it", markup=False)
+    console.print(f"the study is stopped {cause}; the same command continues it")
     raise Stopped(status)
 
 
@@ -116,7 +116,7 @@ def last_step(row: Row) -> int:
 class Progress:
     """The progress of a study: which row of how many, the time used, and about how much is left."""
 
-    def __init__(self, study: Study, unfinished: list[Row], console: Console) -> None:
+    def __init__(self, study: Study, unfinished: list[Row], console: PlainConsole) -> None:
         self.study, self.unfinished, self.console = study, unfinished, console
         outcomes = [outcome for row in study.rows if (outcome := read_outcome(row))]
         self._used = sum(outcome.seconds for outcome in outcomes)
