@@ -24,7 +24,7 @@ from torch import Tensor
 
 from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.learner.saving import metadata_of
-from megarl.learner.shards import OF_OPTIMIZER, Sharded, Shards, Unreadable, pieces, tensors_of
+from megarl.learner.shards import COMMON, OF_OPTIMIZER, Sharded, Shards, Unreadable, pieces, tensors_of
 
 INDEX = "buckets.json"
 STATES = ("param", "exp_avg", "exp_avg_sq")
@@ -145,7 +145,7 @@ def _stored_step(shards: Shards) -> int:
                 yield from steps(inner)
 
     keys = [key for key in shards.objects if key.startswith("common_state/") or ".dp_group_idx_0.optimizer/" in key]
-    if not keys:
+    if not (keys := keys or [key for key in shards.objects if key == COMMON]):
         raise Unreadable("it lacks the optimizer's step")
     return max(steps([shards.read_object(key) for key in keys]), default=0)
 

@@ -44,6 +44,7 @@ ALLOWED = {
     "pathlib.PosixPath",
     "pathlib._local.PosixPath",  # Python 3.13
 }
+COMMON = "common.pt"  # where megatron-core 0.16 stored the objects that all ranks share
 OF_OPTIMIZER = re.compile(r"(chained_\d+\.)?optimizer\.")  # a model with experts has a chain of two optimizers
 
 
@@ -65,6 +66,7 @@ class Shards(dcp.FileSystemReader):
             stored = self._metadata.state_dict_metadata.items()
             self.dtypes = {key: of.properties.dtype for key, of in stored if isinstance(of, dcp.TensorStorageMetadata)}
             self.objects = [key for key, of in stored if isinstance(of, dcp.BytesStorageMetadata)]
+            self.objects += [COMMON] if (folder / COMMON).is_file() else []
             for name in {place.relative_path for place in self._metadata.storage_data.values()}:
                 if Path(name).name != name:
                     raise Unreadable(f".metadata names {name!r}, which is outside the folder")
@@ -100,7 +102,8 @@ class Shards(dcp.FileSystemReader):
 
     def read_object(self, key: str) -> Any:
         with _one_line():
-            content = self._bytes(self._metadata.storage_data[MetadataIndex(key)])
+            places = self._metadata.storage_data
+            content = self.folder / COMMON if key == COMMON else self._bytes(places[MetadataIndex(key)])
             try:
                 return torch.load(content, map_location="cpu", weights_only=True)
             except Exception:  # torch's message advises to allow code
