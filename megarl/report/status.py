@@ -89,7 +89,8 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
     if state != "running":
         cut_short = (folder / "hf/config.json").exists() and not any(folder.glob("hf/model*.safetensors"))
         exported = ((folder / "hf").is_dir() and not cut_short) or not run.settings.get("run.export")
-        if exported and planned == saved:
+        never_saves = (folder / "hf").is_dir() and not (folder / "checkpoints").exists()  # sft of format 1
+        if exported and planned == (step if never_saves else saved):
             state = "finished"
         elif (folder / "STOP").exists() and saved == step:
             state = "stopped"
