@@ -28,6 +28,9 @@ from megarl.types import UserError
 FORMATS = {"a33da4c": 1, "3eeac77": 2}
 TOOLS = Path(__file__).parents[2] / "tools"
 only = lambda release: pytest.mark.parametrize("release", [release], indirect=True)  # noqa: E731
+oldest_in_ci = pytest.mark.parametrize(
+    "release", ["a33da4c", pytest.param("3eeac77", marks=pytest.mark.full)], indirect=True
+)
 
 
 @pytest.fixture(params=FORMATS)
@@ -57,6 +60,7 @@ def test_a_recorded_config_tells_its_format(release):
         check_run_folder(load_config("run.yaml"), "train", resume=True)
 
 
+@oldest_in_ci
 @pytest.mark.slow
 def test_every_recipe_resumes_with_the_loss_and_gradient_that_it_began_with(release):
     records = json.loads(Path("recipes.json").read_text())
@@ -119,7 +123,7 @@ def test_the_pickled_responses_of_an_unfinished_step_are_read(release):
     assert sorted(len(response.token_ids) for response in responses) == sorted(row["tokens"] for row in recorded)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_study_reports_the_same_numbers_and_its_new_seeds_run_the_same_recipe(release):
     before = json.loads(Path("study/results.json").read_text())
@@ -168,7 +172,7 @@ def responses_of_step_4():
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("release", ["a33da4c", pytest.param("3eeac77", marks=pytest.mark.full)], indirect=True)
+@oldest_in_ci
 def test_a_killed_run_resumes_and_repeats_the_step_after_its_checkpoint(release):
     before = rows_of(Path("run/metrics.jsonl"))
     responses = responses_of_step_4()
