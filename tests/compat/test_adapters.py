@@ -1,6 +1,7 @@
 """Calls as programs for the earlier releases wrote them."""
 
 import runpy
+import shlex
 import sys
 from pathlib import Path
 
@@ -8,10 +9,12 @@ import numpy as np
 import pytest
 import torch
 
+from megarl import cli
 from megarl.algorithms import RECIPES, Recipe, credit, loss, mismatch_weights
 from megarl.algorithms.credit import credit_groups
 from megarl.config import DataConfig, load_config
 from megarl.data import arithmetic
+from megarl.study.config import load_study
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 TOOLS = Path(__file__).parents[2] / "tools"
@@ -151,3 +154,27 @@ def test_the_script_that_fetches_a_model_leaves_a_complete_folder_or_none(tmp_pa
     served = 9
     run_tool(monkeypatch, "fetch_smollm2.py", tmp_path / "model")
     assert [path.name for path in tmp_path.iterdir()] == ["model"] and (tmp_path / "model/config.json").exists()
+
+
+SMOLLM2 = "train configs/smollm2_135m_gsm8k.yaml learner.pipeline_model_parallel_size=1"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "train configs/quickstart.yaml recipe=grpo optim.lr=2e-4 run.dir=runs/grpo --resume",
+        "train configs/quickstart.yaml 'recipe={name: my_grpo, base: grpo, clip_high: 0.28, "
+        "group_filter: both, aggregation: token_mean}'",
+        f"{SMOLLM2} learner.tensor_model_parallel_size=3 learner.world_size=3",
+        "eval configs/eval_paper.yaml model.path=runs/x run.dir=runs/x_eval",
+        "study configs/study_minimal.yaml --scale smoke --report",
+    ],
+)
+def test_the_first_readmes_commands_give_valid_configs(command, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("configs").symlink_to(TOOLS.parent / "configs")
+    options = cli._parse(shlex.split(command))
+    if options.command == "study":
+        assert len(load_study(options.config, options.scale, options.overrides).rows) == 6
+    else:
+        assert load_config(options.config, options.overrides).run.steps
