@@ -13,14 +13,15 @@ import numpy as np
 from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.config.sections import RolloutConfig
+from megarl.data.loading import Splits, load_splits, rows_are_used
 from megarl.data.problems import Problem
-from megarl.data.prompts import Splits, load_splits
 from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards.pool import RewardPool
 from megarl.run.launcher import rank_count
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
+from megarl.runtime.terminal import warn
 from megarl.runtime.versions import package_versions
 from megarl.types import Prompt, UserError
 
@@ -35,7 +36,7 @@ def check_run(config: Config, command: str, resume: bool) -> Splits:
         check_reference(config)
         check_own(config.recipe)
     check_gpu_memory(config, command)
-    problems = check_data(config, command)
+    problems = check_data(config, command, resume)
     check_reward(config, command, problems)
     if config.environment.name and command != "sft":
         from megarl.rollout.episodes import check_environment
@@ -294,9 +295,9 @@ def check_gpu_memory(config: Config, command: str) -> None:
         )
 
 
-def check_data(config: Config, command: str) -> Splits:
+def check_data(config: Config, command: str, resume: bool = False) -> Splits:
     """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
-    problems = load_splits(config.data, command)
+    problems = load_splits(config.data, command, whole_rows=rows_are_used(config), resume=resume)
     if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
         raise UserError(
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "
@@ -334,7 +335,7 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
             with closing(Parser(config, reader)) as parser:
                 parser.check()
     for warning in dict.fromkeys(warnings):
-        print(f"megarl: warning: {warning}", file=sys.stderr)
+        warn(warning)
 
 
 def _check_first_verdict(pool: RewardPool, name: str, split: str, problem: Problem) -> None:
@@ -374,4 +375,4 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
     for name in sorted(compares):
         for split, members in problems.items():
             for warning in report_unmatchable(name, split, members):
-                print(f"megarl: warning: {warning}", file=sys.stderr)
+                warn(warning)

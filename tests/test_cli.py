@@ -159,7 +159,7 @@ MISTAKES = {
         lambda folder: (folder / "rows.jsonl").unlink(),
         [],
         "rows.jsonl does not exist",
-        "expected a .jsonl file, a hub data set, or arithmetic",
+        "CSV, TSV, Parquet or Arrow), a hub data set, or arithmetic",
     ),
     "no evaluation data": (None, ["data.eval=gone.jsonl"], "data.eval=gone.jsonl does not exist", "expected"),
     "fewer rows than a step": (

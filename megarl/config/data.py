@@ -17,10 +17,10 @@ class DataConfig(Section):
     """Problems and how they become prompts."""
 
     train: str | dict[str, float] = Field(
-        description="arithmetic (built in) | a .jsonl or .parquet file, or a folder or pattern (data/*.jsonl) of them"
-        " | a known set (gsm8k, math, numina) | another hub data set | several: {SOURCE: its share of every step}"
+        description="a JSONL, JSON, CSV, TSV, Parquet or Arrow file | a folder or pattern (data/*.jsonl) | a hub data"
+        " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | {SOURCE: its share of every step}"
     )
-    train_split: str = Field("train", description="split of a hub data set to train on")
+    train_split: str = Field("train", description="split of a hub data set or folder to train on")
     train_limit: int | None = Field(None, ge=1, description="use the first N problems of each source")
     eval: str | list[str] | dict[str, str] | None = Field(
         None,
@@ -28,7 +28,7 @@ class DataConfig(Section):
         " olympiadbench, gsm8k, aime24, aime25, amc23) | NAME=SOURCE: the set NAME, from this file or hub data set"
         " | several: a list of these, or {NAME: SOURCE}",
     )
-    eval_split: str = Field("test", description="split of a hub data set to evaluate on, unless it is a known one")
+    eval_split: str = Field("test", description="split of a hub data set or folder to evaluate on")
     eval_limit: int | None = Field(None, ge=1, description="use the first N problems of each set")
     validation: str | None = Field(
         None,
@@ -39,14 +39,14 @@ class DataConfig(Section):
     prompt_key: str = Field("question", description="column of the problem: a text, or messages with role and content")
     answer_key: str | None = Field(
         "answer",
-        description="column of the reference answer (sft: of the response); a.b is b in column a; null: none, if your "
+        description="column of the ground truth (sft: of the response); a.b is b in column a; null: none, if your "
         "own reward, format or an environment judges without one",
     )
     answer_pattern: str | None = Field(
         None, description="regular expression whose group 1 extracts the answer from its column"
     )
     columns: list[str] = Field(
-        [], description="further columns for your own reward function or environment; a.b as in answer_key"
+        [], description="columns that every training row must have; a reward or environment gets a.b as b"
     )
     prompt_template: str = Field("{problem}", description="text of the user message")
     system_prompt: str | None = Field(

@@ -167,8 +167,9 @@ def load_prompts(
     rows: list[np.ndarray] = []
     sources = Counter[str]()
     shortest = np.iinfo(np.int64).max
-    for start in range(0, len(problems), BLOCK):
-        block = problems[start : start + BLOCK]
+    small = (range(start, start + BLOCK) for start in range(0, len(problems), BLOCK))
+    for places in problems.blocks() if isinstance(problems, Problems) else small:
+        start, block = places.start, problems[places.start : places.stop]
         counts = np.array(count(prompt_texts(data, block, tokenizer), limit))
         if not counts.all():
             problem = block[int(counts.argmin())]

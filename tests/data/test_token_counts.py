@@ -84,3 +84,11 @@ def test_short_texts_of_byte_level_tokenizers_count_by_their_bytes(name):
 def test_texts_of_other_tokenizers_are_all_tokenised(name):
     tokenizer = UNKNOWN[name]()
     assert TokenCounter(tokenizer, True)(texts(), 400) == [len(ids) for ids in tokenizer(texts())["input_ids"]]
+
+
+def test_a_huge_text_is_over_the_limit_without_being_tokenised():
+    def tokenizer(texts, add_special_tokens):
+        assert texts == ["1+1="]
+        return {"input_ids": [[1, 2]]}
+
+    assert TokenCounter(tokenizer, False)(["1+1=", "12+34" * 100_000], 1024) == [2, 500_000]
