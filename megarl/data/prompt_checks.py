@@ -17,6 +17,7 @@ from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts, prompt_texts
 from megarl.data.templates import (
     CLOCK,
+    LOST_TOOLS,
     QUESTION,
     chat_of,
     check_opens_turn,
@@ -65,9 +66,13 @@ def check_prompts(
     if not same_text or prompts * repeats != encode_prompts(data, rows * repeats, tokenizer):
         what, fix = ("tokenizer", "dropout in tokenizer.json") if same_text else ("chat template", "random part")
         raise UserError(f"this model's {what} draws, so a resumed run would have other prompts; remove the {fix}")
+    without_tools: list[str] = []
     changes: dict[str, bool] = {}  # the tokenizer's change to a row -> whether it remains under NFKC
     for row, text, ids in zip(rows, texts, prompts, strict=True):
         _check_row(data, row, text, ids, tokenizer, vocabulary)
+        chat = chat_of(data, row.text, row.turns)
+        if data.chat_template and not check_written(data, tokenizer, chat, row.id, row.tools):
+            without_tools.append(f"{row.id}: {LOST_TOOLS}")
         if change := _change(data, row, text, _read(tokenizer, ids), "NFC"):
             changes[change] = bool(_change(data, row, text, _read(tokenizer, ids), "NFKC"))
     told = [f"{next(iter(changes))} ({len(changes)} of {len(rows)} rows looked at)"] if changes else []
@@ -83,7 +88,7 @@ def check_prompts(
         same = first.setdefault(tuple(ids), row)
         if _asked(same) != _asked(row):
             raise UserError(f"{same.id} and {row.id} are different problems, but become the same prompt")
-    return told + _warnings(data, problems, texts[0], prompts[0], tokenizer)
+    return told + without_tools[:1] + _warnings(data, problems, texts[0], prompts[0], tokenizer)
 
 
 def check_responses(rows: Sequence[Problem], tokenizer: Any) -> None:
@@ -159,8 +164,6 @@ def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokeni
             lost = _difference(contents[i], left)
             raise UserError(f"{row.id}: this model's chat template changes or drops {of}: {lost}; {instead}")
         left = left.replace(contents[i], GONE, 1)
-    if data.chat_template:
-        check_written(data, tokenizer, turns, row.id, row.tools)
     if not ids:
         raise UserError(f"{row.id} has no tokens; this model's tokenizer drops all of its text")
     if max(ids) >= vocabulary:

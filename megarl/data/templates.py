@@ -23,6 +23,7 @@ ANSWER = "4megarl2"  # placeholder for an assistant's answer
 REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
+LOST_TOOLS = "this model's chat template drops `tools`; describe them in a message, or use a template that has tools"
 
 # Probes: what a template makes of them shows how it writes real messages.
 QUESTION: Turn = {"role": "user", "content": "1"}
@@ -182,8 +183,8 @@ def shape_of(chat: Sequence[Turn], tools: Tools = ()) -> tuple[Any, ...]:
     return bool(tools), *parts
 
 
-def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str, tools: Tools = ()) -> None:
-    """Raise Unwritable if the template drops a message or a tool call, and UserError if it drops the tools.
+def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str, tools: Tools = ()) -> bool:
+    """Raise Unwritable if the template drops a message or a tool call. Return whether it writes the tools, if any.
 
     If the chat ends with an assistant message, only that one is checked. Reasoning and the text beside a tool call may
     be dropped: templates do that by design.
@@ -192,11 +193,6 @@ def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where:
     marked, marks = _marked(chat)
     render(data, tokenizer, chat, where, is_prompt, tools)  # so that an error is about the real messages
     text = render(data, tokenizer, marked, where, is_prompt, [TOOL] if tools else ())
-    if tools and TOOL_NAME not in text:
-        raise UserError(
-            f"{where}: this model's chat template drops `tools`; describe them in the system message instead, or use a "
-            "template that supports tools"
-        )
     for mark, (i, what) in marks.items():
         if mark not in text and (is_prompt or i == len(chat) - 1):
             is_odd = not what and chat[i]["role"] not in ("user", "assistant")
@@ -204,6 +200,7 @@ def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where:
             raise Unwritable(
                 f"{where}: this model's chat template drops {what}message {i + 1} (role {chat[i]['role']}); {fix}"
             )
+    return not tools or TOOL_NAME in text
 
 
 def _marked(chat: Sequence[Turn]) -> tuple[list[Turn], dict[str, tuple[int, str]]]:

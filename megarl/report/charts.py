@@ -84,6 +84,7 @@ SECTIONS = {
             "share",
         ),
         Chart("Loss", "The recipe's objective; not a measure of quality.", {"optim/loss": "loss"}),
+        Chart("Validation loss", "Negative log-likelihood per held-out target token.", {"validation/loss": "loss"}),
         Chart("Gradient norm", "Before clipping.", {"optim/grad_norm": "norm"}),
         Chart("Learning rate", "Of the policy.", {"optim/lr": "rate"}),
         Chart(

@@ -11,7 +11,7 @@ import numpy as np
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
-from megarl.data.templates import Tools, Unwritable, chat_of, check_written, messages_behind, render
+from megarl.data.templates import LOST_TOOLS, Tools, Unwritable, chat_of, check_written, messages_behind, render
 from megarl.environments.messages import Failed, Over, Turn
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
@@ -53,7 +53,8 @@ class Dialogue:
             raise Unwritable(
                 "before the policy's first turn, a message can't follow text without a role; give both a role"
             )
-        check_written(data, tokenizer, conversation, where, tools)
+        if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
+            raise UserError(f"environment.name={self._config.environment.name}: {LOST_TOOLS}")
         token_ids = self._encoded(render(data, tokenizer, conversation, where, tools=tools))
         if not 0 < len(token_ids) <= data.max_prompt_tokens:
             raise Unwritable(

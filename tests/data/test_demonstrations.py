@@ -173,7 +173,6 @@ def test_every_assistant_turn_is_trained_on_once_as_it_is_rendered_when_it_is_th
     [
         ("qwen3", [{"role": "developer", "content": "a"}, ASKED, said("13")], None, "message 1 (role developer)"),
         ("gpt_oss", [ASKED, said("", tool_calls=[CALL, CALL])], TOOLS, "tool call 2 of message 2 (role assistant)"),
-        ("gemma3", [ASKED, said("13")], TOOLS, "drops `tools`"),
         ("gemma3", [ASKED, said("Well.", tool_calls=[CALL])], None, "drops tool call 1 of message 2"),
         ("gemma3", [ASKED, said("Well."), RESULT, said("13")], None, "fails on message 3 (role tool): Roles must"),
         ("r1_distill", [ASKED, said("Well."), RESULT, said("13")], None, "message 3 (role tool)"),
@@ -184,6 +183,11 @@ def test_what_the_template_drops_is_refused_with_row_and_role(read, family, chat
         read(tokenizer_for(TEMPLATES[family]), chat, tools=tools)
     message = str(refused.value)
     assert "rows.jsonl:1: " in message and words in message and "chat_template=false" not in message
+
+
+def test_tools_that_the_template_drops_are_reported_by_row(read):
+    read(tokenizer_for(TEMPLATES["gemma3"]), [ASKED, said("13")], tools=TOOLS)
+    assert len(read.told) == 1 and read.told[0].startswith("rows.jsonl:1: this model's chat template drops `tools`")
 
 
 def test_one_odd_row_among_many_is_found_before_the_run():
