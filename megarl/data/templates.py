@@ -251,7 +251,7 @@ def role_tokens(data: DataConfig, tokenizer: Any) -> dict[str, int]:
 
     That is so for templates without an end-of-turn token, such as GLM's. For all others the result is empty.
     """
-    found = {}
+    found: dict[str, int] = {}
     if not frame(data, tokenizer).closing:
         for role in ("user", "tool"):
             with suppress(Unwritable):

@@ -220,7 +220,7 @@ def _compared(messages: Sequence[Turn]) -> list[Turn]:
 
 
 def _call(function: Json) -> str:
-    arguments = function.get("arguments") or {}
+    arguments: Any = function.get("arguments") or {}
     with suppress(ValueError, TypeError, RecursionError):
         arguments = json.loads(arguments)
     return f"{function['name']}({json.dumps(arguments, sort_keys=True)})"

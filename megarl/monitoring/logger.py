@@ -35,6 +35,7 @@ SHOWN = {
     "response/length": "length {:.0f}",
     "policy/entropy": "entropy {:.3f}",
     "optim/loss": "loss {:.4f}",
+    "validation/loss": "validation {:.4f}",
     "optim/grad_norm": "grad {:.2f}",
     "mismatch/mean": "mismatch {:.0e}",
     "time/step": "{:.1f} s",

@@ -47,7 +47,9 @@ class Rows:
             schedule=ScheduleConfig(prompts_per_step=1),
         )
         self.data, problems = config.data, load_problems(config.data, "train")
-        self.told = [] if legacy else check_prompts(config.data, problems, tokenizer, 1000, with_responses=True)
+        self.told = (
+            [] if legacy else check_prompts(config.data, problems, tokenizer, len(tokenizer), with_responses=True)
+        )
         self.demonstrations = Demonstrations(config, tokenizer, problems, legacy=legacy)
         self.sequences, self.warnings = self.demonstrations.at_step(0), self.demonstrations.warnings
         return [[tokenizer.decode(part) for part in parts] for parts in self.sequences]
