@@ -8,22 +8,20 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import numpy as np
-
 from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.config.sections import RolloutConfig
 from megarl.data.loading import Splits, load_splits, rows_are_used
-from megarl.data.problems import Problem
 from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.plugins.loader import gives_scores, terms
-from megarl.rewards.pool import RewardPool
+from megarl.rewards import needs_rows
+from megarl.rewards.trial import check_tests, try_reward
 from megarl.run.launcher import rank_count
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
 from megarl.runtime.terminal import warn
 from megarl.runtime.versions import package_versions
-from megarl.types import Prompt, UserError
+from megarl.types import UserError
 
 
 def check_run(config: Config, command: str, resume: bool) -> Splits:
@@ -338,15 +336,6 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
         warn(warning)
 
 
-def _check_first_verdict(pool: RewardPool, name: str, split: str, problem: Problem) -> None:
-    """Raise UserError if the user's function can't judge the first problem's own answer, or 1 where it has none."""
-    prompt = Prompt("", problem.text, np.zeros(0), problem.answer, problem.source, problem.turns, problem.columns)
-    (verdict,) = pool.grade([(problem.answer or "1", pool.reference(prompt), False)])
-    if verdict.status.failed:
-        response = "its own answer" if problem.answer else "the response 1"
-        raise UserError(f"reward.name={name} fails on {problem.id} (data.{split}) and {response}: {verdict.reason}")
-
-
 def check_reward(config: Config, command: str, problems: Splits) -> None:
     """Check that a worker can import the user's function, as in the run, and that the reward can use the references."""
     from megarl.rewards.countdown import parse_reference
@@ -360,11 +349,15 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
         raise UserError(
             f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their column"
         )
-    if gives_scores(config.reward.name):
-        with reward_pool(config.reward) as pool:
+    if "code" in terms(config.reward.name):
+        for split, members in problems.items():
+            check_tests(f"data.{split}", (problem.as_prompt() for problem in members), config.reward.code.tests_key)
+    if gives_scores(config.reward.name) or needs_rows(config.reward.name):
+        size = config.schedule.samples_per_prompt if ":" in config.reward.name else 1
+        with reward_pool(config.reward, say=lambda text: print(f"megarl: {text}", file=sys.stderr)) as pool:
             pool.check()
             for split, members in problems.items():
-                _check_first_verdict(pool, config.reward.name, split, members[0])
+                try_reward(pool, config.reward.name, f"data.{split}", members[0].as_prompt(), size, config.run.steps)
     if "countdown" in terms(config.reward.name):
         for split, members in problems.items():
             for problem in members:

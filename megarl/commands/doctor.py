@@ -19,7 +19,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable
 from contextlib import redirect_stderr
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -152,6 +152,17 @@ def network() -> Finding:
     return Finding(f"{host} resolves, ports are free")
 
 
+def code_sandbox() -> Finding:
+    """Try the sandbox. Only reward.name=code needs one, and the check of a config fails for it."""
+    from megarl.plugins.loader import Unusable
+    from megarl.rewards.code.sandbox import Sandbox
+
+    try:
+        return Finding(f"bubblewrap works, with {Sandbox().python}")
+    except Unusable as reason:
+        return replace(_refused(reason), verdict="warning")
+
+
 MACHINE: dict[str, Callable[[], Finding]] = {
     "versions": versions,
     "torch": torch_build,
@@ -159,6 +170,7 @@ MACHINE: dict[str, Callable[[], Finding]] = {
     "/dev/shm": shared_memory,
     "open files": open_files,
     "network": network,
+    "code sandbox": code_sandbox,
 }
 
 

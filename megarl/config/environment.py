@@ -29,6 +29,9 @@ class EnvironmentConfig(Section):
     reasoning_parser: str | None = Field(
         None, description="vLLM's --reasoning-parser, which moves reasoning out of a message's content; null: none"
     )
+    workers: int | None = Field(None, ge=1, description="processes per node; null: one per four cores, at most 16")
+    all_nodes: bool = Field(True, description="play episodes on every node that has engines; false: on rank 0's only")
+    concurrency: int | None = Field(None, ge=1, description="episodes in progress at a time; null: no limit")
 
     @field_validator("name")
     @classmethod

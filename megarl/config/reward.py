@@ -3,41 +3,99 @@
 from __future__ import annotations
 
 import re
+from typing import Literal
+from urllib.parse import urlsplit
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Section
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
+from megarl.rewards import REWARDS as REGISTRY
 from megarl.types import UserError
 
-REWARDS = ("math", "math_verify", "countdown", "format")
+REWARDS = tuple(REGISTRY)
+
+
+class JudgeConfig(Section):
+    """An LLM judge or a reward model behind an OpenAI-compatible URL."""
+
+    url: str = Field(description="base URL, such as http://judge:8000/v1")
+    model: str = Field(min_length=1, description="model name on that server")
+    api: Literal["chat", "classify"] = Field(
+        "chat", description="chat: an LLM writes a score; classify: a reward model behind vLLM's /classify"
+    )
+    api_key_variable: str = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
+    prompt: str | None = Field(
+        None, description="with {response}, {problem}, {answer} and any {column}; null: is the final answer right?"
+    )
+    pattern: str | None = Field(
+        None, description="regular expression whose group is the score, or yes or no; null: 'Score: N' at the end"
+    )
+    max_score: float = Field(1.0, gt=0, description="the judge's best score; scores are divided by it")
+    request: dict[str, JsonValue] = Field({}, description="further fields of each request, such as temperature")
+    concurrency: int = Field(64, ge=1, le=1000, description="requests in flight")
+    timeout_seconds: float = Field(120.0, gt=0, description="timeout of one request")
+    retries: int = Field(3, ge=0, description="retries after 429, 5xx, a timeout or a reply without a score")
+
+    @model_validator(mode="after")
+    def _is_usable(self) -> JudgeConfig:
+        url = urlsplit(self.url)  # these messages repeat no value: it may be a key
+        if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
+            raise UserError(
+                "reward.judge.url must be like http://judge:8000/v1, without credentials or a query; the key belongs "
+                "in the environment (reward.judge.api_key_variable)"
+            )
+        if not re.fullmatch(r"[A-Z_][A-Z0-9_]*", self.api_key_variable):
+            raise UserError("reward.judge.api_key_variable is the name of a variable, such as JUDGE_KEY, not the key")
+        if self.prompt is not None and "{response}" not in self.prompt:
+            raise UserError("reward.judge.prompt lacks {response}; add it")
+        if self.api == "classify" and (self.prompt or self.pattern or self.max_score != 1):
+            raise UserError("reward.judge.prompt, pattern and max_score are for reward.judge.api=chat; remove them")
+        try:
+            if self.pattern is not None and not re.compile(self.pattern).groups:
+                raise re.error("it has no group")
+        except re.error as error:
+            raise UserError(f"reward.judge.pattern={self.pattern!r}: {error}; write it like 'Rating: (\\d+)'") from None
+        return self
+
+
+class CodeConfig(Section):
+    """The tests of the code reward, and the limits of one run of a program."""
+
+    tests_key: str | None = Field(None, description="column with the tests; null: `tests`, else the ground truth")
+    seconds: float = Field(5.0, gt=0, description="CPU time; wall time is limited to three times that")
+    memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
+    processes: int = Field(16, ge=1, le=1024, description="processes and threads")
+    output_mib: int = Field(16, ge=1, description="output, and files in /tmp")
+    python: str | None = Field(
+        None, description="interpreter; null: megarl's if the sandbox's user can run it, else the system's"
+    )
 
 
 class RewardConfig(Section):
-    """The verifier."""
+    """How responses are scored."""
 
     name: str = Field(
-        "math",
-        description="math | math_verify (the plain library) | countdown | format | module:function of yours | "
-        "a weighted sum: math + 0.2 * format",
+        "math", description=f"{' | '.join(REWARDS)} | your module:function | a weighted sum: math + 0.2 * format"
     )
     correct_at: float = Field(
-        1.0,
-        description="score from which a response counts as correct, in filters and pass rates; for a sum, or your own "
-        "function or environment",
+        1.0, description="score from which a response counts as correct in filters and pass rates"
     )
-    grade_truncated: bool = Field(
-        False, description="let your function judge truncated and empty responses too; false: they are worth 0"
-    )
-    lenient: bool = Field(
-        False, description="math: without a box, take the last expression, as the paper's grader does"
-    )
+    grade_truncated: bool = Field(False, description="score truncated and empty responses too; false: they get 0")
+    lenient: bool = Field(False, description="math: without a box, take the last expression")
     workers: int | None = Field(
-        None, ge=1, description="processes that check answers with computer algebra; null: one for every four cores"
+        None, ge=1, description="worker processes per node and reward; null: one per four cores, at most 16"
     )
-    cpu_seconds: float = Field(2.0, gt=0, description="limit of CPU time for one answer")
-    memory_mib: int = Field(2048, ge=512, description="limit of a worker's address space")
-    recycle_after: int = Field(2000, ge=1, description="answers that a worker checks before a fresh one replaces it")
+    all_nodes: bool = Field(True, description="run workers on every node that has engines; false: on rank 0's only")
+    concurrency: int = Field(256, ge=1, description="calls of one function in flight, in all workers together")
+    cpu_seconds: float = Field(2.0, gt=0, description="CPU time limit per response")
+    timeout_seconds: float | None = Field(
+        None, gt=0, description="wall time limit per response; null: 30 x cpu_seconds"
+    )
+    memory_mib: int = Field(2048, ge=512, description="address space limit of a worker")
+    recycle_after: int = Field(2000, ge=1, description="calls after which a worker is replaced")
+    judge: JudgeConfig | None = Field(None, description="for reward.name=judge: url, model, prompt, limits")
+    code: CodeConfig = Field(CodeConfig(), description="for reward.name=code: tests_key and sandbox limits")
 
     @field_validator("name")
     @classmethod
@@ -48,9 +106,14 @@ class RewardConfig(Section):
         return name
 
     @model_validator(mode="after")
-    def _lenience_is_for_math(self) -> RewardConfig:
+    def _settings_fit_the_reward(self) -> RewardConfig:
         if self.lenient and "math" not in terms(self.name):
             raise UserError(f"reward.lenient=true is for reward.name=math, not for {self.name}; use false")
         if self.grade_truncated and not gives_scores(self.name):
             raise UserError(f"reward.grade_truncated is for a function of yours, not for {self.name}; remove it")
+        if "judge" in terms(self.name) and self.judge is None:
+            raise UserError(f"reward.name={self.name} needs a server; set reward.judge.url and reward.judge.model")
+        for name, is_set in (("judge", self.judge is not None), ("code", self.code != CodeConfig())):
+            if is_set and name not in terms(self.name):
+                raise UserError(f"reward.{name} is set, but reward.name={self.name} doesn't use it; remove it")
         return self

@@ -1,6 +1,6 @@
 """Messages between the trainer and a process that plays episodes, which the trainer numbers.
 
-The process first sends Ready, or Refused and nothing else. It gets a Said for each Generate, and answers Ping by Pong.
+The process gets a Said for each Generate, and answers Ping by Pong.
 """
 
 from __future__ import annotations
@@ -11,16 +11,6 @@ from typing import Any, Literal
 
 Turn = dict[str, Any]  # a message of a conversation: role, content
 Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too
-
-
-@dataclass(frozen=True)
-class Ready:
-    """The environment is loaded."""
-
-
-@dataclass(frozen=True)
-class Refused:
-    reason: str
 
 
 @dataclass(frozen=True)

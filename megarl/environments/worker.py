@@ -1,16 +1,10 @@
-"""Play episodes, all at once: `python -m megarl.environments.worker NAME FILES FD`, with messages over the socket FD.
-
-The process knows nothing of tokens and imports no torch. It ends with its parent.
-"""
+"""A process that plays episodes, all at once, for megarl.rollout.episodes. It knows nothing of tokens."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import os
-import signal
-import socket
-import sys
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -18,13 +12,11 @@ from functools import partial
 from typing import Any
 
 from megarl.environments.episode import Episode
-from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Ready, Refused, Said
+from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
-from megarl.plugins.snapshot import import_as_they_were
+from megarl.plugins.process import MAX_ERROR, join_parent
 from megarl.runtime.ipc import Stream
-from megarl.runtime.rank import end_with_parent
 
-MAX_ERROR = 300  # characters
 THREADS = 4096  # most threads of asyncio.to_thread, for episodes whose code awaits nothing
 
 
@@ -40,15 +32,14 @@ def load(name: str) -> Callable[[Episode], Any]:
     return function
 
 
-async def serve(name: str, descriptor: int) -> None:
-    """Play episodes until the trainer is gone."""
+async def _loaded(name: str) -> tuple[Callable[[Episode], Any], None]:
+    """Import the environment in the running loop, which a client at the top of its module may need."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
-    stream = await Stream.open(socket.socket(fileno=descriptor))
-    try:
-        play = load(name)
-        stream.send(Ready())
-    except Unusable as reason:
-        stream.send(Refused(str(reason)[:MAX_ERROR]))
+    return load(name), None
+
+
+async def serve(stream: Stream, play: Callable[[Episode], Any]) -> None:
+    """Play episodes until the trainer is gone."""
     playing: dict[int, tuple[Episode, asyncio.Task[None]]] = {}
     while True:
         try:
@@ -84,8 +75,6 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
 
 
 if __name__ == "__main__":
-    end_with_parent()
-    import_as_they_were(sys.argv[2])
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides when to stop
-    asyncio.run(serve(sys.argv[1], int(sys.argv[3])))
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(serve(*join_parent(loop, lambda name: loop.run_until_complete(_loaded(name)))))
     os._exit(0)  # don't wait for threads that the environment has left

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 
 import numpy as np
 import torch
@@ -42,11 +42,17 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         f"reward/part/{name.replace(':', '.')}": float(np.mean([s.parts[name] for s in samples if name in s.parts]))
         for name in sorted(parts)
     }
+    logged = defaultdict[str, list[float]](list)
+    for sample in samples:
+        for name, value in sample.extra.items():
+            if isinstance(value, (int, float)):
+                logged[f"reward/extra/{name}"].append(value)
     return {
         "reward/mean": float(np.mean([sample.reward for sample in samples if sample.status.is_verdict] or [0.0])),
         "reward/pass_rate": float(np.mean(right)),  # over prompts, however many samples adaptive rounds drew for each
         **of_sources,
         **of_parts,
+        **{name: float(np.mean(logged[name])) for name in sorted(logged)},
         "groups/all_correct": float(np.mean(right == 1)),
         "groups/all_wrong": float(np.mean(right == 0)),
         "groups/mixed": float(np.mean((right > 0) & (right < 1))),

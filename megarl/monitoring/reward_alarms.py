@@ -33,7 +33,7 @@ def nothing_to_reward(
     if set(asked) == {RewardStatus.ABSTAINED}:
         return (
             f"reward alarm: your function returned None for all of the first {len(asked)} responses, so nothing can "
-            "be learned from them; return a number, or give it the columns that it needs (data.columns)"
+            "be learned from them; check that the rows have the columns that it reads"
         )
     best = max((verdict.score or 0.0 for verdict in verdicts), default=0.0)
     if 0 < best < correct_at:  # scores of the user's function or environment
@@ -83,6 +83,6 @@ class Alarm:
         example = failed[0]
         of = f" on {example.extracted[:EXAMPLE_CHARACTERS]!r}" if example.extracted else ""
         return (
-            f"reward alarm: {counts} of {statuses.total()} verdicts, which leave the loss; "
+            f"reward alarm: {counts} of {statuses.total()} verdicts, which are masked out of the loss; "
             f"e.g. {example.status}{of}: {example.reason}"
         )

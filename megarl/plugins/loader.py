@@ -36,8 +36,8 @@ def terms(reward: str) -> dict[str, float]:
 
 
 def gives_scores(reward: str) -> bool:
-    """Return whether a reward may have values other than 0 and 1, as a user's function or a sum does."""
-    return ":" in reward or "*" in reward or "+" in reward
+    """Return whether a reward may have values other than 0 and 1, as a user's function, a judge or a sum does."""
+    return ":" in reward or "*" in reward or "+" in reward or reward.strip() == "judge"
 
 
 class Unusable(ValueError):

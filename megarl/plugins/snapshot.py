@@ -7,35 +7,23 @@ from __future__ import annotations
 
 import ast
 import os
-import pickle
 import sys
-import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from megarl.runtime.memfd import memfd_create
-
 
 class Snapshot:
-    """The files of these functions, each called `module:function`, as they are now.
-
-    Other processes read them at `path` for as long as this object lives. They are kept in memory, where nothing that
-    cleans up temporary files finds them.
-    """
+    """The working folder, and the files of these functions, each called `module:function`, as they are now."""
 
     def __init__(self, functions: Iterable[str]) -> None:
-        descriptor = memfd_create("megarl-user-files")
-        weakref.finalize(self, os.close, descriptor)
-        self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
-        found = {str(file): file.read_bytes() for function in functions for file in files_of(function)}
-        Path(self.path).write_bytes(pickle.dumps(found))
+        self.folder = os.getcwd()
+        self.contents = {str(file): file.read_bytes() for function in functions for file in files_of(function)}
 
 
-def import_as_they_were(snapshot: str) -> None:
-    """Have this process import the files of the `Snapshot` at this path as they were then."""
-    contents: dict[str, bytes] = pickle.loads(Path(snapshot).read_bytes())
+def import_as_they_were(contents: Mapping[str, bytes]) -> None:
+    """Have this process import the files of a `Snapshot` as they were then."""
     read, describe = SourceFileLoader.get_data, SourceFileLoader.path_stats
 
     def get_data(loader: SourceFileLoader, path: str) -> bytes:

@@ -1,26 +1,24 @@
-"""Verifiable rewards: each row of REWARDS is a set of functions of text. megarl.rewards.pool runs them in processes.
-
-config/sections.py repeats the names of the rows, since it imports no grader.
-"""
+"""The registry of rewards: REWARDS is the only list of them. megarl.rewards.pool runs them in worker processes."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from megarl.plugins.loader import terms
-from megarl.rewards import countdown, extraction, math, user
+from megarl.rewards import code, countdown, extraction, judge, math, user
 from megarl.rewards.format import EXAMPLE, has_layout
 from megarl.rewards.math import guards, plain
 from megarl.rewards.math.restated import restates
+from megarl.rewards.scoring import Limits, Scorer, Settings, prompt_of
 from megarl.types import Prompt, UserError
 
 
 @dataclass(frozen=True)
 class Reward:
-    """How one kind of answer is found and checked. Only `slow_verdict` may be slow; it runs in a killable process."""
+    """How responses are graded: by comparing an extracted answer with a reference, or by a `scorer`, which sees whole
+    responses and their row. Only `slow_verdict` and the scorer may be slow; they run in a killable process."""
 
     extract_answer: Callable[[str], str | None]  # response -> answer
     fast_verdict: Callable[[str, str], bool | None]  # answer, reference -> verdict; None: undecided
@@ -34,12 +32,19 @@ class Reward:
     reference: Callable[[Prompt], str] = lambda prompt: prompt.answer  # problem -> the `reference` that the checks get
     accepts: tuple[tuple[str, str], ...] = ()  # (response, reference) examples; a run must be able to read one
     weights: dict[str, float] = field(default_factory=dict)  # of a sum's parts
+    scorer: Callable[[Settings], Scorer] | None = None  # called by each worker once; may raise Unusable
+    limits: Callable[[Limits, Settings], Limits] = lambda limits, _: limits  # those of the config -> its workers'
 
     def total(self, scores: dict[str, float]) -> float:
         """Return the sum of its parts' scores, weighted."""
         return round(sum(self.weights[name] * score for name, score in scores.items()), 9)  # 0.7 + 0.2 + 0.1 is 1
 
 
+def _undecided(*_: str) -> None:
+    return None
+
+
+_SCORED = Reward(str, _undecided, _undecided, _undecided, whole_response=True, reference=user.told)
 REWARDS = {
     "math": Reward(
         extraction.boxed_answer,
@@ -77,25 +82,30 @@ REWARDS = {
         whole_response=True,
         accepts=((EXAMPLE, ""),),
     ),
+    "judge": replace(_SCORED, scorer=judge.scorer, limits=judge.limits),
+    "code": replace(_SCORED, scorer=code.scorer, limits=code.limits),
 }
 
 
 def reward_named(name: str, lenient: bool = False) -> Reward:
     """Return the reward of this name: a row of REWARDS, the user's `module:function`, or a weighted sum of these.
 
-    Only `prepare` imports the user's function. Raises UserError for an unknown name.
+    Only `prepare` and `scorer` import the user's function. Raises UserError for an unknown name.
     """
     if len(terms(name)) > 1 or "*" in name:
-        return _sum_of(terms(name), lenient)
+        parts = parts_of(name, lenient)
+        return replace(
+            _SCORED,
+            slow_verdict=partial(_scores, parts),
+            prepare=lambda: [part.prepare() for part in parts.values()],
+            weights=terms(name),
+        )
     if ":" in name:
-        return Reward(
-            str,
-            lambda *_: None,
-            user.guard,
-            partial(user.score, name),
+        return replace(
+            _SCORED,
+            slow_verdict=partial(user.score, name),
             prepare=partial(user.load, name),
-            whole_response=True,
-            reference=user.told,
+            scorer=lambda _: user.scorer(name),
         )
     if name not in REWARDS:
         raise UserError(
@@ -105,55 +115,25 @@ def reward_named(name: str, lenient: bool = False) -> Reward:
     return replace(reward, extract_answer=extraction.lenient_answer) if lenient else reward
 
 
-def _sum_of(weights: dict[str, float], lenient: bool) -> Reward:
-    """Return a weighted sum of rewards, graded in a worker. Each judges the response by itself; no answer scores 0.
-
-    A user's function that returns None leaves the response to the others, as with TRL.
-    """
-    parts = {name: reward_named(name, lenient and name == "math") for name in weights}
-
-    def prepare() -> None:
-        for part in parts.values():
-            part.prepare()
-
-    def scores(response: str, reference: str) -> dict[str, float] | None:
-        found, problem = dict[str, float](), json.loads(reference)
-        asked = problem["prompt"]
-        text = asked if isinstance(asked, str) else "\n".join(str(turn["content"]) for turn in asked)
-        for name, part in parts.items():
-            score = _score(part, response, reference if ":" in name else problem["answer"])
-            if score is None:
-                continue
-            if score and part.restates(part.extract_answer(response) or "", text, problem["answer"]):
-                score = 0.0
-            found[name] = float(score)
-        return found or None
-
-    def outweighs(response: str, reference: str) -> bool:
-        answer = json.loads(reference)["answer"]
-        return any(part.outweighs(part.extract_answer(response) or "", answer) for part in parts.values())
-
-    return Reward(
-        str,
-        lambda *_: None,
-        user.guard,
-        scores,
-        prepare,
-        outweighs,
-        whole_response=True,
-        reference=user.told,
-        weights=weights,
-    )
+def parts_of(name: str, lenient: bool = False) -> dict[str, Reward]:
+    """Return the rewards of a sum by name, or the only one."""
+    names = terms(name)
+    return {part: reward_named(part, lenient and (part == "math" or len(names) == 1)) for part in names}
 
 
-def _score(reward: Reward, response: str, reference: str) -> float | None:
-    answer = reward.extract_answer(response) or ""
-    if not answer and not reward.whole_response:
-        return 0.0
-    if (fast := reward.fast_verdict(answer, reference)) is not None:
-        return float(fast)
-    if reward.guard(answer) or reward.guard(reference):
-        return 0.0
-    score = reward.slow_verdict(answer, reference)
-    assert not isinstance(score, dict), "a sum is no part of another"
-    return score
+def needs_rows(name: str) -> bool:
+    """Return whether any part of this reward reads more of a row than its answer."""
+    return any(part.scorer for part in parts_of(name).values())
+
+
+def _scores(parts: dict[str, Reward], response: str, reference: str) -> dict[str, float] | None:
+    """Score one response by each part of a sum, in the caller's process. A pool gives each part its own workers."""
+    prompt, found = prompt_of(reference), {}
+    for name, part in parts.items():
+        answer, truth = part.extract_answer(response) or "", part.reference(prompt)
+        checked: object = part.fast_verdict(answer, truth) if answer or part.whole_response else False
+        if checked is None:
+            checked = not (part.guard(answer) or part.guard(truth)) and part.slow_verdict(answer, truth)
+        if isinstance(checked, (int, float)):
+            found[name] = 0.0 if checked and part.restates(answer, prompt.text, prompt.answer) else float(checked)
+    return found or None

@@ -1,33 +1,37 @@
-"""Grade responses; checks that need a computer algebra system run in processes that can be killed.
+"""Grade responses as they arrive, with one reward or a weighted sum.
 
-The caller's process does extraction, exact comparison and guards. All other answers go to workers, each distinct answer
-once. A worker has a memory cap and a budget of CPU time per answer, not of wall time: a verdict must not depend on how
-busy the machine is.
+This process does extraction, exact comparison and guards. Everything else goes to workers that can be killed, each
+distinct answer once. A worker has a memory cap and a budget of CPU time: a verdict must not depend on how busy the
+machine is.
 """
 
 from __future__ import annotations
 
-import select
+import asyncio
 import threading
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
 
-from megarl.plugins.loader import terms
+from megarl.plugins.process import Node
 from megarl.plugins.snapshot import Snapshot
-from megarl.rewards import reward_named
-from megarl.rewards.process import Question, WorkerLost, WorkerProcess
+from megarl.rewards import Reward, parts_of, reward_named
+from megarl.rewards.messages import Load
+from megarl.rewards.process import NoVerdict, Workers
+from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
+from megarl.runtime.background import Background
 from megarl.types import Prompt, RewardStatus, UserError
 
-POLL_SECONDS = 0.02
-STARTS = 3  # failed starts in a row after which the installation is at fault
-ATTEMPTS = 2  # at a question whose workers die or get stuck
 CACHED_VERDICTS = 1 << 14
 MAX_REFERENCE_CHARACTERS = 4096
 CORES_PER_WORKER = 4  # the other cores are for engines, ranks and the thread that asks the workers
 MOST_WORKERS = 16
 MAX_CACHED_CHARACTERS = 1024  # longest answer or reference whose verdict is cached
 
+T = TypeVar("T")
+Question = tuple[str, str]  # extracted answer, reference answer
 Progress = Callable[[int], object]  # called with the number of responses in the batch that have a verdict
 
 
@@ -40,6 +44,7 @@ class Verdict:
     reason: str
     score: float | None = None  # None where no answer was compared
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a sum
+    extra: dict[str, Any] = field(default_factory=dict)  # what a user's function has logged
 
 
 def worker_count(cores: int) -> int:
@@ -47,17 +52,31 @@ def worker_count(cores: int) -> int:
     return min(max(cores // CORES_PER_WORKER, 1), MOST_WORKERS)
 
 
-def _ignore(question: Question, verdict: Verdict) -> None:
-    pass
+class Group:
+    """The responses to one prompt. A batched reward waits until each was given to `submit` or `skip`."""
+
+    def __init__(self, prompt: Prompt, size: int, state: TrainerState | None = None) -> None:
+        self.prompt, self.state = prompt, state or TrainerState()
+        self.completions: dict[int, Completion] = {}
+        self.complete = asyncio.Event()
+        self.calls: dict[str, asyncio.Task[dict[int, Score]]] = {}  # of each batched reward
+        self._missing = size
+
+    def add(self, index: int, completion: Completion | None) -> None:
+        if completion is not None:
+            self.completions[index] = completion
+        self._missing -= 1
+        if not self._missing:
+            self.complete.set()
 
 
 class RewardPool:
-    """Grade responses with one reward. Use as a context manager, or call `close`. Concurrent calls take turns.
+    """Grade responses with one reward. Use as a context manager, or call `close`. Any thread may call it.
 
-    cpu_seconds: CPU time for one answer; more is TIMEOUT. wall_seconds: limit for a worker that makes no progress
-    without using CPU (default 30 times the CPU budget). memory_bytes: address space of a worker. recycle_after:
-    answers a worker checks before a fresh one replaces it. The others are as in the config's section `reward`.
-    `checked` counts the answers that workers were given.
+    cpu_seconds: CPU time for one response; more is TIMEOUT. wall_seconds: limit for a call that waits (default 30 times
+    the CPU budget). memory_bytes: address space of a worker. recycle_after: calls after which a worker is replaced.
+    settings: the config's section `reward`, for the judge and the code reward. nodes: other nodes for workers. The
+    others are as in that section. `checked` counts the calls that workers were given.
     """
 
     def __init__(
@@ -71,18 +90,27 @@ class RewardPool:
         lenient: bool = False,
         correct_at: float = 1.0,
         grade_truncated: bool = False,
+        *,
+        concurrency: int = 256,
+        settings: Settings | None = None,
+        nodes: Sequence[Node] = (),
+        say: Callable[[str], object] = print,
     ) -> None:
-        if min(workers, recycle_after) < 1 or cpu_seconds <= 0:
-            raise UserError("reward: workers, recycle_after and cpu_seconds must be positive")
-        self.workers, self.recycle_after = workers, recycle_after
+        if min(workers, recycle_after, concurrency) < 1 or cpu_seconds <= 0:
+            raise UserError("reward: workers, recycle_after, concurrency and cpu_seconds must be positive")
+        self.workers, self.recycle_after, self.concurrency = workers, recycle_after, concurrency
         self.cpu_seconds, self.wall_seconds = cpu_seconds, wall_seconds or 30 * cpu_seconds
+        self.correct_at, self.grade_truncated = correct_at, grade_truncated
         self.checked = 0
-        self._reward, self.correct_at, self.grade_truncated = reward_named(reward, lenient), correct_at, grade_truncated
-        self._files = Snapshot(terms(reward))
-        self._worker_arguments = [reward, "lenient" if lenient else "strict", str(cpu_seconds), str(memory_bytes)]
-        self._worker_arguments += [self._files.path]
-        self._staff: list[WorkerProcess] = []
-        self._cache: OrderedDict[Question, Verdict] = OrderedDict()
+        self._name, self._reward, self._parts = reward, reward_named(reward, lenient), parts_of(reward, lenient)
+        self._memory_bytes, self._settings, self._nodes, self._say = memory_bytes, settings or {}, nodes, say
+        self._files = Snapshot(self._parts)
+        self._cache: OrderedDict[tuple[str, Question], Verdict] = OrderedDict()
+        self._asked: dict[tuple[str, Question], asyncio.Task[Verdict]] = {}
+        self._warned: set[str] = set()
+        self._workers: dict[str, Workers] = {}
+        self._background: Background | None = None
+        self._batches: set[Future[Any]] = set()
         self._lock = threading.RLock()
 
     def __enter__(self) -> RewardPool:
@@ -92,188 +120,224 @@ class RewardPool:
         self.close()
 
     def close(self) -> None:
-        """End all workers, once a batch that another thread is grading is done. A later `grade` starts new ones."""
+        """End all workers, once other threads' calls of `grade` are done. A later call starts new ones."""
         with self._lock:
-            while self._staff:
-                self._staff.pop().kill()
+            wait(self._batches.copy())
+            if self._background:
+                self._background.close()
+            self._background, self._asked = None, {}
 
     def check(self) -> None:
-        """Start a worker and wait until it is ready. Raises UserError if the reward can't be used."""
-        with self._lock:
-            try:
-                self._check([], starting=True)
-            except BaseException:
-                self.close()
-                raise
+        """Start a worker for each reward and wait until they are ready. Raises UserError if one can't be used."""
+
+        async def ready() -> None:
+            await asyncio.gather(*(workers.ready() for workers in self._workers.values()))
+
+        self._run(ready())
+
+    def submit(self, group: Group, index: int, completion: Completion) -> Future[Verdict]:
+        """Start grading a group's response, and return at once."""
+
+        async def verdict() -> Verdict:
+            return self.unless_restated(await self._verdict(group, index, completion), group.prompt)
+
+        return self._loop().start(verdict())
+
+    def skip(self, group: Group, index: int) -> None:
+        """Leave a response out of its group: it has its verdict from elsewhere."""
+        self._loop().loop.call_soon_threadsafe(group.add, index, None)
 
     def reference(self, prompt: Prompt) -> str:
         """Return the `reference` that `grade` needs for a problem."""
         return self._reward.reference(prompt)
 
     def grade(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress | None = None) -> list[Verdict]:
-        """Return one verdict per (response text, `reference` of its problem, truncated), in order."""
-        with self._lock:
-            decided: dict[int, Verdict] = {}
-            undecided: dict[Question, list[int]] = {}
+        """Return one verdict per (response text, reference, truncated), in order.
 
-            def decide(question: Question, verdict: Verdict) -> None:
-                decided.update(dict.fromkeys(undecided[question], verdict))
-                self._remember(question, verdict)
-                if on_progress:
-                    on_progress(len(decided))
-
-            for index, item in enumerate(items):
-                outcome = self._decide(*item)
-                if isinstance(outcome, Verdict):
-                    decided[index] = outcome
-                else:
-                    undecided.setdefault(outcome, []).append(index)
-            if on_progress:
-                on_progress(len(decided))
-            try:
-                self._check(list(undecided), decide)
-            except BaseException:
-                self.close()  # a worker that is still busy would answer this call's question in the next call
-                raise
-            return [decided[index] for index in range(len(items))]
+        A reference is a problem's answer, or what `reference` returns. Items with the same one are a group.
+        """
+        return self._run(self._grade(items, on_progress or (lambda done: None)))
 
     def unless_restated(self, verdict: Verdict, prompt: Prompt) -> Verdict:
         """Return the verdict, changed to wrong if the answer only repeats the problem."""
-        if verdict.status is not RewardStatus.CORRECT or not verdict.extracted:
-            return verdict
-        if not self._reward.restates(verdict.extracted, prompt.text, prompt.answer):
-            return verdict
-        return Verdict(RewardStatus.WRONG, verdict.extracted, "the problem itself", 0.0)
+        return _unless_restated(self._reward, verdict, prompt)
 
     def scored(self, score: float) -> Verdict:
         """Return the verdict for a score that an environment gave."""
         if score < 0:
             raise UserError(
-                f"the environment gave {score:g}, less than the 0 of an episode that has used up its tokens, which "
-                "would be learned to do; let it return scores from 0 on"
+                f"the environment gave {score:g}, less than the 0 of a truncated episode, so the policy would learn to "
+                "run out of tokens; return scores from 0 on"
             )
         status = RewardStatus.CORRECT if score >= self.correct_at else RewardStatus.WRONG
         return Verdict(status, None, "the environment's score", score)
 
-    def _decide(self, text: str, reference: str, truncated: bool) -> Verdict | Question:
-        """Return the verdict if this process can reach it, else the question for a worker."""
-        if truncated and not self.grade_truncated:
-            return Verdict(RewardStatus.TRUNCATED, None, "truncated")
-        answer = self._reward.extract_answer(text) or ""
-        if not answer and not self.grade_truncated:
-            return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
-        question = (answer, reference)
-        if question in self._cache:
-            self._cache.move_to_end(question)
-            return self._cache[question]
-        fast = self._reward.fast_verdict(answer, reference)
-        if fast is not None:
-            return self._remember(question, self._answered(question, fast, "exact comparison"))
-        refusal = self._reward.guard(answer)
-        if refusal is None and len(reference) > MAX_REFERENCE_CHARACTERS and not self._reward.whole_response:
-            refusal = "the reference is too long to compare with"
-        if refusal is None and (reason := self._reward.guard(reference)) is not None:
-            refusal = f"of the reference: {reason}"
-        if refusal is not None:
-            return self._remember(question, self._answered(question, False, f"guard: {refusal}"))
-        return question
+    def _loop(self) -> Background:
+        with self._lock:
+            if self._background is None:
+                times = self.cpu_seconds, self.wall_seconds
+                limits = Limits(self.workers, True, self.concurrency, *times, self._memory_bytes, self.recycle_after)
+                for name, part in self._parts.items():
+                    load, own = Load(name, self._settings, self._memory_bytes), part.limits(limits, self._settings)
+                    self._workers[name] = Workers(load, own, self._files, self._nodes, self._say)
+                self._background = Background("rewards")
+            return self._background
 
-    def _remember(self, question: Question, verdict: Verdict) -> Verdict:
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        with self._lock:
+            self._batches.add(batch := self._loop().start(coroutine))
+        try:
+            return batch.result()
+        except BaseException:
+            batch.cancel()
+            raise
+        finally:
+            self._batches.discard(batch)
+
+    async def _grade(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress) -> list[Verdict]:
+        places = defaultdict[str, list[int]](list)
+        for place, (_, reference, _) in enumerate(items):
+            places[reference].append(place)
+        groups = {reference: Group(prompt_of(reference), len(alike)) for reference, alike in places.items()}
+        tasks = [
+            asyncio.create_task(self._verdict(groups[reference], place, Completion(text, truncated)))
+            for place, (text, reference, truncated) in enumerate(items)
+        ]
+        try:
+            await asyncio.sleep(0)  # all that need no worker are done
+            finished = asyncio.Queue[asyncio.Task[Verdict]]()
+            left = [task for task in tasks if not task.done() or task.exception()]
+            for task in left:
+                task.add_done_callback(finished.put_nowait)
+            for done in range(len(tasks) - len(left), len(tasks)):
+                if finished.empty():
+                    on_progress(done)
+                (await finished.get()).result()
+            on_progress(len(tasks))
+            return [task.result() for task in tasks]
+        finally:
+            for task in tasks:
+                if not task.cancel() and not task.cancelled():
+                    task.exception()  # only the first is raised; asyncio would log the others
+
+    async def _verdict(self, group: Group, index: int, completion: Completion) -> Verdict:
+        group.add(index, completion)
+        if not self.grade_truncated:
+            if completion.truncated:
+                return Verdict(RewardStatus.TRUNCATED, None, "truncated")
+            if not completion.text:
+                return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
+        if self._reward.weights:
+            verdicts = await asyncio.gather(*(self._of_part(name, group, index) for name in self._parts))
+            verdict = self._summed(dict(zip(self._parts, verdicts, strict=True)), group.prompt)
+        else:
+            verdict = await self._of_part(next(iter(self._parts)), group, index)
+        if (verdict.score or 0) < 0 and not self.grade_truncated:
+            raise UserError(
+                f"reward.name={self._name} gave {verdict.score:g}, less than the 0 of a truncated or empty response, "
+                "so the policy would learn to write those; set reward.grade_truncated=true to score them too"
+            )
+        return verdict
+
+    def _summed(self, verdicts: dict[str, Verdict], prompt: Prompt) -> Verdict:
+        """A part that fails leaves the response without a verdict. One that abstains leaves it to the others."""
+        for name, verdict in verdicts.items():
+            if verdict.status.failed:
+                return Verdict(verdict.status, None, f"{name}: {verdict.reason}")
+        extra = {key: value for verdict in verdicts.values() for key, value in verdict.extra.items()}
+        parts = {
+            name: _unless_restated(self._parts[name], verdict, prompt).score or 0.0
+            for name, verdict in verdicts.items()
+            if verdict.status.is_verdict
+        }
+        return replace(self._of_score(Score(self._reward.total(parts) if parts else None, extra=extra)), parts=parts)
+
+    async def _of_part(self, name: str, group: Group, index: int) -> Verdict:
+        reward, completion = self._parts[name], group.completions[index]
+        if reward.scorer is None:
+            answer = reward.extract_answer(completion.text) or ""
+            return await self._compared(name, answer, reward.reference(group.prompt))
+        try:
+            if await self._workers[name].is_batched():
+                if name not in group.calls:
+                    group.calls[name] = asyncio.create_task(self._group_scores(name, group))
+                score = (await asyncio.shield(group.calls[name]))[index]
+            else:
+                (score,) = await self._call(name, Batch(group.prompt, [completion], group.state))
+        except NoVerdict as failure:
+            return Verdict(failure.status, None, str(failure))
+        if score.warning and name not in self._warned:
+            self._warned.add(name)
+            self._say(f"warning: reward {name} {score.warning}")
+        return self._of_score(score)
+
+    async def _group_scores(self, name: str, group: Group) -> dict[int, Score]:
+        await group.complete.wait()
+        indices = sorted(group.completions)
+        batch = Batch(group.prompt, [group.completions[index] for index in indices], group.state)
+        return dict(zip(indices, await self._call(name, batch, len(indices)), strict=True))
+
+    async def _call(self, name: str, argument: Batch | Question, responses: int = 1) -> list[Score]:
+        self.checked += 1
+        return await self._workers[name].call(argument, responses)
+
+    async def _compared(self, name: str, answer: str, reference: str) -> Verdict:
+        reward, key = self._parts[name], (name, (answer, reference))
+        if not answer and not reward.whole_response:
+            return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
+        if key in self._cache:
+            self._cache.move_to_end(key)
+            return self._cache[key]
+        if key not in self._asked:
+            if (fast := reward.fast_verdict(answer, reference)) is not None:
+                return self._remember(key, self._of_score(Score(fast), "exact comparison"))
+            if refusal := _refusal(reward, answer, reference):
+                return self._remember(key, self._of_score(Score(False), f"guard: {refusal}"))
+            self._asked[key] = asyncio.create_task(self._checked(name, (answer, reference)))
+        return await asyncio.shield(self._asked[key])
+
+    async def _checked(self, name: str, question: Question) -> Verdict:
+        try:
+            (score,) = await self._call(name, question)
+            verdict = self._of_score(score)
+        except NoVerdict as failure:
+            verdict = Verdict(failure.status, None, str(failure))
+            if failure.status is RewardStatus.TIMEOUT and self._parts[name].outweighs(*question):
+                verdict = self._of_score(Score(False), f"{failure}, and much more than the reference")
+        finally:
+            del self._asked[name, question]
+        return self._remember((name, question), verdict)
+
+    def _remember(self, key: tuple[str, Question], verdict: Verdict) -> Verdict:
+        name, question = key
+        verdict = verdict if self._parts[name].whole_response else replace(verdict, extracted=question[0])
         if verdict.status.is_verdict and max(map(len, question)) <= MAX_CACHED_CHARACTERS:
-            self._cache[question] = verdict
+            self._cache[key] = verdict
             if len(self._cache) > CACHED_VERDICTS:
                 self._cache.popitem(last=False)
         return verdict
 
-    def _check(
-        self, questions: list[Question], decide: Callable[[Question, Verdict], None] = _ignore, starting: bool = False
-    ) -> None:
-        """Have workers find the verdicts. A lost worker costs only its own question an attempt, of which it has two.
-
-        With `starting`, wait for a worker even if there is no question.
-        """
-        self.checked += len(questions)
-        waiting, left = deque(questions), len(questions)
-        losses: Counter[Question] = Counter()
-        failed_starts = 0
-        while left or (starting and not any(worker.ready for worker in self._staff)):
-            while len(self._staff) < min(self.workers, max(left, 1)):
-                self._staff.append(WorkerProcess(self._worker_arguments))
-            for worker in self._staff:
-                if waiting and worker.idle and worker.ask(waiting[0]):
-                    waiting.popleft()
-            readable = self._wait()
-            for worker in list(self._staff):
-                question = worker.question
-                try:
-                    reply = worker.look(worker.reply_descriptor in readable, self.cpu_seconds, self.wall_seconds)
-                except WorkerLost as lost:
-                    self._staff.remove(worker)
-                    failed_starts = 0 if worker.ready else failed_starts + 1
-                    name = self._worker_arguments[0]
-                    if ":" in name and failed_starts == (1 if lost.stuck else STARTS):
-                        modules = " or ".join(term.partition(":")[0] for term in terms(name) if ":" in term)
-                        raise UserError(f"reward.name={name}: module {modules} can't be imported ({lost})") from None
-                    if failed_starts == STARTS:
-                        raise RuntimeError(
-                            f"{STARTS} reward workers in a row were lost at their start: {lost}"
-                        ) from lost
-                    if question is None:
-                        continue
-                    losses[question] += 1
-                    if lost.over_budget:
-                        left -= 1
-                        decide(question, self._timeout(question))
-                    elif losses[question] == ATTEMPTS:
-                        left -= 1
-                        decide(question, Verdict(RewardStatus.ERROR, self._shown(question), str(lost)))
-                    else:
-                        waiting.append(question)
-                    continue
-                if reply and question:
-                    left -= 1
-                    decide(question, self._verdict(question, reply))
-                    if reply["worn"] or worker.served >= self.recycle_after:
-                        self._staff.remove(worker)
-                        worker.kill()
-
-    def _wait(self) -> set[int]:
-        """Wait until a worker replies or takes more of a long question; return the descriptors that can be read."""
-        poll = select.poll()
-        for worker in self._staff:
-            poll.register(worker.reply_descriptor, select.POLLIN)
-            if worker.has_unsent:
-                poll.register(worker.request_descriptor, select.POLLOUT)
-        readable = {descriptor for descriptor, _ in poll.poll(1000 * POLL_SECONDS)}
-        for worker in self._staff:
-            worker.send()
-        return readable
-
-    def _verdict(self, question: Question, reply: dict) -> Verdict:
-        if reply["cpu"] > self.cpu_seconds:  # it replied before the poll noticed; the budget decides, not the poll
-            return self._timeout(question)
-        if reply["verdict"] is None:
-            status = RewardStatus.ERROR if reply["error"] else RewardStatus.ABSTAINED
-            return Verdict(status, self._shown(question), reply["error"] or "no verdict")
-        if isinstance(parts := reply["verdict"], dict):
-            return replace(self._answered(question, self._reward.total(parts), "checked"), parts=parts)
-        return self._answered(question, reply["verdict"], "checked")
-
-    def _answered(self, question: Question, reward: float, reason: str) -> Verdict:
-        if reward < 0 and not self.grade_truncated:
-            raise UserError(
-                f"reward.name={self._worker_arguments[0]} gave {reward:g}, less than the 0 of a truncated or empty "
-                "response, which would be learned to write; set reward.grade_truncated=true, so that it judges them too"
-            )
-        right = reward if isinstance(reward, bool) else reward >= self.correct_at
+    def _of_score(self, score: Score, reason: str = "checked") -> Verdict:
+        if score.value is None:
+            status = RewardStatus.ERROR if score.error else RewardStatus.ABSTAINED
+            return Verdict(status, None, score.error or "no verdict", extra=score.extra)
+        right = score.value if isinstance(score.value, bool) else score.value >= self.correct_at
         status = RewardStatus.CORRECT if right else RewardStatus.WRONG
-        return Verdict(status, self._shown(question), reason, float(reward))
+        return Verdict(status, None, reason, float(score.value), extra=score.extra)
 
-    def _timeout(self, question: Question) -> Verdict:
-        reason = f"more than {self.cpu_seconds:g} s of CPU time"
-        if self._reward.outweighs(*question):
-            return self._answered(question, False, f"{reason}, and much more than the reference")
-        return Verdict(RewardStatus.TIMEOUT, self._shown(question), reason)
 
-    def _shown(self, question: Question) -> str | None:
-        return None if self._reward.whole_response else question[0]
+def _refusal(reward: Reward, answer: str, reference: str) -> str | None:
+    """Return why no worker may see this question, or None."""
+    if (refusal := reward.guard(answer)) is not None:
+        return refusal
+    if len(reference) > MAX_REFERENCE_CHARACTERS and not reward.whole_response:
+        return "the reference is too long to compare with"
+    return (refusal := reward.guard(reference)) and f"of the reference: {refusal}"
+
+
+def _unless_restated(reward: Reward, verdict: Verdict, prompt: Prompt) -> Verdict:
+    if verdict.status is not RewardStatus.CORRECT or not verdict.extracted:
+        return verdict
+    if not reward.restates(verdict.extracted, prompt.text, prompt.answer):
+        return verdict
+    return Verdict(RewardStatus.WRONG, verdict.extracted, "the problem itself", 0.0)

@@ -1,135 +1,277 @@
-"""One worker process of the reward pool, as its parent sees it: asking, watching, killing."""
+"""The worker processes of one reward, on all nodes, and the queue of calls that they take from.
+
+A worker takes the next call as soon as it has nothing to compute, so a slow call holds up no other, and async calls
+overlap. Workers start when calls wait. Everything here runs on one event loop.
+"""
 
 from __future__ import annotations
 
-import json
-import os
+import asyncio
+import itertools
 import signal
-import subprocess
 import time
-from pathlib import Path
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
-import psutil
+from megarl.plugins.process import HERE, Command, Node, ProcessLost, UserProcess
+from megarl.plugins.snapshot import Snapshot
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
+from megarl.rewards.scoring import Limits, Score
+from megarl.runtime.processes import describe_exit
+from megarl.types import RewardStatus, UserError
 
-from megarl.rewards.worker import READY, STARTUP_SECONDS
-from megarl.runtime.processes import describe_exit, python_command, python_path
-from megarl.types import UserError
+# sympy's search order depends on hashes; each of malloc's arenas takes 64 MiB of the address space.
+COMMAND = Command("megarl.rewards.worker", {"PYTHONHASHSEED": "0", "MALLOC_ARENA_MAX": "2"})
+STARTS = 3  # failed starts in a row after which a node is given up
+ATTEMPTS = 2  # at a call whose workers die or get stuck while they run nothing else
+SPLIT = 8  # calls that were lost together are repeated in sets this many times smaller, until the culprit is alone
+MOST_WALL_TIMES = 10  # a group may take as long as this many responses; the run's watchdog must not end first
+CANCEL_SECONDS = 10.0  # for a worker to give a call up, or the call's own limit if that is less
+OVER_CPU = describe_exit(-signal.SIGPROF)
 
-Question = tuple[str, str]  # extracted answer, reference answer
 
+class NoVerdict(Exception):
+    """A call has failed: TIMEOUT or ERROR."""
 
-class WorkerLost(Exception):
-    """A worker that died or was killed, and is reaped: `over_budget` of CPU time, `stuck`, or for another reason."""
-
-    def __init__(self, reason: str, over_budget: bool = False, stuck: bool = False) -> None:
+    def __init__(self, status: RewardStatus, reason: str) -> None:
         super().__init__(reason)
-        self.over_budget, self.stuck = over_budget, stuck
+        self.status = status
 
 
-class WorkerProcess:
-    """A process of megarl.rewards.worker, in its own process group, that works on at most one question at a time."""
+@dataclass(eq=False)
+class _Call:
+    argument: Any
+    cpu_seconds: float
+    wall_seconds: float
+    result: asyncio.Future[list[Score]]
+    crowd: int  # most calls that its worker may have at once
+    losses: int = 0
+    seconds: float = 0.0  # that count against `wall_seconds`
+    cancelled: bool = False
 
-    def __init__(self, arguments: list[str]) -> None:
-        # A new interpreter, not a fork: the fork of a process with threads (torch, gloo, CUDA) can deadlock.
-        self._process = subprocess.Popen(
-            python_command("megarl.rewards.worker", *arguments, str(os.getpid())),
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env=os.environ | python_path() | {"PYTHONHASHSEED": "0"},  # sympy's search order depends on hashes
-            process_group=0,
-            bufsize=0,
-        )
-        assert self._process.stdin and self._process.stdout
-        self._requests, self._replies = self._process.stdin, self._process.stdout
-        self.reply_descriptor, self.request_descriptor = self._replies.fileno(), self._requests.fileno()
-        os.set_blocking(self.request_descriptor, False)  # a stopped worker must not block its parent
-        self._unsent = b""
-        self._usage = psutil.Process(self._process.pid)
-        self._cpu_before = 0.0
-        self._since = self._clock()  # the start, later the last question
-        self.ready = False
-        self.question: Question | None = None
-        self.served = 0
 
-    @property
-    def idle(self) -> bool:
-        return self.ready and self.question is None
+@dataclass(eq=False)
+class _Worker:
+    node: Node
+    process: UserProcess | None = None  # None: it starts
+    calls: dict[int, _Call] = field(default_factory=dict)
+    computes: int | None = None  # its latest call, until that ends or waits
+    served: int = 0
+    crowd: int = 1 << 30
+    retired: bool = False  # it finishes its calls, and another has its place
+    stuck: str = ""  # why it was killed
+    waited: float = 0.0  # for a core, when its clocks last moved
+    done: list[int] = field(default_factory=list)  # the calls that have ended since then
 
-    def ask(self, question: Question) -> bool:
-        """Hand over a question. Return False if the process is gone; the next `look` then raises WorkerLost."""
-        self._cpu_before = self._cpu_seconds()
-        self._unsent = json.dumps({"answer": question[0], "reference": question[1]}).encode() + b"\n"
-        if not self.send():
-            return False
-        self.question, self._since = question, self._clock()
-        self.served += 1
-        return True
+    def takes(self, call: _Call) -> bool:
+        is_free = self.process is not None and self.computes is None and not self.retired
+        return is_free and len(self.calls) < min(self.crowd, call.crowd)
 
-    @property
-    def has_unsent(self) -> bool:
-        return bool(self._unsent)
 
-    def send(self) -> bool:
-        """Write as much of the question as the pipe takes; return False if the process is gone."""
+class Workers:
+    """Runs the calls of one reward. A node on which it can't be loaded is left out, which `say` reports."""
+
+    def __init__(
+        self, load: Load, limits: Limits, files: Snapshot, nodes: Sequence[Node], say: Callable[[str], object]
+    ) -> None:
+        self._load, self._limits, self._files, self._say = load, limits, files, say
+        self._nodes: list[Node] = [HERE, *(nodes if limits.all_nodes else ())]
+        self._workers: list[_Worker] = []
+        self._waiting: deque[_Call] = deque()
+        self._checks: list[asyncio.Future[bool]] = []  # who waits for a worker to be ready
+        self._batched: bool | None = None
+        self._running = 0
+        self._numbers = itertools.count()
+        self._failed_starts: Counter[Node] = Counter()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._watches = False
+
+    async def ready(self) -> bool:
+        """Wait until a worker is ready; return whether it scores whole groups. Raises as `call` does."""
+        self._checks.append(check := asyncio.get_running_loop().create_future())
+        self._dispatch()
+        return await check
+
+    async def is_batched(self) -> bool:
+        return await self.ready() if self._batched is None else self._batched
+
+    async def call(self, argument: Any, responses: int = 1) -> list[Score]:
+        """Return the scores of these responses. Raises NoVerdict; UserError or RuntimeError if no worker starts."""
+        limits, result = self._limits, asyncio.get_running_loop().create_future()
+        times = limits.cpu_seconds * responses, limits.wall_seconds * min(responses, MOST_WALL_TIMES)
+        self._waiting.append(_Call(argument, *times, result, limits.concurrency))
+        self._dispatch()
+        return await result
+
+    def _dispatch(self) -> None:
+        """Hand waiting calls to workers that are free, and start workers for the others."""
+        while self._waiting and self._running < self._limits.concurrency:
+            call = self._waiting[0]
+            if not call.result.done():  # else its caller has given up
+                worker = next((worker for worker in self._workers if worker.takes(call)), None)
+                if worker is None:
+                    break
+                self._begin(worker, call)
+            self._waiting.popleft()
+        if self._checks and any(worker.process for worker in self._workers):
+            while self._checks:
+                _settle(self._checks.pop(), self._batched)
+        wanted = max(min(len(self._waiting), self._limits.concurrency - self._running), bool(self._checks))
+        while wanted and (node := self._node_with_room()) and wanted > sum(not one.process for one in self._workers):
+            self._workers.append(worker := _Worker(node))
+            self._start(self._live(worker))
+
+    def _node_with_room(self) -> Node | None:
+        counts = Counter(worker.node for worker in self._workers if not worker.retired)
+        node = min(self._nodes, key=counts.__getitem__)
+        return node if counts[node] < self._limits.workers else None
+
+    def _begin(self, worker: _Worker, call: _Call) -> None:
+        assert worker.process
+        number = worker.computes = next(self._numbers)
+        worker.crowd = min(worker.crowd, call.crowd) if worker.calls else call.crowd
+        worker.calls[number], call.seconds, call.cancelled = call, 0.0, False
+        worker.served += 1
+        self._running += 1
+        worker.process.stream.send(Call(number, call.argument, call.cpu_seconds))
+        if not self._watches:
+            self._watches = True
+            self._start(self._watch())
+
+    def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(coroutine))
+        task.add_done_callback(self._finished)
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()):  # unexpected: nobody may be left waiting
+            self._fail(error)
+
+    async def _live(self, worker: _Worker) -> None:
+        """Run a worker from its start to its end."""
         try:
-            while self._unsent:
-                self._unsent = self._unsent[os.write(self.request_descriptor, self._unsent) :]
-        except BlockingIOError:
-            pass
-        except BrokenPipeError:
-            self._unsent = b""
-            return False
-        return True
+            await self._serve(worker)
+        except Exception as error:
+            for call in worker.calls.values():
+                _settle(call.result, error)
+            raise
+        finally:
+            self._workers.remove(worker)
+            self._running -= len(worker.calls)
+            if worker.process:
+                worker.process.kill()
+        self._dispatch()
 
-    def look(self, readable: bool, cpu_limit: float, wall_limit: float) -> dict | None:
-        """Return the reply to the current question, or None if there is none yet. The limits are in seconds.
+    async def _serve(self, worker: _Worker) -> None:
+        try:
+            process = worker.process = await UserProcess.start(worker.node, COMMAND, self._files, self._load)
+        except (UserError, ProcessLost) as error:
+            self._not_started(worker.node, error)
+            return
+        self._batched, self._failed_starts[worker.node] = process.about, 0
+        while worker.calls or not worker.retired:
+            self._dispatch()
+            try:
+                self._hear(worker, await process.stream.receive())
+            except EOFError:
+                worker.retired = True
+                self._lost(worker, await process.ended())
+                return
 
-        Raises WorkerLost if the process has ended, or is over a limit and therefore killed; it is reaped then. Raises
-        UserError for a reward that can't be used; then the caller must kill the process.
+    def _hear(self, worker: _Worker, message: Awaits | Done | Failed | Cancelled) -> None:
+        if message.number == worker.computes:
+            worker.computes = None
+        if not isinstance(message, Awaits):
+            call = worker.calls.pop(message.number)
+            self._running -= 1
+            if isinstance(message, Cancelled):
+                reason = f"no result within {call.wall_seconds:g} s (reward.timeout_seconds)"
+                _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, reason))
+            else:
+                worker.done.append(message.number)
+                outcome = message.scores if isinstance(message, Done) else NoVerdict(RewardStatus.ERROR, message.reason)
+                _settle(call.result, outcome)
+        worker.retired |= worker.served >= self._limits.recycle_after or isinstance(message, Failed) and message.worn
+
+    def _lost(self, worker: _Worker, how: str) -> None:
+        """Repeat the calls of a lost worker. Only a call that was alone in it is blamed."""
+        for call in worker.calls.values():
+            if len(worker.calls) > 1:
+                call.crowd = max(len(worker.calls) // SPLIT, 1)
+            elif how == OVER_CPU:
+                _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, f"more than {call.cpu_seconds:g} s of CPU time"))
+            else:
+                call.losses, call.crowd = call.losses + 1, 1
+                if call.losses == ATTEMPTS:
+                    _settle(call.result, NoVerdict(RewardStatus.ERROR, f"the worker {worker.stuck or how}"))
+            if not call.result.done():
+                self._waiting.append(call)
+
+    def _not_started(self, node: Node, error: UserError | ProcessLost) -> None:
+        self._failed_starts[node] += 1
+        name, final = self._load.name, isinstance(error, UserError) or "not ready" in str(error)
+        if not final and self._failed_starts[node] < STARTS:
+            return
+        self._failed_starts[node] = 0
+        if node is not HERE:
+            if node in self._nodes:
+                self._nodes.remove(node)
+                why = error if isinstance(error, UserError) else f"its worker {error}"
+                self._say(f"warning: reward {name} runs without {node.name}: {why}")
+        elif isinstance(error, UserError):
+            self._fail(error)
+        elif ":" in name:
+            module = name.partition(":")[0]
+            self._fail(UserError(f"reward.name={name}: module {module} can't be imported (the worker {error})"))
+        else:
+            self._fail(RuntimeError(f"{STARTS} reward workers in a row were lost at their start: the worker {error}"))
+
+    def _fail(self, error: BaseException) -> None:
+        while self._waiting:
+            _settle(self._waiting.pop().result, error)
+        while self._checks:
+            _settle(self._checks.pop(), error)
+
+    async def _watch(self) -> None:
+        """Enforce the limit of wall time, while calls run.
+
+        Waiting for a core doesn't count, nor does time in which this process stood still. A call's clock starts again
+        whenever an earlier call of its worker ends: it may have queued behind that one, at the function's semaphore.
         """
-        if readable:
-            line = self._replies.read(4096)  # a reply is shorter than PIPE_BUF, so it arrives whole
-            if not line:
-                code = self.kill()
-                raise WorkerLost(f"the worker {describe_exit(code)}", over_budget=code == -signal.SIGPROF)
-            if line == READY:
-                self.ready = True
-                return None
-            reply = json.loads(line)
-            if "refused" in reply:
-                raise UserError(reply["refused"])
-            self.question = None
-            return reply
-        if self.question is not None and self._cpu_seconds() - self._cpu_before > cpu_limit:
-            self.kill()
-            raise WorkerLost("over the CPU budget", over_budget=True)
-        wall = self._clock() - self._since
-        if not self.idle and wall > (wall_limit if self.ready else STARTUP_SECONDS):
-            self.kill()
-            doing = "stuck for {:.0f} s without using its CPU budget" if self.ready else "not ready after {:.0f} s"
-            raise WorkerLost(f"the worker was {doing.format(wall)}", stuck=True)
-        return None
+        tick = min(self._limits.wall_seconds / 10, 1.0)
+        while self._running:
+            began = time.monotonic()
+            await asyncio.sleep(tick)
+            passed = min(time.monotonic() - began, 2 * tick)
+            for worker in self._workers:
+                if worker.calls and worker.process:
+                    self._move_clocks(worker, worker.process, passed)
+        self._watches = False
 
-    def _clock(self) -> float:
-        """Return the time in seconds, without the time spent waiting for a core: a busy machine must not look stuck."""
-        try:
-            _, waited, _ = Path(f"/proc/{self._process.pid}/schedstat").read_text().split()  # ns
-        except (OSError, ValueError):  # the process is gone, or the kernel doesn't report it
-            waited = "0"
-        return time.monotonic() - int(waited) / 1e9
+    def _move_clocks(self, worker: _Worker, process: UserProcess, passed: float) -> None:
+        before, worker.waited = worker.waited, process.waited()
+        passed = max(passed - max(worker.waited - before, 0.0), 0.0)
+        first_done, worker.done = min(worker.done, default=None), []
+        for number, call in worker.calls.items():
+            has_queued = first_done is not None and first_done < number and not call.cancelled
+            call.seconds = 0.0 if has_queued else call.seconds + passed
+            if call.seconds <= call.wall_seconds:
+                continue
+            if number == worker.computes or call.seconds > call.wall_seconds + min(call.wall_seconds, CANCEL_SECONDS):
+                worker.stuck = f"was stuck for {call.wall_seconds:g} s (reward.timeout_seconds)"
+                process.kill()
+                return
+            if not call.cancelled:
+                call.cancelled = True
+                process.stream.send(Cancel(number))
 
-    def _cpu_seconds(self) -> float:
-        """CPU time of the process since its start; programs that it has started are bounded by `wall_limit`."""
-        try:
-            times = self._usage.cpu_times()
-        except psutil.Error:  # the process just died; `look` will notice
-            return 0.0
-        return times.user + times.system
 
-    def kill(self) -> int:
-        """Kill the process group and reap the process; return its exit code, negative for a signal."""
-        os.killpg(self._process.pid, signal.SIGKILL)  # the group exists until its leader is reaped
-        code = self._process.wait()
-        self._requests.close()
-        self._replies.close()
-        return code
+def _settle(future: asyncio.Future[Any], outcome: Any) -> None:
+    if future.done():
+        return
+    if isinstance(outcome, BaseException):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)

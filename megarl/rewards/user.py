@@ -1,11 +1,11 @@
 """The user's own reward function, `reward.name: module:function`. Its parameters decide how it is called.
 
-    function(response, answer, **columns) -> bool | float                                       megarl's own
-    function(prompts, completions, **columns) -> list[float | None]                             as for TRL's GRPOTrainer
-    function(data_source, solution_str, ground_truth, extra_info) -> float | {"score": float}   as for verl
+    function(response, answer, **columns) -> score                                  megarl's own
+    function(prompts, completions, completion_ids, **columns) -> scores             TRL's GRPOTrainer, for a group
+    function(data_source, solution_str, ground_truth, extra_info) -> score          verl
+    function(data_sources, solution_strs, ground_truths, extra_infos) -> scores     verl's batch manager, for a group
 
-Workers import the module, with the folder that megarl was started in on the path; the trainer never does. The function
-must depend on its arguments only. An exception or another return value is the status `error`.
+Only workers import the module. An exception, or a result that is no score, is the status `error`.
 """
 
 from __future__ import annotations
@@ -13,83 +13,53 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from collections.abc import Callable
-from functools import cache
+import math
+import statistics
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from copy import deepcopy
+from dataclasses import replace
+from functools import cache, partial
 from typing import Any
 
 from megarl.plugins.loader import Unusable, load_function, number_of
+from megarl.rewards.scoring import (
+    Batch,
+    Completion,
+    Score,
+    Scorer,
+    Scores,
+    columns_of,
+    ground_truth_of,
+    prompt_of,
+    reference_of,
+)
 from megarl.types import Prompt
 
-MAX_CHARACTERS = 1 << 20  # of a response
-OF_TRAINER = ("completion_ids", "trainer_state", "log_extra", "log_metric")  # only TRL's trainer can pass these
+Function = Callable[..., Any]
 Parameters = dict[str, inspect.Parameter]
+UNAVAILABLE = {  # parameter -> why it isn't passed
+    "completion_ids": "RewardPool.grade has only texts",
+    "environments": "megarl has no environment objects: return the score from your environment",
+    "reward_router_address": "megarl starts no reward model: use reward.name=judge",
+    "reward_model_tokenizer": "megarl starts no reward model: use reward.name=judge",
+}
+told = reference_of
 
 
-def told(prompt: Prompt) -> str:
-    """Return what a function may know of a problem, as JSON."""
-    parts = {"answer": prompt.answer, "prompt": prompt.turns or prompt.text, "source": prompt.source}
-    return json.dumps(parts | {"columns": prompt.columns}, ensure_ascii=False)
-
-
-def score(name: str, response: str, reference: str) -> float | None:
-    """Return the function's score, or None if it has no verdict.
-
-    Raises whatever the function raises, and TypeError if its result is no score.
-    """
-    function, problem = load(name), json.loads(reference)
+def scorer(name: str) -> Scorer:
+    """Return the scorer of `module:function`. Raises Unusable if there is no function that fits."""
+    function = load(name)
     parameters = _parameters(function)
-    if "completions" in parameters:
-        result = _as_for_trl(function, parameters, response, problem)
-        if result is None:
-            return None
-    elif "solution_str" in parameters:
-        known = {"extra_info": problem["columns"], "data_source": problem["source"]} | problem["columns"]
-        known |= {"solution_str": response, "ground_truth": problem["answer"]}
-        result = _called(function, parameters, known)
-        result = result.get("score") if isinstance(result, dict) else result
-    else:
-        further = dict(list(parameters.items())[2:])
-        known = {name: value for name, value in problem["columns"].items() if name not in list(parameters)[:2]}
-        result = _called(function, further, known, response, problem["answer"])
-    return number_of(result)
-
-
-def _as_for_trl(function: Callable[..., Any], parameters: Parameters, response: str, problem: dict[str, Any]) -> Any:
-    """Call a function written for TRL with a batch of one. A conversation's completion is a list of messages."""
-    is_text = isinstance(problem["prompt"], str)
-    columns = {"answer": problem["answer"]} | problem["columns"]
-    known = {name: [value] for name, value in columns.items()}
-    known["prompts"] = [problem["prompt"]]
-    known["completions"] = [response if is_text else [{"role": "assistant", "content": response}]]
-    try:
-        result = _called(function, parameters, known)
-    except TypeError as error:
-        if is_text and "string indices" in str(error):
-            raise TypeError(f"{error}: completions are texts, as data.prompt_key holds texts") from None
-        raise
-    if not isinstance(result, (list, tuple)) or len(result) != 1:
-        raise TypeError(f"the function returned {result!r:.60} for one completion, not a list of one number")
-    return result[0]
-
-
-def _called(function: Callable[..., Any], parameters: Parameters, known: dict[str, Any], *given: str) -> Any:
-    """Call the function with those of the known arguments that it takes, and await it if it is async."""
-    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-    arguments = {name: value for name, value in known.items() if takes_all or name in parameters}
-    for name, p in parameters.items():
-        if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) and name not in arguments:
-            own = "add it to data.columns, and give it a default where not every set has it"
-            instead = "give it a default" if name in OF_TRAINER else own
-            raise TypeError(f"the function needs {name}, which is no column that it gets; {instead}")
-    result = function(*given, **arguments)
-    return asyncio.run(result) if inspect.iscoroutine(result) else result
+    form = _form(parameters)
+    return Scorer(partial(form, function, parameters), batched=form in (_trl, _verl_batch))
 
 
 @cache
-def load(name: str) -> Callable[..., Any]:
+def load(name: str) -> Function:
     """Return the function that `module:function` names. Raises Unusable if there is none that fits."""
     function = load_function("reward.name", name)
-    if not {"completions", "solution_str"} & _parameters(function).keys():
+    if _form(_parameters(function)) is _own:
         try:
             inspect.signature(function).bind_partial("response", "answer")
         except TypeError as error:
@@ -102,12 +72,197 @@ def load(name: str) -> Callable[..., Any]:
     return function
 
 
-def _parameters(function: Callable[..., Any]) -> Parameters:
+def score(name: str, response: str, reference: str) -> float | None:
+    """Score one response in the caller's process; None: no verdict. Raises TypeError for a result that is no score."""
+    found: Any = scorer(name).score(Batch(prompt_of(reference), [Completion(response)]))
+    (only,) = asyncio.run(found) if inspect.iscoroutine(found) else found
+    if only.error:
+        raise TypeError(only.error.removeprefix("TypeError: "))
+    return None if only.value is None else float(only.value)
+
+
+def _form(parameters: Parameters) -> Callable[[Function, Parameters, Batch], Scores]:
+    first = next(iter(parameters.values()), None)
+    if "solution_strs" in parameters:
+        return _verl_batch
+    if "completions" in parameters:
+        return _trl
+    if "solution_str" in parameters:
+        return _verl
+    if "completion_ids" in parameters or first and (first.name == "prompts" or first.kind is first.VAR_KEYWORD):
+        return _trl
+    return _own
+
+
+def _own(function: Function, parameters: Parameters, batch: Batch) -> Scores:
+    prompt, taken = batch.prompt, list(parameters)[:2]
+    answer = prompt.ground_truth if isinstance(prompt.ground_truth, (dict, list, bool)) else prompt.answer
+    known = {name: value for name, value in columns_of(prompt).items() if name not in taken}
+    known |= {"trainer_state": batch.state} if "trainer_state" in parameters else {}
+    further = {name: p for name, p in parameters.items() if name not in taken or p.kind is p.VAR_KEYWORD}
+    result = _called(function, further, known, batch.completions[0].text, answer)
+    return _then(result, lambda value: [_score_of(value)])
+
+
+def _verl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
+    known = columns_of(batch.prompt) | _verl_arguments(batch.prompt, batch.completions[0])
+    return _then(_called(function, parameters, known), lambda value: [_score_of(value)])
+
+
+def _verl_batch(function: Function, parameters: Parameters, batch: Batch) -> Scores:
+    rows = [_verl_arguments(batch.prompt, completion) for completion in batch.completions]
+    known = {f"{name}s": [deepcopy(row[name]) for row in rows] for name in rows[0]}
+    result = _called(function, parameters, known)
+    return _then(result, lambda values: [_score_of(value) for value in _one_each(values, len(rows))])
+
+
+def _verl_arguments(prompt: Prompt, completion: Completion) -> dict[str, Any]:
+    columns = columns_of(prompt)
+    extra_info = columns.get("extra_info")
+    if "extra_info" not in prompt.columns and isinstance(extra_info, dict | None):
+        extra_info = prompt.columns | (extra_info or {})
+    return {
+        "data_source": columns.get("data_source", prompt.source),
+        "solution_str": completion.text,
+        "ground_truth": ground_truth_of(prompt),
+        "extra_info": extra_info,
+    }
+
+
+def _trl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
+    """Call a function as GRPOTrainer does. A conversation's completion is a list of messages."""
+    prompt, completions, log = batch.prompt, batch.completions, _Log(len(batch.completions))
+    columns = columns_of(prompt) | {"answer": _answer_column(prompt), "prompts": list(prompt.turns) or prompt.text}
+    wanted = _taken(parameters, columns)
+    known: dict[str, Any] = {name: [deepcopy(value) for _ in completions] for name, value in wanted.items()}
+    known["completions"] = [[{"role": "assistant", "content": c.text}] if prompt.turns else c.text for c in completions]
+    if token_ids := [c.token_ids.tolist() for c in completions if c.token_ids is not None]:
+        known["completion_ids"] = token_ids
+    known |= {"trainer_state": batch.state, "log_metric": log.metric, "log_extra": log.column}
+
+    def scores(result: Any) -> Scores:
+        values = _listed(result, len(completions))
+        if len(values) == 1 < len(completions):
+            return _one_by_one([_trl(function, parameters, replace(batch, completions=[c])) for c in completions])
+        found = [_score_of(value, may_abstain=True) for value in _one_each(values, len(completions))]
+        return [replace(one, extra=one.extra | log.of(i)) for i, one in enumerate(found)]
+
+    try:
+        return _then(_called(function, parameters, known), scores)
+    except TypeError as error:
+        if not prompt.turns and "string indices" in str(error):
+            raise TypeError(f"{error}: completions are texts, as data.prompt_key holds texts") from None
+        raise
+
+
+def _answer_column(prompt: Prompt) -> Any:
+    """Return the row's `answer`. Without one, or if data.answer_pattern has cut the ground truth out of it, that."""
+    columns, truth = columns_of(prompt), ground_truth_of(prompt)
+    written = columns.get("answer", truth)
+    is_cut = isinstance(written, str) and isinstance(truth, str) and truth in written and truth not in columns.values()
+    return truth if is_cut and truth else written
+
+
+def _one_by_one(calls: list[Any]) -> Scores:
+    """Collect the scores of a function that was written for batches of one."""
+    warning = "returns one score for a whole group, so it is called for each response alone; return one per completion"
+
+    async def in_turn() -> list[Score]:
+        return [replace((await call if inspect.isawaitable(call) else call)[0], warning=warning) for call in calls]
+
+    return in_turn() if any(map(inspect.isawaitable, calls)) else [replace(call[0], warning=warning) for call in calls]
+
+
+class _Log:
+    """What a function for TRL logs during one call."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._metrics, self._columns = defaultdict[str, list[float]](list), defaultdict[str, list[Any]](list)
+
+    def metric(self, name: str, value: float) -> None:
+        self._metrics[name].append(float(value))
+
+    def column(self, column: str, values: Iterable[Any]) -> None:
+        self._columns[column].extend(values)
+
+    def of(self, index: int) -> dict[str, Any]:
+        columns = {name: values[index] for name, values in self._columns.items() if len(values) == self._count}
+        return _plain(columns | {name: statistics.fmean(values) for name, values in self._metrics.items()})
+
+
+def _listed(result: Any, count: int) -> list[Any]:
+    if isinstance(result, (str, bytes, Mapping, set)) or not isinstance(result, Iterable):
+        raise TypeError(f"the function returned {result!r:.60}, not a list of {count} scores")
+    return list(result)
+
+
+def _one_each(result: Any, count: int) -> list[Any]:
+    values = _listed(result, count)
+    if len(values) != count:
+        raise TypeError(f"the function returned {len(values)} scores for {count} responses")
+    return values
+
+
+def _score_of(result: Any, may_abstain: bool = False) -> Score:
+    """Read a number, or a mapping with a "score" and further values. TRL's functions abstain by None or NaN."""
+    extra = {}
+    if isinstance(result, Mapping) and "score" in result:
+        result, extra = result["score"], _plain({name: value for name, value in result.items() if name != "score"})
+    try:
+        if may_abstain and (result is None or result != result):
+            return Score(None, extra=extra)
+        return Score(number_of(result), extra=extra)
+    except (TypeError, ValueError) as error:
+        return Score(None, f"TypeError: {error}", extra)
+
+
+def _plain(values: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return JSON values: the trainer can't unpickle the user's classes."""
+
+    def plain(value: Any) -> Any:
+        value = value.tolist() if hasattr(value, "tolist") else value
+        if isinstance(value, float) and not math.isfinite(value):
+            return None
+        try:
+            return json.loads(json.dumps(value, allow_nan=False))
+        except (TypeError, ValueError):
+            return plain(str(value))
+
+    return {plain(str(name)): plain(value) for name, value in values.items()}
+
+
+def _then(result: Any, finish: Callable[[Any], Scores]) -> Scores:
+    """Apply `finish` to a function's result; if that is awaitable, once it is there."""
+
+    async def later() -> list[Score]:
+        scores = finish(await result)
+        return scores if isinstance(scores, list) else await scores
+
+    return later() if inspect.isawaitable(result) else finish(result)
+
+
+def _called(function: Function, parameters: Parameters, known: dict[str, Any], *given: Any) -> Any:
+    """Call the function with those of the known arguments that it takes."""
+    arguments = _taken(parameters, known)
+    for name, p in parameters.items():
+        if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) and name not in arguments:
+            if name in UNAVAILABLE:
+                raise TypeError(f"the function needs {name}, but {UNAVAILABLE[name]}")
+            raise TypeError(
+                f"the function needs {name}, which is no column of this row; give it a default, or name a nested "
+                f"column in data.columns (a.{name})"
+            )
+    return function(*given, **arguments)
+
+
+def _taken(parameters: Parameters, known: dict[str, Any]) -> dict[str, Any]:
+    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    return {name: value for name, value in known.items() if takes_all or name in parameters}
+
+
+def _parameters(function: Function) -> Parameters:
     try:
         return dict(inspect.signature(function).parameters)
     except ValueError:  # a builtin without a signature
         return {}
-
-
-def guard(response: str) -> str | None:
-    return f"longer than {MAX_CHARACTERS} characters" if len(response) > MAX_CHARACTERS else None

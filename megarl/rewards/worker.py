@@ -1,87 +1,136 @@
-"""A process that runs a reward's slow check: one JSON request per line in, one JSON reply per line out.
+"""A process that runs one reward for megarl.rewards.process. It imports no torch, so it starts in under a second.
 
-megarl.rewards.pool starts it, and kills it over its CPU budget. It imports no torch, so it starts in under a second.
+Functions are called on the main thread while no event loop runs, so they may use signals and asyncio.run. What they
+return to be awaited overlaps on one loop, which lives as long as the process. The kernel ends the process, by SIGPROF,
+when a call has used up its CPU time.
 """
 
 from __future__ import annotations
 
-import json
+import asyncio
+import inspect
 import logging
 import os
 import resource
-import select
+import selectors
 import signal
-import sys
-import time
-from typing import TextIO
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
-from megarl.plugins.loader import Unusable, own_line
-from megarl.plugins.snapshot import import_as_they_were
+from megarl.plugins.loader import own_line
+from megarl.plugins.process import MAX_ERROR, join_parent
 from megarl.rewards import reward_named
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
+from megarl.rewards.scoring import Score, Scorer
 
-READY = b"ready\n"
-STARTUP_SECONDS = 120.0
-PARENT_CHECK_SECONDS = 1.0
-CPU_SLACK_SECONDS = 1
-MAX_ERROR = 300  # characters; a reply always fits PIPE_BUF, so it arrives whole
+THREAD_BYTES = 32 << 20  # of the address space for each thread of asyncio.to_thread; its stack takes a quarter
 
 
-def main(reward: str, lenient: bool, cpu_seconds: float, memory_bytes: int, files: str, parent: int) -> None:
-    """Serve requests {"answer", "reference"} until the pipe closes or the parent is gone.
-
-    Replies {"verdict": what slow_verdict returns, "cpu": seconds, "error": str, "worn": bool}; null comes with an
-    error, or where a user's function has no verdict. A worn worker should be replaced. A worker that can't start
-    replies {"refused": str} instead of READY.
-    """
+def load(what: Load) -> tuple[Scorer, bool]:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
+    _, hard = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (what.memory_bytes if hard < 0 else min(what.memory_bytes, hard), hard))
     logging.disable(logging.CRITICAL)
-    # Detach stdin and stdout: what a reward reads or prints must not mix with requests and replies.
-    nothing = os.open(os.devnull, os.O_RDWR)
-    requests, replies = os.fdopen(os.dup(0), encoding="utf-8"), os.dup(1)
-    os.dup2(nothing, 0)
-    os.dup2(nothing, 1)
-    import_as_they_were(files)
-    rules = reward_named(reward, lenient)
-    _limit_cpu(STARTUP_SECONDS)
-    try:
-        rules.prepare()
-    except Unusable as reason:
-        os.write(replies, json.dumps({"refused": str(reason)[:MAX_ERROR]}).encode() + b"\n")
-        return
-    os.dup2(nothing, 2)
-    os.write(replies, READY)
-    while _request_arrives(requests, parent) and (request := requests.readline()):
-        item = json.loads(request)
-        _limit_cpu(cpu_seconds + CPU_SLACK_SECONDS)
-        start = time.process_time()
-        verdict, error, worn = None, "", False
+    asyncio.get_event_loop().set_default_executor(ThreadPoolExecutor(max(what.memory_bytes // THREAD_BYTES, 1)))
+    reward = reward_named(what.name)
+    if reward.scorer:
+        scorer = reward.scorer(what.settings)
+        return scorer, scorer.batched
+    reward.prepare()
+
+    def check(question: tuple[str, str]) -> list[Score]:
+        verdict = reward.slow_verdict(*question)
+        assert not isinstance(verdict, dict), "a worker runs no sum"
+        return [Score(verdict)]
+
+    return Scorer(check), False
+
+
+class Selector(selectors.DefaultSelector):  # type: ignore[misc,valid-type]
+    """Calls `on_turn` at each turn of the event loop, with whether the loop has nothing to do but wait."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_turn: Callable[[bool], None] = lambda idle: None
+
+    def select(self, timeout: float | None = None) -> Any:
+        events = super().select(0)
+        idle = not events and timeout != 0
+        self.on_turn(idle)
+        return super().select(timeout) if idle else events
+
+
+class Worker:
+    def __init__(self) -> None:
+        selector = Selector()
+        self._loop = asyncio.SelectorEventLoop(selector)
+        self._stream, self._scorer = join_parent(self._loop, load)
+        self._awaited: dict[int, asyncio.Task[None]] = {}
+        self._cancelled: set[int] = set()
+        self._cpu_seconds = 0.0
+        self._latest: int | None = None  # the call that the parent takes to be computing
+        selector.on_turn = self._on_turn
+
+    def serve(self) -> None:
+        """Serve calls until the parent is gone."""
+        while True:
+            try:
+                message = self._loop.run_until_complete(self._stream.receive())
+            except EOFError:
+                return
+            if isinstance(message, Call):
+                self._call(message)
+            elif isinstance(message, Cancel) and message.number in self._awaited:
+                self._cancelled.add(message.number)
+                self._awaited[message.number].cancel()
+
+    def _call(self, call: Call) -> None:
+        self._latest, self._cpu_seconds = call.number, call.cpu_seconds
+        _limit_cpu(call.cpu_seconds)
         try:
-            verdict = rules.slow_verdict(item["answer"], item["reference"])
-        except MemoryError:
-            error, worn = "out of memory", True
-        except (Exception, SystemExit) as raised:  # a user's function may raise anything
-            error = f"{type(raised).__name__}{own_line(raised)}: {' '.join(str(raised).split())}"[:MAX_ERROR]
-        reply = {"verdict": verdict, "cpu": time.process_time() - start, "error": error, "worn": worn}
-        os.write(replies, json.dumps(reply).encode() + b"\n")
+            scores = self._scorer.score(call.argument)
+        except BaseException as error:  # a user's function may raise anything
+            self._reply(_failed(call.number, error))
+            return
+        if inspect.isawaitable(scores):
+            self._awaited[call.number] = self._loop.create_task(self._await(call.number, scores))
+        else:
+            self._reply(Done(call.number, scores))
+
+    async def _await(self, number: int, scores: Awaitable[list[Score]]) -> None:
+        reply: Done | Failed
+        try:
+            reply = Done(number, await scores)
+        except BaseException as error:
+            reply = _failed(number, error)
+        del self._awaited[number]
+        self._reply(Cancelled(number) if number in self._cancelled else reply)  # it may have caught the cancellation
+        self._cancelled.discard(number)
+
+    def _reply(self, reply: Done | Failed | Cancelled) -> None:
+        _limit_cpu(self._cpu_seconds if self._awaited else 0)
+        self._stream.send(reply)
+
+    def _on_turn(self, idle: bool) -> None:
+        if len(self._awaited) > 1:  # their CPU time can't be told apart, so the limit is for one turn of the loop
+            _limit_cpu(self._cpu_seconds)
+        if idle and self._latest is not None and self._latest in self._awaited:
+            self._stream.send(Awaits(self._latest))
+            self._latest = None
 
 
-def _request_arrives(requests: TextIO, parent: int) -> bool:
-    """Wait for a request; return False once the parent is gone. The pipe can't tell: its forks may hold it open."""
-    while os.getppid() == parent:
-        if select.select([requests], [], [], PARENT_CHECK_SECONDS)[0]:
-            return True
-    return False
+def _failed(number: int, error: BaseException) -> Failed:
+    if isinstance(error, MemoryError):
+        return Failed(number, "out of memory", worn=True)
+    return Failed(number, f"{type(error).__name__}{own_line(error)}: {' '.join(str(error).split())}"[:MAX_ERROR])
 
 
 def _limit_cpu(seconds: float) -> None:
-    """Have the kernel end this process after this much more CPU time, in case the parent is gone and can't do it.
-
-    Programs that a user's function starts don't inherit a timer, as they would a limit.
-    """
+    """Have the kernel end this process after this much more CPU time; 0: never. Its children don't inherit a timer."""
     signal.setitimer(signal.ITIMER_PROF, seconds)
 
 
 if __name__ == "__main__":
-    name, is_lenient, seconds, memory, own_files, parent_pid = sys.argv[1:]
-    main(name, is_lenient == "lenient", float(seconds), int(memory), own_files, int(parent_pid))
+    Worker().serve()
+    os._exit(0)  # don't wait for threads that the reward has left

@@ -7,8 +7,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import closing_tokens, ends_of_turn, frame
-from megarl.plugins.loader import terms
-from megarl.rewards import reward_named
+from megarl.rewards import Reward, parts_of
 from megarl.types import UserError
 
 
@@ -33,12 +32,12 @@ class Reader:
 
     def check(self, config: Config) -> None:
         """Raises UserError if no response can be right, because even the reward's own examples aren't read as right."""
-        for name in terms(config.reward.name):
-            if ":" not in name:
-                self._check(name, config.reward.lenient and name == "math")
+        for name, reward in parts_of(config.reward.name, config.reward.lenient).items():
+            if reward.accepts:
+                self._check(name, reward)
 
-    def _check(self, name: str, lenient: bool) -> None:
-        reward, read = reward_named(name, lenient), ""
+    def _check(self, name: str, reward: Reward) -> None:
+        read = ""
         for response, reference in reward.accepts:
             asked = response.removeprefix(self.opened.strip()) if self.opened.strip() else response
             read = self.read([self.tokenizer(asked, add_special_tokens=False)["input_ids"]])[0]

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
-import signal
-import socket
-import subprocess
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,22 +24,21 @@ from megarl.environments.messages import (
     Over,
     Ping,
     Pong,
-    Refused,
     Said,
     Say,
 )
+from megarl.plugins.process import HERE, Command, Node, ProcessLost, UserProcess
 from megarl.plugins.snapshot import Snapshot
+from megarl.rewards.pool import worker_count
 from megarl.rollout.decoding import Reader
 from megarl.rollout.dialogue import Dialogue
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.scheduling import Affinity
 from megarl.rollout.parsing import Parser
-from megarl.runtime.ipc import Stream
-from megarl.runtime.processes import describe_exit, start_child, without_proxy
+from megarl.runtime.processes import cores, without_proxy
 from megarl.types import Prompt, UserError
 
-START_SECONDS = 120.0  # for a process to import the environment
 STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
 PARTS = 20  # of environment.seconds, in which an episode's silence is counted
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
@@ -51,22 +46,31 @@ SPREAD = 16  # processes for the second attempt, and at a time for the third
 Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
 
 
-class ProcessLost(Exception):
-    """A process that played episodes is gone, and with it their state."""
-
-
 class Episodes:
-    """Plays the environment of a config, in one event loop. Call `close` at the end."""
+    """Plays the environment of a config, in one event loop, in processes on this node and on `nodes`. Call `close` at
+    the end."""
 
     def __init__(
-        self, config: Config, reader: Reader, pool: RolloutPool, log_dir: Path, say: Callable[[str], object]
+        self,
+        config: Config,
+        reader: Reader,
+        pool: RolloutPool,
+        log_dir: Path,
+        say: Callable[[str], object],
+        nodes: Sequence[Node] = (),
     ) -> None:
         self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
         self._say, self._has_said = say, False
         self._files = Snapshot([config.environment.name or ""])
         self._numbers = itertools.count()
         self._parser = Parser(config, reader, log_dir / "parser.log")
-        self._shared: dict[int, asyncio.Task[_Process]] = {}
+        environment = config.environment
+        self._nodes: list[Node] = [HERE, *(nodes if environment.all_nodes else ())]
+        self._workers, self._turns = environment.workers or worker_count(cores()), itertools.count()
+        self._room: AbstractAsyncContextManager[Any] = (
+            asyncio.Semaphore(environment.concurrency) if environment.concurrency else nullcontext()
+        )
+        self._shared: dict[tuple[Node, int], asyncio.Task[_Process]] = {}
         self._alone = asyncio.Semaphore(SPREAD)
         self._processes: list[_Process] = []
 
@@ -83,7 +87,8 @@ class Episodes:
         engines = [partial(self.pool.generate, first=i, affinity=Affinity()) for i in range(len(prompts))]
 
         async def one(place: int, request: Request) -> Response:
-            response = await self._played(prompts[place // group], request, sampling, engines[place // group])
+            async with self._room:
+                response = await self._played(prompts[place // group], request, sampling, engines[place // group])
             on_response(place, response)
             return response
 
@@ -98,7 +103,7 @@ class Episodes:
         """Kill the processes; only when no episode is being played any more."""
         self._parser.close()
         for process in self._processes:
-            _kill(process.child)
+            process.kill()
 
     async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, generate: Generator) -> Response:
         """Play an episode to its end; return its response, which names the failure if there was one."""
@@ -106,8 +111,7 @@ class Episodes:
         for attempt in range(ATTEMPTS):
             dialogue = Dialogue(self.config, self.reader, prompt, request, sampling.max_tokens)
             try:
-                shared = (0, 1 + request.seed % SPREAD, None)[attempt]
-                async with self._process(shared) as process:
+                async with self._process(attempt) as process:
                     over = await self._episode(process, dialogue, prompt, sampling, generate)
                     return dialogue.response(self.pool.version or 0, over)
             except ProcessLost as lost:
@@ -175,50 +179,51 @@ class Episodes:
         return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message)
 
     @asynccontextmanager
-    async def _process(self, number: int | None) -> AsyncIterator[_Process]:
-        """Yield the process with this number, which episodes share; None: a new one for this episode alone."""
-        if number is None:
+    async def _process(self, attempt: int) -> AsyncIterator[_Process]:
+        """Yield the process for an attempt at an episode: each node's workers take turns. Later attempts run on this
+        node, in one of SPREAD further processes, and at last in one of their own."""
+        if attempt == ATTEMPTS - 1:
             async with self._alone:
-                process = await self._start()
+                process = await self._start(HERE)
                 try:
                     yield process
                 finally:
                     process.kill()
             return
-        shared = self._shared.get(number)
+        turn, node = divmod(next(self._turns), 1 if attempt else len(self._nodes))
+        place = self._nodes[node], self._workers + turn % SPREAD if attempt else turn % self._workers
+        shared = self._shared.get(place)
         if shared is None or shared.done() and (shared.exception() or shared.result().is_lost):
-            self._shared[number] = shared = asyncio.create_task(self._start())
-        yield await asyncio.shield(shared)
+            self._shared[place] = shared = asyncio.create_task(self._start(place[0]))
+        try:
+            process = await asyncio.shield(shared)
+        except (UserError, ProcessLost) as error:
+            if place[0] is HERE:
+                raise
+            if place[0] in self._nodes:
+                self._nodes.remove(place[0])
+                self._say(f"warning: the environment runs without {place[0].name}: {error}")
+            async with self._process(attempt) as process:
+                yield process
+        else:
+            yield process
 
-    async def _start(self) -> _Process:
-        """Start a process. Raises UserError if it can't load the environment, ProcessLost if it ends or hangs first."""
-        ours, theirs = socket.socketpair()
-        child = start_process(self.config, theirs, self._files.path, self.log_path)
-        process = _Process(child, await Stream.open(ours))
+    async def _start(self, node: Node) -> _Process:
+        log = self.log_path if node is HERE else self.log_path.with_stem(f"environment_{node.name.replace(' ', '_')}")
+        process = _Process(await start_process(self.config, node, self._files, log.absolute()))
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
-        await process.begin()
         return process
 
 
 class _Process:
     """A process that plays episodes, and the messages that it sends about each."""
 
-    def __init__(self, child: subprocess.Popen[bytes], stream: Stream) -> None:
-        self.child, self.stream = child, stream
+    def __init__(self, process: UserProcess) -> None:
+        self._process, self.stream = process, process.stream
         self.episodes: dict[int, asyncio.Queue[Any]] = {}
         self.is_lost = False
         self._pongs: deque[asyncio.Future[None]] = deque()  # one for each ping that is under way
         self._heard = 0  # messages of episodes so far
-
-    async def begin(self) -> None:
-        try:
-            first = await asyncio.wait_for(self.stream.receive(), START_SECONDS)
-        except (TimeoutError, EOFError):
-            self.kill()
-            raise ProcessLost("the environment's process ended, or was stuck, at its start") from None
-        if isinstance(first, Refused):
-            self.kill()
-            raise UserError(first.reason)
         self._hearing = asyncio.create_task(self._hear())
 
     async def next(self, number: int, seconds: float) -> Any:
@@ -260,8 +265,7 @@ class _Process:
 
     def kill(self) -> None:
         self.is_lost = True
-        self.stream.close()
-        _kill(self.child)
+        self._process.kill()
 
     async def _hear(self) -> None:
         while True:
@@ -275,37 +279,21 @@ class _Process:
                 self._heard += 1
                 inbox.put_nowait(message)
         was_killed, self.is_lost = self.is_lost, True
-        code = await asyncio.to_thread(self.child.wait)
-        how = "was stuck in code that awaits nothing" if was_killed else describe_exit(code)
+        ended = await self._process.ended()
+        how = "was stuck in code that awaits nothing" if was_killed else ended
         for inbox in self.episodes.values():
             inbox.put_nowait(ProcessLost(f"the environment's process {how}"))
 
 
-def start_process(
-    config: Config, connected: socket.socket, files: str, log_path: Path | None = None
-) -> subprocess.Popen[bytes]:
-    """Start a process that plays episodes, connected by this socket. It lives as long as the thread that starts it.
-
-    `files`: the path of a `Snapshot` of the environment's files.
-    """
+async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> UserProcess:
+    """Start a process that plays episodes. Raises UserError if it can't load the environment, else ProcessLost."""
     name = config.environment.name
     assert name
-    return start_child(
-        "megarl.environments.worker",
-        ENVIRONMENTS.get(name, name),
-        files,
-        connected=connected,
-        log=log_path,
-        variables=without_proxy("127.0.0.1"),  # an agent's endpoint is there
-        start_new_session=True,
-    )
-
-
-def _kill(child: subprocess.Popen[bytes]) -> None:
-    """Kill the process and everything that it has started."""
-    with suppress(ProcessLookupError):
-        os.killpg(child.pid, signal.SIGKILL)
-    child.wait()
+    command = Command("megarl.environments.worker", without_proxy("127.0.0.1"), log)  # an agent's endpoint is there
+    try:
+        return await UserProcess.start(node, command, files, ENVIRONMENTS.get(name, name))
+    except ProcessLost as lost:
+        raise ProcessLost(f"the environment's process ended at its start: it {lost}") from None
 
 
 def _up_to(stop: Sequence[str], text: str) -> str:
@@ -318,14 +306,9 @@ def check_environment(config: Config) -> None:
     """Raises UserError if the environment can't be loaded."""
 
     async def start() -> None:
-        ours, theirs = socket.socketpair()
-        files = Snapshot([config.environment.name or ""])
-        process = _Process(start_process(config, theirs, files.path), await Stream.open(ours))
         try:
-            await process.begin()
+            (await start_process(config, HERE, Snapshot([config.environment.name or ""]))).kill()
         except ProcessLost as lost:
             raise UserError(f"environment.name={config.environment.name} can't be imported: {lost}") from None
-        finally:
-            process.kill()
 
     asyncio.run(start())

@@ -1,4 +1,4 @@
-"""Reads and grades responses on a thread, while others are still being generated."""
+"""Decodes responses on a thread and hands them to the reward pool, while others are still being generated."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 
-from megarl.rewards.pool import RewardPool, Verdict
+from megarl.rewards.pool import Group, RewardPool, Verdict
+from megarl.rewards.scoring import Completion, TrainerState
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Response
 from megarl.runtime.phases import phase
@@ -15,33 +16,49 @@ from megarl.types import Prompt, RewardStatus
 
 
 class Grading:
-    """Grades a batch of responses to these prompts; `graded` collects texts and verdicts by place. A verdict depends
-    only on its response, not on the others in the batch.
+    """Grades one response to each of these prompts; every `group` consecutive ones share their prompt.
 
-    `thread` waits for the verdicts; the processes that do the work are the reward pool's.
+    `thread` decodes, and waits for no verdict.
     """
 
     def __init__(
-        self, reader: Reader, rewards: RewardPool, thread: ThreadPoolExecutor, prompts: Sequence[Prompt]
+        self,
+        reader: Reader,
+        rewards: RewardPool,
+        thread: ThreadPoolExecutor,
+        prompts: Sequence[Prompt],
+        group: int = 1,
+        state: TrainerState | None = None,
     ) -> None:
-        self._reader, self._rewards, self._thread, self._prompts = reader, rewards, thread, prompts
-        self._references = [rewards.reference(prompt) for prompt in prompts]
+        self._reader, self._rewards, self._thread, self._size = reader, rewards, thread, group
+        self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
         self._waiting: SimpleQueue[tuple[int, Response]] = SimpleQueue()
         self._tasks: list[Future[None]] = []
-        self.graded: dict[int, tuple[str, Verdict]] = {}
+        self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}
+
+    @property
+    def graded(self) -> dict[int, tuple[str, Verdict]]:
+        """The texts and verdicts so far, by place."""
+        return {place: (text, one.result()) for place, (text, one) in self._submitted.copy().items() if one.done()}
 
     def put(self, place: int, response: Response) -> None:
         self._waiting.put((place, response))
-        self._tasks.append(self._thread.submit(self._grade_what_waits))
+        self._tasks.append(self._thread.submit(self._submit_what_waits))
 
     async def results(self) -> list[tuple[str, Verdict]]:
-        """Return the text and the verdict of every response, in order, once all are graded. Raises any error of the
-        thread."""
+        """Return the text and the verdict of every response, in order, once all are graded. Raises the first error."""
         for task in self._tasks:
             await asyncio.wrap_future(task)
-        return [self.graded[place] for place in range(len(self._references))]
+        left = [one for _, one in self._submitted.values() if not one.done()]
+        if left:
+            with phase("grading", len(left)) as grading:
+                for done, verdict in enumerate(asyncio.as_completed(map(asyncio.wrap_future, left)), 1):
+                    await verdict
+                    grading.advance(done)
+        graded = self.graded
+        return [graded[place] for place in range(len(self._groups) * self._size)]
 
-    def _grade_what_waits(self) -> None:
+    def _submit_what_waits(self) -> None:
         batch = []
         while True:
             try:
@@ -50,22 +67,21 @@ class Grading:
                 break
         if not batch:
             return  # an earlier call has taken it along
-        reader, rewards = self._reader, self._rewards
-        texts = reader.read([response.token_ids for _, response in batch])
-        asked, decided = [], {}
+        texts = self._reader.read([response.token_ids for _, response in batch])
         for text, (place, response) in zip(texts, batch, strict=True):
-            if response.failure is not None:
-                decided[place] = Verdict(RewardStatus.ERROR, None, response.failure)
-            elif response.score is not None:
-                decided[place] = rewards.scored(response.score)
-            else:  # judge the policy's last turn only: what an environment has said is no answer
-                judged = text if response.sampled is None else _judged(reader, response)
-                asked.append((place, (judged, self._references[place], response.truncated)))
-        with phase("grading", len(asked)) as grading:
-            verdicts = rewards.grade([question for _, question in asked], grading.advance)
-        for (place, _), verdict in zip(asked, verdicts, strict=True):
-            decided[place] = rewards.unless_restated(verdict, self._prompts[place])
-        self.graded.update((place, (text, decided[place])) for text, (place, _) in zip(texts, batch, strict=True))
+            self._submitted[place] = text, self._submit(self._groups[place // self._size], place, response, text)
+
+    def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
+        verdict = Future[Verdict]()
+        if response.failure is not None:
+            verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
+        elif response.score is not None:
+            verdict.set_result(self._rewards.scored(response.score))
+        else:  # judge the policy's last turn only: what an environment has said is no answer
+            judged = text if response.sampled is None else _judged(self._reader, response)
+            return self._rewards.submit(group, place, Completion(judged, response.truncated, response.token_ids))
+        self._rewards.skip(group, place)
+        return verdict
 
 
 def _judged(reader: Reader, response: Response) -> str:

@@ -15,7 +15,9 @@ from megarl.config import Config, RewardConfig
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
+from megarl.plugins.process import Node
 from megarl.rewards.pool import RewardPool, worker_count
+from megarl.rewards.scoring import TrainerState
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
@@ -45,9 +47,12 @@ class Sampler:
         self.config, self.log = config, log
         self._reader, self._grader = Reader(config, tokenizer), ThreadPoolExecutor(1, "grader")
         self.pool = RolloutPool(config, log.folder / "logs", manifest, log.say, nodes, self._reader.closing)
-        self.rewards, self.alarm = reward_pool(config.reward), Alarm()
+        self.rewards, self.alarm = reward_pool(config.reward, self.pool.other_nodes, log.say), Alarm()
+        self.epochs_per_step = 0.0  # for rewards; whoever has the training prompts sets it
         self.episodes = (
-            Episodes(config, self._reader, self.pool, log.folder / "logs", log.say) if config.environment.name else None
+            Episodes(config, self._reader, self.pool, log.folder / "logs", log.say, self.pool.other_nodes)
+            if config.environment.name
+            else None
         )
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=config.run.on_spike == "warn")
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
@@ -70,7 +75,10 @@ class Sampler:
         The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. The seconds of
         generation, and of grading after it, are added to `seconds`. `due` goes into the requests to the engines.
         """
-        grading = Grading(self._reader, self.rewards, self._grader, [prompt for prompt in prompts for _ in range(n)])
+        step = (self.pool.version or 0) if due == FIRST else due
+        state = TrainerState(step, self.config.run.steps, step * self.epochs_per_step)
+        each = [prompt for prompt in prompts for _ in range(n)]
+        grading = Grading(self._reader, self.rewards, self._grader, each, n, state)
 
         def arrive(place: int, response: Response) -> None:
             grading.put(place, response)
@@ -134,6 +142,8 @@ class Sampler:
                 score=verdict.score,
                 parts=verdict.parts,
                 extracted=verdict.extracted,
+                reason=verdict.reason if verdict.status.failed else None,
+                extra=verdict.extra,
             )
             for i, (text, verdict) in enumerate(graded)
             for response in [responses[i]]
@@ -152,7 +162,7 @@ class Sampler:
         self.pool.close()
         if self.episodes:
             self.episodes.close()
-        self._grader.shutdown(wait=False, cancel_futures=True)
+        self._grader.shutdown(cancel_futures=True)
         self.rewards.close()
         self._journal.shutdown()
         self.kept.close()
@@ -164,7 +174,7 @@ class Sampler:
         self.close()
 
 
-def reward_pool(reward: RewardConfig) -> RewardPool:
+def reward_pool(reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[[str], object] = print) -> RewardPool:
     return RewardPool(
         workers=reward.workers or worker_count(cores()),
         cpu_seconds=reward.cpu_seconds,
@@ -174,6 +184,11 @@ def reward_pool(reward: RewardConfig) -> RewardPool:
         lenient=reward.lenient,
         correct_at=reward.correct_at,
         grade_truncated=reward.grade_truncated,
+        wall_seconds=reward.timeout_seconds,
+        concurrency=reward.concurrency,
+        settings=reward.model_dump(),
+        nodes=nodes if reward.all_nodes else (),
+        say=say,
     )
 
 

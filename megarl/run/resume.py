@@ -26,7 +26,12 @@ from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.types import UserError
 
-REWARD_RUNTIME = ("reward.workers", "reward.recycle_after")  # where and how patiently rewards and environments run
+REWARD_RUNTIME = (  # where and how patiently rewards and environments run
+    *(f"{section}.{key}" for section in ("reward", "environment") for key in ("workers", "all_nodes", "concurrency")),
+    *(f"reward.judge.{key}" for key in ("url", "api_key_variable", "concurrency", "timeout_seconds", "retries")),
+    "reward.recycle_after",
+    "reward.timeout_seconds",
+)
 # Keys that may change when a run is resumed: where it lies, how long it is, what it saves and shows, and how the work
 # is spread, which doesn't affect gradients. A change of any other key, including new ones, makes it another run.
 CHANGEABLE = (

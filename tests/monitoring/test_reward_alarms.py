@@ -16,7 +16,7 @@ def verdicts(correct, timeout=0, error=0):
 def test_over_one_percent_of_missing_verdicts_raise_one_alarm_a_step_with_counts_and_an_example():
     alarm = Alarm()
     assert alarm.message(1, verdicts(500, timeout=8, error=4)) == (
-        "reward alarm: 4 error, 8 timeout of 512 verdicts, which leave the loss; "
+        "reward alarm: 4 error, 8 timeout of 512 verdicts, which are masked out of the loss; "
         "e.g. timeout on 'x^x': more than 2 s of CPU time"
     )
     assert alarm.message(1, verdicts(0, timeout=100)) is None

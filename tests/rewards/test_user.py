@@ -71,9 +71,7 @@ async def later(response, answer):
 
 
 def for_trl(prompts, completions, answer, level, **rest):
-    if completions[0].startswith("pass"):
-        return [None]
-    return [(completion == right) / level for completion, right, level in zip(completions, answer, level)]
+    return [None if "pass" in text else (text == right) / n for text, right, n in zip(completions, answer, level)]
 
 
 def for_trl_too(completions, **rest):
@@ -174,8 +172,8 @@ def test_functions_made_for_trl_and_verl_are_called_as_there(folder):
         assert [(v.status, v.score) for v in verdicts] == [("correct", 0.5), ("wrong", 0.0), ("abstained", None)]
         (lacking,) = grade(pool, asked[:1])
         assert lacking.reason.endswith(
-            "the function needs level, which is no column that it gets; "
-            "add it to data.columns, and give it a default where not every set has it"
+            "the function needs level, which is no column of this row; give it a default, or name a nested column in "
+            "data.columns (a.level)"
         )
     with RewardPool(reward="grader:for_verl") as pool:
         assert [verdict.score for verdict in grade(pool, asked, level=3)] == [3.0, 0.0, 0.0]
@@ -187,7 +185,7 @@ def test_functions_made_for_trl_and_verl_are_called_as_there(folder):
         turns = ({"role": "user", "content": "6"},)
         assert [verdict.score for verdict in grade(pool, asked, turns=turns)] == [0.0, 1.0, 0.0]
     with RewardPool(reward="grader:two_numbers") as pool:
-        assert "for one completion, not a list of one number" in grade(pool, asked[:1])[0].reason
+        assert "returned 2 scores for 1 responses" in grade(pool, asked[:1])[0].reason
     with RewardPool(reward="grader:later") as pool:
         assert statuses(grade(pool, asked[:1])) == ["correct"]
 
@@ -206,7 +204,6 @@ def test_scores_below_0_are_for_truncated_and_empty_responses_too(folder):
         grade(pool, asked)
     with RewardPool(reward="grader:strict", grade_truncated=True, correct_at=0) as pool:
         assert [verdict.score for verdict in grade(pool, asked)] == [-1, -1, -1, 1]
-        assert statuses(grade(pool, [("x" * 2_000_000, "x", False)])) == ["wrong"]  # refused, though worth 0
 
 
 def test_a_function_that_stops_its_own_process_is_replaced(folder):
@@ -214,11 +211,11 @@ def test_a_function_that_stops_its_own_process_is_replaced(folder):
         assert statuses(grade(pool, [("stop", "", False), ("long", "", False)])) == ["error", "correct"]
 
 
-def test_a_response_longer_than_a_pipe_travels_to_the_worker_and_one_over_a_megabyte_is_wrong(folder):
+def test_a_response_longer_than_a_pipe_travels_to_the_worker(folder):
     with RewardPool(workers=2, reward="grader:ends_with") as pool:
         long = [("x" * 500_000 + str(i), str(i), False) for i in range(4)]
         assert statuses(grade(pool, [*long, ("é" * 300_000 + "\ud800", "\ud800", False)])) == ["correct"] * 5
-        assert statuses(grade(pool, [("x" * 2_000_000, "x", False)])) == ["wrong"]
+        assert statuses(grade(pool, [("x" * 2_000_000, "x", False)])) == ["correct"]
 
 
 def config(name, **reward):
@@ -280,7 +277,7 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
     [
         (
             {"name": "chess"},
-            "reward.name='chess': there is math, math_verify, countdown, format, or a function of yours",
+            "reward.name='chess': there is math, math_verify, countdown, format, judge, code, or a function of yours",
         ),
         ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is an unknown or duplicate reward"),
         (

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from megarl.config import Config, dump_config, load_config
+from megarl.config.reward import JudgeConfig
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_run_folder
 from megarl.run.eval_store import check_continues
@@ -106,7 +107,7 @@ def test_every_key_but_the_few_that_may_change_is_refused_by_name(project):
     models = {section: field.annotation for section, field in Config.model_fields.items()}
     sections = {section: getattr(model, "model_fields", {}) for section, model in models.items()}
     known = {f"{section}.{key}" for section, keys in sections.items() for key in keys}
-    assert set(CHANGEABLE) <= known
+    assert set(CHANGEABLE) <= known | {f"reward.judge.{key}" for key in JudgeConfig.model_fields}
 
 
 def test_the_fp8_recipe_may_change_in_a_run_that_does_not_use_it(project):

@@ -1,12 +1,10 @@
 """megarl runs on Pythons that are built against an old C library, such as conda-forge's."""
 
 import os
-import pickle
 import re
 from pathlib import Path
 
 import megarl
-from megarl.plugins.snapshot import Snapshot
 from megarl.rollout.weight_sync.transfer import SharedMemory, map_file
 from megarl.runtime.memfd import memfd_create
 
@@ -17,15 +15,13 @@ OPTIONAL = (
 )
 
 
-def test_shared_memory_and_snapshots_need_no_memfd_create_of_python(monkeypatch):
+def test_shared_memory_needs_no_memfd_create_of_python(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     memory = SharedMemory()
     memory.grow(8)
     memory.data[:] = 7
     assert map_file(memory.path, 8).tolist() == [7] * 8
     memory.close()
-    snapshot = Snapshot([])
-    assert pickle.loads(Path(snapshot.path).read_bytes()) == {}
 
 
 def test_child_processes_do_not_keep_the_memory_alive():

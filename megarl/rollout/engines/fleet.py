@@ -93,6 +93,7 @@ class Fleet:
         if not nodes:
             check_node_count(config, 1)
         self._nodes = nodes
+        self.other_nodes = nodes.others if nodes else []  # whose hosts also start reward and environment workers
         self._places: list[Place] = nodes.places if nodes else [Here(config)]
         self.members = [Member(i, log_dir / f"rollout_{i}.log") for i in range(config.rollout.engines)]
         self.version: int | None = None  # of the weights served; None: none yet, or the last ones were refused

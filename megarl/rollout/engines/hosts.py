@@ -1,9 +1,11 @@
-"""Engines on other nodes. A host on each node starts and kills them for rank 0; hosts and engines connect to rank 0."""
+"""Engines, and workers for rewards and environments, on other nodes. A host on each node starts and kills them for
+rank 0, to which all of them connect."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -12,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.rollout.engines.background import Background
+from megarl.plugins.process import Child, Command, ProcessGroup, ProcessLost
 from megarl.rollout.engines.connection import Door, Invitation, limit_delivery
 from megarl.rollout.engines.engine import (
     KILL_SECONDS,
@@ -23,9 +25,10 @@ from megarl.rollout.engines.engine import (
     check_node_count,
     start_worker,
 )
-from megarl.rollout.engines.messages import Ended, Kill, Launch, LoadBucket
+from megarl.rollout.engines.messages import Ended, Kill, Launch, LoadBucket, Spawn
 from megarl.rollout.engines.multi_node import NodeGroup
 from megarl.rollout.weight_sync.transfer import content
+from megarl.runtime.background import Background
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, kill_tree
 from megarl.types import UserError
@@ -67,6 +70,8 @@ class Host:
                 match await self._stream.receive():
                     case Launch() as launch:
                         self._launched[launch.number] = asyncio.create_task(self._run(launch))
+                    case Spawn() as spawn:
+                        self._launched[spawn.number] = asyncio.create_task(self._keep(spawn))
                     case Kill(number):
                         self._launched[number].cancel()
         except EOFError:  # rank 0 is gone, or has finished
@@ -75,6 +80,7 @@ class Host:
             for task in self._launched.values():
                 task.cancel()
             await asyncio.gather(*self._launched.values(), return_exceptions=True)
+            self._stream.close()
 
     async def _run(self, launch: Launch) -> None:
         """Run an engine's process from its start to its end, and report how it ended."""
@@ -91,6 +97,18 @@ class Host:
         finally:
             kill_tree(process, KILL_SECONDS)
             self._stream.send(Ended(number, f"its process {describe_exit(process.wait())}"))
+
+    async def _keep(self, spawn: Spawn) -> None:
+        """Keep a worker until it is killed, then report how it ended. Rank 0 sees an early end on its connection."""
+        try:
+            group = ProcessGroup(spawn.command, await self._invitation.accept(spawn.number))
+        except OSError as error:
+            self._stream.send(Ended(spawn.number, f"could not be started: {error}"))
+            return
+        try:
+            await asyncio.Future()
+        finally:
+            self._stream.send(Ended(spawn.number, group.kill()))
 
 
 class RemoteEngine(StreamEngine):
@@ -124,7 +142,8 @@ class Node:
         self._door, self._node, self._numbers = door, node, numbers
         self._host: Stream | None = None
         self._ends: dict[int, asyncio.Future[str]] = {}  # number of a launched process -> how it ended
-        self._streams: dict[int, Stream] = {}  # and its connection
+        self._hang_ups: dict[int, Callable[[], None]] = {}  # and what closes its connection
+        self.name = f"node {node}"
         self._replacing = asyncio.Lock()
         self.start_host: Callable[[], Awaitable[None]] | None = None  # replaces a lost host; raises EngineDied
         self.address = self.own_address = ""  # of this node and of rank 0's, on the host's connection
@@ -138,7 +157,7 @@ class Node:
         limit_delivery(connected)
         ends = (connected.getpeername(), connected.getsockname())
         self.address, self.own_address = (end[0].removeprefix("::ffff:") for end in ends)
-        self._host = await Stream.open(connected)
+        self._host, self._loop = await Stream.open(connected), asyncio.get_running_loop()
         self._hearing = asyncio.create_task(self._hear(self._host))
 
     async def start(self, index: int, life: int, log_path: Path) -> RemoteEngine:
@@ -149,19 +168,54 @@ class Node:
                     await asyncio.gather(meeting, self.start_host())
                 finally:
                     meeting.cancel()
+        number, connected, end = await self._launch(
+            lambda number: Launch(number, index, life, str(log_path.absolute()))
+        )
+        stream = await Stream.open(connected)
+        self._hang_ups[number] = stream.close
+        return RemoteEngine(stream, self._node, end, lambda: self._kill(number))
+
+    async def spawn(self, command: Command) -> Child:
+        """Start a worker, from any event loop. Raises ProcessLost."""
+
+        def on_own_loop(coroutine: Any) -> Any:
+            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
+
+        async def launch() -> tuple[int, socket.socket, asyncio.Future[str]]:
+            number, connected, end = await self._launch(lambda number: Spawn(number, command))
+            self._hang_ups[number] = partial(_hang_up, connected)
+            return number, connected, end
+
+        async def how() -> str:
+            await asyncio.wait([end], timeout=END_SECONDS)
+            return end.result() if end.done() and self._host else f"was lost with {self.name}"
+
+        def kill() -> None:
+            with suppress(RuntimeError):  # the loop is closed, and the host has killed its workers
+                self._loop.call_soon_threadsafe(self._kill, number)
+
+        try:
+            if not self._host:
+                raise EngineDied(self._lost)
+            number, connected, end = await on_own_loop(launch())
+        except EngineDied as error:
+            raise ProcessLost(f"did not start ({error})") from None
+        return Child(connected, kill, lambda: on_own_loop(how()))
+
+    async def _launch(self, message: Callable[[int], object]) -> tuple[int, socket.socket, asyncio.Future[str]]:
+        """Have the host start a process. Return its number, its connection, and how it will end. Raises EngineDied."""
         if not self._host:
             raise EngineDied(self._lost)
         number = next(self._numbers)
         arrival, end = self._door.expect(number), asyncio.get_running_loop().create_future()
         self._ends[number] = end
-        self._host.send(Launch(number, index, life, str(log_path.absolute())))
+        self._host.send(message(number))
         await asyncio.wait([arrival, end], timeout=JOIN_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         if not arrival.done():
             arrival.cancel()
             self._kill(number)
             raise EngineDied(end.result() if end.done() else f"it has not connected within {JOIN_SECONDS:.0f} s")
-        stream = self._streams[number] = await Stream.open(arrival.result())
-        return RemoteEngine(stream, self._node, end, lambda: self._kill(number))
+        return number, arrival.result(), end
 
     def close(self) -> None:
         if self._host:
@@ -181,15 +235,21 @@ class Node:
                 while True:
                     ended = await host.receive()
                     self._ends.pop(ended.number).set_result(ended.how)
-                    self._streams.pop(ended.number, None)
+                    self._hang_ups.pop(ended.number, None)
         finally:  # whatever the cause, the host will report nothing more about its processes
             self._host = None
             host.close()  # the node waits for it at the end of a run
             for end in self._ends.values():
                 end.set_result(self._lost)
             self._ends.clear()
-            while self._streams:  # an engine's own connection may never notice that its node is gone
-                self._streams.popitem()[1].close()
+            while self._hang_ups:  # an engine's own connection may never notice that its node is gone
+                self._hang_ups.popitem()[1]()
+
+
+def _hang_up(connected: socket.socket) -> None:
+    """End a connection that another thread reads."""
+    with suppress(OSError):
+        connected.shutdown(socket.SHUT_RDWR)
 
 
 class Nodes:
@@ -210,6 +270,10 @@ class Nodes:
             spans = [slice(first, first + each) for first in range(0, count, each)]
             self.places = [NodeGroup(nodes[span], partial(self._addresses, span)) for span in spans]
         self._here = here
+
+    @property
+    def others(self) -> list[Node]:
+        return self._others
 
     @property
     def invitation(self) -> Invitation:

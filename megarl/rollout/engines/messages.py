@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from megarl.models.weights import Manifest
+from megarl.plugins.process import Command
 from megarl.rollout.engines.usage import Usage
 
 FIRST = -1  # the `due` of requests that start before those of any training step
@@ -208,6 +209,14 @@ class Launch:
     index: int
     life: int
     log_path: str
+
+
+@dataclass(frozen=True)
+class Spawn:
+    """Start a worker for a reward or an environment. `number` identifies its connection to rank 0."""
+
+    number: int
+    command: Command
 
 
 @dataclass(frozen=True)

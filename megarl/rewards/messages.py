@@ -1,0 +1,56 @@
+"""Messages between the reward pool and a worker. After a Call, the next one waits for its reply or for Awaits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from megarl.rewards.scoring import Score, Settings
+
+
+@dataclass(frozen=True)
+class Load:
+    """What a worker is to run: one reward, never a sum."""
+
+    name: str
+    settings: Settings
+    memory_bytes: int
+
+
+@dataclass(frozen=True)
+class Call:
+    number: int
+    argument: Any  # a Batch for a scorer, else (answer, reference)
+    cpu_seconds: float
+
+
+@dataclass(frozen=True)
+class Cancel:
+    """Give up an async call; it is answered by Cancelled."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class Awaits:
+    """The worker has nothing to compute: this call, its latest, and all others wait."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class Done:
+    number: int
+    scores: list[Score]
+
+
+@dataclass(frozen=True)
+class Failed:
+    number: int
+    reason: str
+    worn: bool = False  # the worker should be replaced
+
+
+@dataclass(frozen=True)
+class Cancelled:
+    number: int

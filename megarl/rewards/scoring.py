@@ -1,0 +1,111 @@
+"""What a scorer gets and returns, and the limits of the workers that run it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from megarl.types import Prompt
+
+Settings = Mapping[str, Any]  # the config's section `reward` as plain values: workers don't import the config's classes
+
+
+@dataclass(frozen=True)
+class TrainerState:
+    """Training progress, under the names of transformers' TrainerState."""
+
+    global_step: int = 0  # training steps before the one that the responses are for
+    max_steps: int = 1
+    epoch: float = 0.0  # passes over the training prompts in those steps
+    is_world_process_zero: bool = True
+    is_local_process_zero: bool = True
+
+
+@dataclass(frozen=True)
+class Completion:
+    """A response as a reward sees it."""
+
+    text: str
+    truncated: bool = False
+    token_ids: np.ndarray | None = None  # i32[R]; None: the caller has only the text
+
+
+@dataclass(frozen=True)
+class Batch:
+    """Responses to one prompt: its whole group for a batched scorer, else one."""
+
+    prompt: Prompt
+    completions: Sequence[Completion]
+    state: TrainerState = TrainerState()
+
+
+@dataclass(frozen=True)
+class Score:
+    """What a worker has found for one response. Without a value it has abstained, or says why it has failed."""
+
+    value: float | None
+    error: str = ""
+    extra: dict[str, Any] = field(default_factory=dict)  # JSON values that the function has logged
+    warning: str = ""  # for the user, who is told once
+
+
+Scores = list[Score] | Awaitable[list[Score]]
+
+
+@dataclass(frozen=True)
+class Scorer:
+    score: Callable[[Any], Scores]  # of a Batch; calls that return an awaitable overlap
+    batched: bool = False
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The limits of one reward's workers. Times are for one response."""
+
+    workers: int  # on each node
+    all_nodes: bool
+    concurrency: int  # calls in progress, in all workers together
+    cpu_seconds: float
+    wall_seconds: float
+    memory_bytes: int
+    recycle_after: int
+
+
+def reference_of(prompt: Prompt) -> str:
+    """Return what a scorer may know of a problem as a text, for `RewardPool.grade`."""
+    parts = {"answer": prompt.answer, "prompt": prompt.turns or prompt.text, "source": prompt.source}
+    more = {"id": prompt.id, "text": prompt.text, "ground_truth": prompt.ground_truth, "row": prompt.row}
+    return json.dumps(parts | {"columns": prompt.columns} | more, ensure_ascii=False, default=str)
+
+
+def prompt_of(reference: str) -> Prompt:
+    """Undo `reference_of`. Any other text is a plain reference answer."""
+    try:
+        told = json.loads(reference)
+        asked, answer, source, columns = (told[key] for key in ("prompt", "answer", "source", "columns"))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return Prompt("", "", np.zeros(0, np.int32), reference, "")
+    turns = () if isinstance(asked, str) else tuple(asked)
+    text = told.get("text", "\n".join(str(turn["content"]) for turn in turns) if turns else asked)
+    more = {"ground_truth": told.get("ground_truth"), "row": told.get("row", {})}
+    return Prompt(told.get("id", ""), text, np.zeros(0, np.int32), answer, source, turns, columns, **more)
+
+
+def columns_of(prompt: Prompt) -> dict[str, Any]:
+    """Return the row's columns, and those that data.columns picks out of nested ones."""
+    return prompt.row | prompt.columns
+
+
+def ground_truth_of(prompt: Prompt) -> Any:
+    """Return the answer with the type that it has in the row. Without data.answer_key, look where verl keeps it."""
+    if prompt.ground_truth is not None:
+        return prompt.ground_truth
+    columns = columns_of(prompt)
+    for place in () if prompt.answer else (columns, columns.get("reward_model")):
+        if isinstance(place, dict) and "ground_truth" in place:
+            return place["ground_truth"]
+    return prompt.answer

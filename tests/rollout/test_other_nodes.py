@@ -1,0 +1,97 @@
+"""Rewards and environments on a second node, whose host is a thread of this process; no engine runs."""
+
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import numpy as np
+import psutil
+import pytest
+from waiting import wait_until
+
+from megarl.config import parse_config
+from megarl.data import arithmetic
+from megarl.rewards.pool import RewardPool
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.episodes import Episodes
+from megarl.runtime.background import Background
+from megarl.types import Prompt
+
+pytestmark = pytest.mark.processes
+
+MODULE = """\
+import asyncio, os, time, psutil
+
+def is_remote():
+    return any(one.status == "ESTABLISHED" for one in psutil.Process().net_connections("tcp"))
+
+if os.path.exists("only_here") and is_remote():
+    raise ImportError("no such package")
+
+def where(response, answer):
+    open(f"busy_{is_remote()}", "w").close()
+    while response == "meet" and not (os.path.exists("busy_True") and os.path.exists("busy_False")):
+        time.sleep(0.01)
+    while response == "stay" and (is_remote() or not os.path.exists("go")):
+        time.sleep(0.01)
+    return 1 + is_remote()
+
+async def play(episode):
+    return os.getpid() + is_remote() / 2
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    (tmp_path / "mine.py").write_text(MODULE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    environment = {"name": "mine:play", "workers": 2, "concurrency": 3}
+    config = parse_config({"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "environment": environment})
+    said, background = [], Background("rollout")
+    nodes = Nodes(config, 2, said.append)
+    meeting = background.start(nodes.meet())
+    host = Host(config, nodes.invitation, 1, 2)
+    meeting.result()
+    yield SimpleNamespace(config=config, others=nodes.others, host=host, said=said, run=background.run, folder=tmp_path)
+    background.close(last=nodes.close)
+    host.close(wait=False)
+    assert not [child for child in psutil.Process().children() if "megarl." in " ".join(child.cmdline()[-2:])]
+
+
+def play(cluster, count):
+    reader, pool = Reader(cluster.config, arithmetic.tokenizer()), SimpleNamespace(version=0, generate=print)
+    episodes = Episodes(cluster.config, reader, pool, cluster.folder, cluster.said.append, cluster.others)
+    prompts, requests = [Prompt("", "1+1=", np.ones(1), "2", "")], [Request([1], seed) for seed in range(count)]
+    try:
+        return [one.score for one in cluster.run(episodes.play(prompts, requests, Sampling(1, 1, 0, 8), lambda *_: 0))]
+    finally:
+        episodes.close()
+
+
+def test_rewards_run_on_both_nodes_and_a_lost_node_costs_no_verdict(cluster):
+    with RewardPool(reward="mine:where", nodes=cluster.others, say=cluster.said.append) as pool:
+        assert {verdict.score for verdict in pool.grade([("meet", "", False)] * 2)} == {1, 2}
+        (cluster.folder / "busy_True").unlink()
+        grading = ThreadPoolExecutor(1).submit(pool.grade, [("stay", "", False)] * 3)
+        try:
+            wait_until((cluster.folder / "busy_True").exists)
+            cluster.host.close(wait=False)
+            wait_until(lambda: cluster.said)
+        finally:
+            (cluster.folder / "go").touch()
+        assert [verdict.score for verdict in grading.result()] == [1] * 3
+    assert cluster.said[0].startswith("warning: reward mine:where runs without node 1: ")
+
+
+def test_episodes_are_spread_over_the_workers_of_both_nodes(cluster):
+    scores = play(cluster, 8)
+    assert sorted(score % 1 for score in set(scores)) == [0, 0, 0.5, 0.5] and not cluster.said
+
+
+def test_a_node_that_cannot_import_the_environment_is_left_out(cluster):
+    (cluster.folder / "only_here").touch()
+    assert {score % 1 for score in play(cluster, 4)} == {0}
+    (warning,) = cluster.said
+    assert "runs without node 1" in warning and "no such package" in warning
