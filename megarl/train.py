@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import AbstractContextManager
 
 from megarl.algorithms.credit import credit_groups
 from megarl.batch import Kept
@@ -90,6 +91,7 @@ class Trainer:
         self.source.retired = state.retired
         if state.kl_coef is not None:
             self.learner.kl_coef = state.kl_coef
+        self.source.wait_ready()
         self.sync_weights()
         if not job.checkpoint and config.data.eval:
             state.evaluations["before"] = self._evaluate()
@@ -101,8 +103,8 @@ class Trainer:
             state.unevaluated = None
 
     def rollout(self, step: int) -> Rollout | None:
-        with self.learner.at_rest():
-            return self.source.next_rollout(step, self.learner.weight_rounds)
+        with self._engines_turn():
+            return self.source.next_rollout(step, self.learner.shards)
 
     def advantages(self, rollout: Rollout | None) -> Kept | None:
         if not rollout:
@@ -131,8 +133,9 @@ class Trainer:
         return metrics, updates
 
     def sync_weights(self) -> None:
-        with self.log.phase("weight_sync"), self.learner.at_rest():
-            self.source.update_weights(self.learner.weight_rounds, self.job.done)
+        """Engines that sleep would lose the weights again: they get them when their turn begins."""
+        if not self.config.engines_sleep:
+            self._sync()
 
     def evaluate_if_due(self, metrics: Metrics) -> Metrics:
         """Return the evaluation's metrics, if any, and end the learner's step. A run that is being stopped leaves both
@@ -161,9 +164,16 @@ class Trainer:
             samples, seconds = self.log.total("samples/generated"), time.time() - self._started
             self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
 
+    def _engines_turn(self) -> AbstractContextManager[None]:
+        return self.learner.at_rest(self._sync) if self.config.engines_sleep else self.learner.at_rest()
+
+    def _sync(self) -> None:
+        with self.log.phase("weight_sync"):
+            self.source.update_weights(self.learner.shards, self.job.done)
+
     def _evaluate(self) -> Metrics:
-        with self.learner.at_rest():
-            groups = self.source.evaluate(self.learner.weight_rounds)
+        with self._engines_turn():
+            groups = self.source.evaluate(self.learner.shards)
         if self.job.stop.reason:
             return {}
         self.log.samples(f"eval_{self.job.done:06d}", groups or [])

@@ -161,15 +161,27 @@ FAULTS = [
         "tests/rollout/test_source.py::test_a_single_token_by_older_weights_or_by_later_ones_is_refused",
     ),
     Fault(
-        "weights arrive corrupted",
-        "their checksum fails, and they are not served",
+        "a bit flips, or slices are dropped or swapped, in a weight sync",
+        "checksums name the tensor; nothing is served until a sync succeeds",
         "tests/rollout/engines/test_engines.py::"
-        "test_a_corrupted_bucket_is_refused_and_nothing_is_served_until_a_complete_update",
+        "test_a_fault_in_transit_is_named_and_nothing_is_served_until_a_complete_sync",
     ),
     Fault(
-        "weights are lost, repeated or out of order",
-        "they are refused",
-        "tests/rollout/engines/test_engines.py::test_a_bucket_that_is_lost_or_repeated_or_late_or_old_is_refused_by_name",
+        "an engine dies or hangs during a weight sync",
+        "the others get their weights; it restarts",
+        "tests/rollout/engines/test_remote.py::"
+        "test_an_engine_that_fails_during_a_sync_serves_nothing_and_the_other_gets_its_weights",
+    ),
+    Fault(
+        "a rank dies during a weight sync",
+        "the run ends and names it, without sampling",
+        "tests/e2e/test_ends.py::test_a_rank_that_dies_during_a_weight_sync_ends_the_run_before_any_sample",
+    ),
+    Fault(
+        "an engine's weights change after a sync",
+        "`rollout.verify_every` names the tensor",
+        "tests/rollout/weight_sync/test_verify.py::"
+        "test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned",
     ),
     Fault(
         "a grader hangs or runs out of memory",

@@ -22,7 +22,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
     {"models", "plugins"},
     {"algorithms", "environments", "rewards"},
     {"config"},
-    {"data"},
+    {"data", "resharding"},
     {"planner", "run"},
     {"learner"},
     {"monitoring"},
@@ -49,8 +49,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "vllm": [
         "rollout/engines/worker.py",
         "rollout/parser_worker.py",
-        "rollout/weight_sync/transfer.py",
-        "rollout/weight_sync/vllm_transfer.py",
+        "rollout/weight_sync/vllm_",
     ],
     "ray": ["rollout/engines/ray.py"],
     "triton": ["ops/kernels.py"],

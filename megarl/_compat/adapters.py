@@ -29,6 +29,7 @@ from megarl.types import Metrics, SampleGroup
 if TYPE_CHECKING:
     from megarl.study.config import Row
 
+HOST, COPIED = 10e9, 5e9  # bytes per second, with which the planner estimated weight syncs through host memory
 EXAMPLES = {name: list(command.examples) for name, command in COMMANDS.items() if command.examples}
 NAME = re.compile(FUNCTION)
 ON_RANKS = tuple(name for name, command in COMMANDS.items() if command.on_ranks)

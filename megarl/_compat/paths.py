@@ -51,7 +51,6 @@ MOVED = {
     "megarl.rollout.background": "megarl.rollout.engines.background",
     "megarl.rollout.clock": "megarl.rollout.weight_sync.clock",
     "megarl.rollout.connection": "megarl.rollout.engines.connection",
-    "megarl.rollout.copies": "megarl.rollout.weight_sync.broadcast",
     "megarl.rollout.engine": "megarl.rollout.engines.engine",
     "megarl.rollout.fleet": "megarl.rollout.engines.fleet",
     "megarl.rollout.hosts": "megarl.rollout.engines.hosts",
@@ -62,7 +61,6 @@ MOVED = {
     "megarl.rollout.ray": "megarl.rollout.engines.ray",
     "megarl.rollout.reading": "megarl.rollout.decoding",
     "megarl.rollout.transfer": "megarl.rollout.weight_sync.transfer",
-    "megarl.rollout.vllm_transfer": "megarl.rollout.weight_sync.vllm_transfer",
     "megarl.rollout.vllm_worker": "megarl.rollout.weight_sync.vllm_worker",
     "megarl.rollout.witness": "megarl.rollout.weight_sync.verify",
     "megarl.rollout.worker": "megarl.rollout.engines.worker",
@@ -103,9 +101,8 @@ RESTORED = {
     "megarl.monitoring.metrics": {"mismatch_metrics": ADAPTERS},
     "megarl.monitoring.reward_alarms": {"ALARM_SHARE": "megarl.monitoring.alarm_rules:FAILED_VERDICTS"},
     "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
-    "megarl.planner.search": dict.fromkeys(
-        ("ALL_REDUCE", "COPIED", "EXPERT", "HOST", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"
-    ),
+    "megarl.planner.search": dict.fromkeys(("COPIED", "HOST"), ADAPTERS)
+    | dict.fromkeys(("ALL_REDUCE", "EXPERT", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"),
     "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"},
     "megarl.published": {"SETTINGS": "megarl.config.published", "published_values": ADAPTERS},
     "megarl.rewards": {"check_name": ADAPTERS},

@@ -63,17 +63,19 @@ class RolloutConfig(Section):
     stall_seconds: float = Field(
         300, gt=0, description="kill and restart an engine that has work but sends nothing for this long"
     )
-    bucket_mib: int = Field(256, ge=1, description="approximate size of the buckets in which weights are sent")
+    bucket_mib: int = Field(
+        256, ge=1, description="most that a GPU sends or receives in one round of a weight sync; it keeps two buffers"
+    )
     verify_every: int = Field(
         50,
         ge=0,
-        description="weight updates between two tensor-by-tensor checks that engines hold the weights they were sent; "
-        "0: only after an engine's start",
+        description="after every so many weight syncs, check that the engines' weights stay unchanged until the next; "
+        "0: never. Syncs themselves are always checksummed",
     )
     damaged_weights: Literal["end", "reload"] = Field(
         "end",
-        description="if a check of verify_every fails; end: end the run; reload: say so, send the weights again and go "
-        "on, though samples since the previous check may come from damaged weights",
+        description="if a check of verify_every fails; end: end the run; reload: warn, sync again and continue, though "
+        "samples since the previous check may come from damaged weights",
     )
     max_logprob_difference: float | None = Field(
         None, gt=0, description="stop above this mean |log-prob difference| of engine and learner; null: by precision"

@@ -25,6 +25,7 @@ from megarl.config import Config
 from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out
 from megarl.learner.fast_paths import free_fp8_weights
+from megarl.learner.live_shards import LiveShards
 from megarl.learner.lora import add_adapters, merged, save_adapters, without_adapters
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
@@ -116,6 +117,7 @@ class Learner:
             self.renew_reference()
         self._updating, self._weights = Offload(), Offload()  # lent memory: of updates, and of the policy's weights
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
+        self._shards = LiveShards(self.policy.module, self.arch, mesh, merged(self.policy.module))
 
     @property
     def trainables(self) -> dict[str, Trainable]:
@@ -159,8 +161,11 @@ class Learner:
             trainable.gather_weights()
 
     @contextmanager
-    def at_rest(self) -> Iterator[None]:
-        """Lend what learner.offload names while the block runs; meanwhile the learner only hands out its weights."""
+    def at_rest(self, sync: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Offload what learner.offload names while the block runs; meanwhile the learner only hands out its weights.
+
+        `sync` is called when all but the policy's weights have left the GPU, so that those leave only once.
+        """
         what, trainables = self.config.learner.offload, list(self.trainables.values())
         self._gather_weights()
         for trainable in trainables:
@@ -173,8 +178,10 @@ class Learner:
                 if self.reference is not None and self.reference is not self.policy.module:
                     keep += self.reference.parameters()
             self._updating = Offload(keep, [tensor for trainable in trainables for tensor in trainable.gradients])
-        with self._updating.lent(), self._weights.lent():
-            yield
+        with self._updating.lent():
+            sync()
+            with self._weights.lent():
+                yield
 
     @property
     def lent_bytes(self) -> int:
@@ -369,11 +376,14 @@ class Learner:
         with self._weights.back():
             yield from self._stream.tensors()
 
-    def weight_rounds(self, size: int, keepers: set[int]) -> Iterator[Iterator[tuple[str, Tensor]]]:
-        """Yield the policy's tensors on the keepers, in rounds of about `size` bytes each; every rank must iterate."""
+    @contextmanager
+    def shards(self) -> Iterator[LiveShards]:
+        """Provide this rank's shards of the policy, on its device, for a weight sync."""
         self._gather_weights()
+        self._shards.forget()
         with self._weights.back():
-            yield from self._stream.rounds(size, keepers)
+            yield self._shards
+            self._shards.forget()
 
     def export(self, folder: Path, ends: Iterable[int] = ()) -> None:
         """Write the policy as a Hugging Face folder, on rank 0, and its adapters, if it has any, beside it.

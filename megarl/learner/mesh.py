@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import os
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -159,17 +159,6 @@ class Mesh:
         if len(self._replicas[self.dp_rank]) > 1:
             dist.broadcast_object_list(box, src=self._replicas[self.dp_rank][0], group=self._replica)
         return box[0]  # type: ignore[return-value]
-
-    def subgroup(self, ranks: list[int]) -> Any:
-        """Return a process group of these ranks, in which tensors travel as in the learner. Collective."""
-        return dist.new_group(ranks, timeout=TIMEOUT)
-
-    def fill(self, data: torch.Tensor, group: Any) -> None:
-        """Overwrite this CPU tensor, on all ranks of a group, with rank 0's."""
-        travelling = data.to(self.device)
-        dist.broadcast(travelling, src=0, group=group)
-        if travelling is not data and self.rank:
-            data.copy_(travelling)
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
         """Sum a CPU tensor over all ranks, in place."""

@@ -35,6 +35,8 @@ FIXES = {
 def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path | None]:
     """Check all ranks; return their mesh, the run's checkpoints and the one to resume from, if any. Collective."""
     check_precision(config.model.precision)
+    if config.rollout.placement == "ray":  # ranks on one node would keep NCCL on loopback, out of the engines' reach
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "^docker,lo")
     mesh = Mesh(config.learner)
     check_ranks(config, mesh)
     store = _checkpoint_store(config, mesh)

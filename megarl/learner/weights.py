@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain, groupby, zip_longest
+from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -62,6 +63,12 @@ def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor
     ]
 
 
+def own_weights(model: Stage, arch: Architecture, mesh: Mesh) -> list[tuple[Weight, Tensor]]:
+    """Like `named_weights`, without the last stage's copy of a tied embedding."""
+    repeats = arch.tied_embeddings and not mesh.is_first_stage
+    return [row for row in named_weights(model, arch) if not (repeats and row[0].megatron == "output_layer.weight")]
+
+
 def global_name(model: Stage, name: str) -> str:
     """Return the name in the whole model of a parameter of this pipeline stage and expert-parallel rank."""
     chunk, own = model.chunks[int(name.split(".")[1])], name_in_chunk(name)
@@ -80,16 +87,7 @@ class _Source:
 
     experts: bool  # they are expert-tensor-parallel groups
     rows: dict[int, Row]  # by index among the parameters of a rank
-    leaders: list[int]  # the first rank of each group
-
-
-@dataclass(frozen=True)
-class _Part:
-    """A source's parameters of consecutive layers."""
-
-    experts: bool
-    rows: dict[int, Row]
-    leader: int  # of the group that sends the part
+    leader: int  # the first rank of the first such group
 
 
 class WeightStream:
@@ -97,9 +95,8 @@ class WeightStream:
 
     `value` gives what to stream for each parameter: the parameter itself, or a tensor of its shape.
 
-    Collective: every rank iterates, but only some receive tensors. Each tensor-parallel group gathers whole layers on
-    its first rank, which keeps them or sends them on to rank 0. Pipeline stages work in parallel, and so do the copies
-    of a stage, which divide its layers. Experts come from an expert-tensor-parallel group that holds them.
+    Collective: every rank iterates, but only rank 0 receives tensors. Each tensor-parallel group gathers whole layers
+    on its first rank, which sends them on. Experts come from an expert-tensor-parallel group that holds them.
     """
 
     def __init__(
@@ -107,12 +104,7 @@ class WeightStream:
     ) -> None:
         self.arch, self.mesh = arch, mesh
         self._value = value
-        self._mine = [
-            (weight, param)
-            for weight, param in named_weights(model, arch)
-            # With tied embeddings, the last stage's output layer only repeats the first stage's embedding.
-            if not (arch.tied_embeddings and weight.megatron == "output_layer.weight" and not mesh.is_first_stage)
-        ]
+        self._mine = own_weights(model, arch, mesh)
         rows = [(weight, param.shape, value(param).dtype) for weight, param in self._mine]
         self._groups = {False: mesh.tp_group, True: mesh.etp_group}  # by whether they shard experts
         self._rows: dict[int, list[Row]] = {}  # of a stage's first rank
@@ -124,46 +116,17 @@ class WeightStream:
             for key in [dense] * (dense < 0 and tp_rank == 0) + [ep_rank] * (etp_rank == 0):
                 if key not in self._sources[stage]:
                     own = {i: r for i, r in enumerate(theirs) if (key >= 0 if _is_expert(r[0]) else key == dense)}
-                    self._sources[stage][key] = _Source(key >= 0, own, [])
-                self._sources[stage][key].leaders.append(rank)
+                    self._sources[stage][key] = _Source(key >= 0, own, rank)
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield every Hugging Face tensor as (name, tensor) on rank 0, stage after stage; nothing on other ranks."""
+        if self.mesh.world_size > 1:  # NCCL's batched sends need a communicator that a collective has made
+            dist.all_reduce(torch.zeros(1, device=self.mesh.device))
         for stage in range(self.mesh.pp_size):
-            for parts in self._shared_out(stage, BUCKET_BYTES, set()):
-                yield from self._tensors(parts, set())
-
-    def rounds(self, size: int, keepers: set[int]) -> Iterator[Iterator[tuple[str, Tensor]]]:
-        """Yield rounds of tensors, each with at most `size` bytes for each keeper, unless a single part is larger.
-        Parts that no keeper holds go to rank 0. Every rank gets equally many rounds, and must iterate all of them."""
-        stages = range(self.mesh.pp_size)
-        apart = [stage for stage in stages[1:] if self._keeps(stage, keepers)]  # they send nothing to rank 0
-        in_turn = (self._shared_out(stage, size, keepers) for stage in stages if stage not in apart)
-        beside = (self._shared_out(stage, size, keepers) for stage in apart)
-        for parts in zip_longest(chain.from_iterable(in_turn), *beside, fillvalue=[]):
-            yield self._tensors(chain.from_iterable(parts), keepers)
-
-    def _keeps(self, stage: int, keepers: set[int]) -> bool:
-        """Return whether keepers hold all parameters of a stage."""
-        return all(keepers.intersection(source.leaders) for source in self._sources[stage].values() if source.rows)
-
-    def _shared_out(self, stage: int, size: int, keepers: set[int]) -> Iterator[list[_Part]]:
-        """Divide a stage's layers, in order, into rounds with at most `size` bytes, or a single part, per keeper."""
-        round_, held = list[_Part](), Counter[int]()
-        for turn, places in enumerate(self._cuts(self._rows[stage], size // self.mesh.ep_size)):
-            for source in self._sources[stage].values():
-                rows = {i: source.rows[i] for i in places if i in source.rows}
-                if not rows:
-                    continue
-                leaders = [rank for rank in source.leaders if rank in keepers] or source.leaders[:1]
-                part = _Part(source.experts, rows, leaders[turn % len(leaders)])
-                keeper, part_bytes = _keeper(part, keepers), sum(map(self._whole_size, rows.values()))
-                if held[keeper] and held[keeper] + part_bytes > size:
-                    yield round_
-                    round_, held = [], Counter()
-                round_.append(part)
-                held[keeper] += part_bytes
-        yield round_
+            for places in self._cuts(self._rows[stage], BUCKET_BYTES // self.mesh.ep_size):
+                for source in self._sources[stage].values():
+                    if rows := {i: source.rows[i] for i in places if i in source.rows}:
+                        yield from self._tensors(_Source(source.experts, rows, source.leader))
 
     def _whole_size(self, row: Row) -> int:
         """Bytes of all shards of a parameter."""
@@ -181,24 +144,21 @@ class WeightStream:
         if end > start:
             yield range(start, end)
 
-    def _tensors(self, parts: Iterable[_Part], keepers: set[int]) -> Iterator[tuple[str, Tensor]]:
-        """Yield the Hugging Face tensors of these parts that this rank is to have."""
-        mesh = self.mesh
-        for part in parts:
-            leader, keeper, rows = part.leader, _keeper(part, keepers), list(part.rows.values())
-            group = self._groups[part.experts]
-            shards = self._gather(part, group) if dist.get_global_rank(group, 0) == leader else []
-            if leader != keeper and mesh.rank == leader:
-                dist.send(_flat([value for shard in shards for value in shard]), dst=keeper)
-            if leader != keeper and mesh.rank == keeper:
-                received = torch.empty(group.size(), sum(map(_size, rows)), dtype=torch.uint8, device=mesh.device)
-                dist.recv(received, src=leader)
-                shards = [_cut(flat, rows) for flat in received]
-            if mesh.rank == keeper:
-                for (weight, *_), of_ranks in zip(rows, zip(*shards, strict=True), strict=True):
-                    yield from zip(weight.hf, join(weight.layout, list(of_ranks), self.arch), strict=True)
+    def _tensors(self, part: _Source) -> Iterator[tuple[str, Tensor]]:
+        """Yield the Hugging Face tensors of a source's rows, on rank 0."""
+        mesh, leader, rows, group = self.mesh, part.leader, list(part.rows.values()), self._groups[part.experts]
+        shards = self._gather(part, group) if dist.get_global_rank(group, 0) == leader else []
+        if leader and mesh.rank == leader:
+            _point_to_point(dist.isend, _flat([value for shard in shards for value in shard]), 0)
+        if leader and mesh.rank == 0:
+            received = torch.empty(group.size(), sum(map(_size, rows)), dtype=torch.uint8, device=mesh.device)
+            _point_to_point(dist.irecv, received, leader)
+            shards = [_cut(flat, rows) for flat in received]
+        if mesh.rank == 0:
+            for (weight, *_), of_ranks in zip(rows, zip(*shards, strict=True), strict=True):
+                yield from zip(weight.hf, join(weight.layout, list(of_ranks), self.arch), strict=True)
 
-    def _gather(self, part: _Part, group: dist.ProcessGroup) -> list[list[Tensor]]:
+    def _gather(self, part: _Source, group: dist.ProcessGroup) -> list[list[Tensor]]:
         """Return the shards of the part from all ranks of its group on the first of them; nothing on the others."""
         mine = [self._value(self._mine[place][1]) for place in part.rows]
         if group.size() == 1:
@@ -209,8 +169,10 @@ class WeightStream:
         return [_cut(shard, list(part.rows.values())) for shard in gathered or []]
 
 
-def _keeper(part: _Part, keepers: set[int]) -> int:
-    return part.leader if part.leader in keepers else 0
+def _point_to_point(operation: Callable[..., Any], data: Tensor, peer: int) -> None:
+    """Send or receive as a batch of one: otherwise NCCL makes, and keeps, a communicator for each pair of ranks."""
+    for work in dist.batch_isend_irecv([dist.P2POp(operation, data, peer)]):
+        work.wait()
 
 
 def _is_expert(weight: Weight) -> bool:

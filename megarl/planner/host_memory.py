@@ -18,7 +18,6 @@ def host_gib(
     offloaded = of.moments + of.weights * (config.learner.offload == "all") if config.lends_memory else 0.0
     return {
         "offloaded learner": PINNED * offloaded * ranks_per_node,
-        "sleeping engines": PINNED * of.engine_weights * of.engines * ranks_per_node * config.engines_sleep,
         "CPU optimizer": of.host_optimizer * ranks_per_node,
         "checkpoint": checkpoint_bytes(config, arch, format, ranks, ranks_per_node) / GIB,
     }

@@ -26,7 +26,7 @@ SLEEPING_GIB = 1.5  # GPU memory that an engine keeps while the learner works
 RESERVE = 0.06  # share of a GPU that allocators lose
 SPARE_GIB = 2.0  # left free while engines generate, when the learner's allocator has returned its cache
 COMMUNICATOR_GIB = 1.0  # of each NCCL communicator; reports from A100s and H100s range from 0.5 to 1.6
-PAIR_GIB = 0.05  # of a communicator that only sends from one rank to another; assumed
+CHECKSUM_GIB = 0.15  # of temporaries, in a rank and in a worker each
 CUBLAS_GIB = 1 / 32  # a workspace of Transformer Engine's; grouped GEMMs have one more for each of four streams
 KEPT = {"none": 3, "optimizer": 1, "all": 0}  # learner.offload -> how many of (weights, gradients, moments) stay
 
@@ -48,6 +48,8 @@ class Budget:
     workspace: float = 0.0  # Transformer Engine's: for cuBLAS, and a placeholder gradient for each shape of weight
     nccl: float = 0.0  # buffers of the learner's communicators, outside of torch's allocator
     host_optimizer: float = 0.0  # not on the GPU: what learner.optimizer_cpu_offload keeps in host memory
+    inbox: float = 0.0  # the two buffers through which a rank hands weights to the workers on its GPU
+    staging: float = 0.0  # what else a weight sync takes while it runs
 
     @property
     def learner(self) -> float:
@@ -124,8 +126,8 @@ def _stage_budgets(
     if config.model.reference:
         reference = architecture(read_hf_config(config.model.reference))
     workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)
-    nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # one carries weights to other nodes
-    nccl += PAIR_GIB * _remote_senders(config, ranks)
+    nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # the weight sync's all-to-all
+    bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
     def of_rank(of_ranks: Parameters) -> float:
         experts = of_ranks.experts / learner.expert_model_parallel_size / learner.expert_tp_size
@@ -150,6 +152,8 @@ def _stage_budgets(
             workspace=workspace,
             nccl=nccl,
             host_optimizer=shard * 16 * learner.optimizer_cpu_offload,  # master weights, moments and gradients
+            inbox=2 * bucket,
+            staging=2 * bucket + 2 * CHECKSUM_GIB + _converted_gib(config, arch),  # the outbox, and a slice on its way
         )
 
     return [budget_of(stage) for stage in critical_stages(config, arch)]
@@ -183,13 +187,16 @@ def communicators(config: Config, arch: Architecture, ranks: int) -> int:
     return sum(size > 1 for size in sizes)
 
 
-def _remote_senders(config: Config, ranks: int) -> int:
-    """Count the ranks that send rank 0, in a weight sync, parts of the model of which its node has no copy."""
-    learner = config.learner
-    stages, ep = learner.pipeline_model_parallel_size, learner.expert_model_parallel_size
-    near_stages = min(math.ceil(NODE / (ranks // stages)), stages)
-    dense = learner.expert_tp_size != learner.tensor_model_parallel_size  # then other groups hold the dense layers
-    return stages * (ep + dense) - near_stages * (min(math.ceil(NODE / learner.expert_tp_size), ep) + dense)
+def _converted_gib(config: Config, arch: Architecture) -> float:
+    """Return the GiB of the largest layer that a weight sync converts: adapters are merged into it in float32, or an
+    engine quantises it."""
+    dense = 2 * arch.ffn_hidden_size * arch.hidden_size * (not arch.has_experts(0))
+    largest = max(dense, (arch.num_attention_heads + 2 * arch.num_query_groups) * arch.head_dim * arch.hidden_size)
+    merged = 12 * largest / config.learner.tensor_model_parallel_size * bool(config.learner.lora)
+    if arch.experts:
+        largest = max(largest, 3 * arch.experts.count * arch.experts.ffn_hidden_size * arch.hidden_size)
+    quantized = 3 * largest / config.rollout.tensor_parallel_size * (config.rollout.quantization != "none")
+    return (merged + quantized) / GIB
 
 
 def cached_per_token(config: Config, arch: Architecture) -> float:
@@ -213,7 +220,7 @@ def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) 
 def of_update(config: Config, of: Budget) -> float:
     """Return the GiB of a GPU that an update takes, with estimated activations and NCCL buffers."""
     beside = SLEEPING_GIB if config.engines_sleep else of.engine
-    return of.learner + of.activations + of.nccl + beside + 2 * PROCESS_GIB
+    return of.learner + of.activations + of.nccl + of.inbox + beside + 2 * PROCESS_GIB
 
 
 def of_rollout(config: Config, of: Budget) -> float:
@@ -223,7 +230,7 @@ def of_rollout(config: Config, of: Budget) -> float:
     is too much, the engines fail to wake after that step.
     """
     resting = of.resting(config.learner.offload) if config.engines_sleep else of.learner
-    return resting + of.nccl + of.engine * of.engines + PROCESS_GIB * (1 + of.engines)
+    return resting + of.nccl + of.inbox + of.engine * of.engines + PROCESS_GIB * (1 + of.engines)
 
 
 def check_budget(config: Config, of: Budget) -> None:
@@ -237,7 +244,7 @@ def check_budget(config: Config, of: Budget) -> None:
             f"{share} gives an engine {of.engine:.1f} GiB of a GPU, but its weights take {of.engine_weights:.1f} and "
             f"the KV cache of the longest response {of.longest:.1f}; raise it, or rollout.tensor_parallel_size"
         )
-    weights = of.engine_weights * of.engines  # stay on the GPU once updated, unless the learner needs its memory back
+    weights = of.engine_weights * of.engines  # wake for a sync, beside what the learner hasn't offloaded
     if max(of.learner, (of.weights if config.lends_memory else resting) + weights) + processes > of.total:
         lends = config.engines_sleep and not config.lends_memory and of.learner + processes < of.total
         more = ", or use learner.offload=optimizer" * lends

@@ -24,8 +24,9 @@ from megarl.config.contradictions import contradictions
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
+from megarl.planner.ledger import of_sync
 from megarl.planner.memory import KEPT, NODE, RESERVE, SPARE_GIB, Budget, budget, check_budget, of_rollout, of_update
-from megarl.planner.step_time import ENGINE_GIB, RANGE
+from megarl.planner.step_time import ENGINE_GIB, RANGE, compute_seconds
 from megarl.planner.step_time import read_of as read_of
 from megarl.planner.step_time import step_seconds as step_seconds
 from megarl.types import UserError
@@ -107,6 +108,9 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         raise UserError(
             f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; use more of them, or learner.lora"
         )
+    fitting[:SHOWN] = [
+        replace(one, seconds=step_seconds(one.config, arch, one.memory, options.gpus, gpu)) for one in fitting[:SHOWN]
+    ]
     if options.json:
         shown = [
             {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
@@ -211,7 +215,7 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
             refusal = refusal_of(spread, of)
             if refusal is None:
                 break
-        yield Layout(spread, of, step_seconds(spread, arch, of, gpus, gpu), refusal)
+        yield Layout(spread, of, compute_seconds(spread, arch, of, gpus, gpu), refusal)
 
 
 def refusal_of(config: Config, of: Budget) -> str | None:
@@ -226,6 +230,8 @@ def refusal_of(config: Config, of: Budget) -> str | None:
         return str(error)
     if (generating := of_rollout(config, of)) > of.total - SPARE_GIB:
         return f"engines, the idle learner and NCCL take {generating:.0f} GiB of a GPU's {of.total:.0f}"
+    if (syncing := of_sync(config, of)) > of.total - SPARE_GIB:
+        return f"a weight sync takes {syncing:.0f} GiB of a GPU's {of.total:.0f}"
     return None
 
 

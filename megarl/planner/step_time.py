@@ -11,18 +11,17 @@ from megarl.config import Config
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import Gpu
 from megarl.planner.memory import NODE, Budget, cached_per_token, parameters
+from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
 MATH, MEMORY = 0.4, 0.6  # shares reached: of a GPU's bf16 peak in training, of its bandwidth in decoding
 EXPERT_MATH = 0.2  # of the peak in experts' GEMMs, which are small and wait for the rank with the most tokens
 NETWORK = 50e9  # bytes per second and GPU, between nodes
-HOST = 10e9  # bytes per second of weights on their way to an engine, through the host's memory
-COPIED = 5e9  # bytes per second from there to the memory of every other node, in parallel
 EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
 LAYER = 100e-6  # seconds of a layer's small kernels in a decoding step
 ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
 ENGINE_GIB = 3.0  # of an engine's share, for its activations and CUDA graphs; the rest is weights and KV cache
-RANGE = 0.9, 1.6  # of a real step's time over the planned one
+RANGE = 0.9, 1.8  # of a real step's time over the planned one
 
 
 @dataclass(frozen=True)
@@ -73,6 +72,13 @@ def step_seconds(
     config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths | None = None
 ) -> dict[str, float]:
     """Return the seconds of each part of a step; by default prompts and responses use half of the allowed tokens."""
+    return compute_seconds(config, arch, of, gpus, gpu, lengths) | {"weights": sync_seconds(config, arch, gpus, gpu)}
+
+
+def compute_seconds(
+    config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths | None = None
+) -> dict[str, float]:
+    """Like `step_seconds` without the weight sync, which is a small part of a step but slow to plan."""
     lengths = lengths or Lengths.assumed(config)
     scoring, update = _learner_seconds(config, arch, gpus, gpu, lengths)
     reduced = config.updates_per_step * (of.gradients + of.weights) * GIB / (gpu.link if gpus <= NODE else NETWORK)
@@ -80,7 +86,6 @@ def step_seconds(
         "generation": _generation_seconds(config, arch, of, gpus, gpu, lengths),
         "scoring": scoring,
         "update": update + reduced,
-        "weights": parameters(arch).all * _width(config) * (1 / HOST + (gpus > NODE) / COPIED),
     }
 
 

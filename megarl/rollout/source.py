@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
-import secrets
 import statistics
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine
+from concurrent.futures import wait
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from pathlib import Path
 from typing import Any, Protocol
 
 import torch
@@ -18,37 +17,27 @@ from megarl.config import Config
 from megarl.data.prompts import PromptSet, Splits, load_prompts
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
+from megarl.resharding.boxes import Source
 from megarl.rollout.engines.connection import Invitation
-from megarl.rollout.engines.engine import weights_dtype
 from megarl.rollout.engines.hosts import Host, Nodes
 from megarl.rollout.engines.wake_check import WakeCheck
 from megarl.rollout.probe import sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler
-from megarl.rollout.weight_sync import broadcast as copies
+from megarl.rollout.weight_sync import coordinator
 from megarl.rollout.weight_sync.clock import Clock
-from megarl.rollout.weight_sync.transfer import (
-    Bucket,
-    DamagedWeights,
-    Message,
-    SharedMemory,
-    Tensors,
-    WeightTransferError,
-)
+from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 
-# (size, packers) -> the learner's weights, in rounds of about `size` bytes for each rank that packs; collective.
-Weights = Callable[[int, set[int]], Iterable[Tensors]]
-RESENT = 1  # how often refused weights are sent again
+Weights = Callable[[], AbstractContextManager[Source]]  # provides this rank's shards; collective
+RESENT = 1  # how often a failed weight sync is repeated
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
 
 
-class Ranks(copies.Ranks, Protocol):
+class Ranks(coordinator.Ranks, Protocol):
     """The part of the learner's mesh that is needed here."""
 
     device: torch.device
-
-    def broadcast(self, value: Any) -> Any: ...
 
     def barrier(self) -> None: ...
 
@@ -79,16 +68,15 @@ class RolloutSource:
         self._probe: _Asked | None = None
         self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
         self._wake_check = WakeCheck(ranks.rank, ranks.device)
-        self._packers = sharing_memory(ranks)
-        self._buckets = [Bucket(weights_dtype(config)) for _ in range(2)]
         hosts = first_ranks(ranks)[: config.rollout.engines] if config.rollout.placement != "ray" else []
-        self._hosts = hosts  # the ranks that are hosts of engines
-        self._copies = copies.Copies(ranks, hosts, self._packers, len(self._buckets)) if len(hosts) > 1 else None
         nodes = None
         if ranks.rank == 0:
             self.train_prompts, self.eval_prompts = _load_prompts(config, problems, tokenizer, log)
             nodes = Nodes(config, len(hosts), log.say) if len(hosts) > 1 else None
             self.sampler = Sampler(config, tokenizer, manifest, log, nodes)
+            self.sampler.epochs_per_step = config.schedule.prompts_per_step / len(self.train_prompts.prompts)
+        self._clock = self.sampler.pool.clock if self.sampler else Clock()
+        self.sync = coordinator.WeightSync(ranks, manifest, self._clock)
         invitation: Invitation | None = ranks.broadcast(nodes and nodes.invitation)
         self._host: Host | None = None
         if invitation and ranks.rank in hosts[1:]:
@@ -105,68 +93,74 @@ class RolloutSource:
             self._sleep()
             self.ranks.barrier()
 
-    def update_weights(self, weights: Weights, version: int) -> None:
-        """Send the learner's weights to the engines; what they sample carries `version` from now on."""
-        self._update_weights(weights, version)
-        if self.config.lends_memory:  # the update woke only a part of each engine, but only all of it can sleep
-            self._wake()
-            self._sleep()
-
-    def _update_weights(self, weights: Weights, version: int) -> None:
-        again = version == self._version
-        self._version = version
-        if self.config.engines_sleep:  # they wake for the update, once every rank has lent its GPU
-            self._wake_check.before_wake()
-            self.ranks.barrier()
-        for attempt in range(RESENT + 1):
-            error = self.ranks.broadcast(self._send(weights, version, again))
-            if not error:
-                break
-            if attempt == RESENT or isinstance(error, DamagedWeights) and self.config.rollout.damaged_weights == "end":
-                raise error
-            self.log.say(f"{error}; all weights are sent again")
+    def wait_ready(self) -> None:
+        """Wait until the engines have started."""
         if self.sampler:
-            for part, seconds in self.sampler.pool.clock.take().items():
-                self.log.add_time(f"weights_{part}", seconds)
-            if self.config.schedule.max_staleness and not again:
-                sampler, prompts = self.sampler, self.train_prompts
-                self._probe = _Asked(sampler, lambda _: sample_probe(sampler, prompts))
-                self._ask_ahead(sampler, version)
+            self.sampler.pool.wait_ready()
+        self.ranks.barrier()
+
+    def update_weights(self, weights: Weights, version: int) -> None:
+        """Send the learner's weights to the engines; what they sample carries `version` from now on.
+
+        Engines that take turns with the learner lose their weights when they sleep. They need this before every
+        `next_rollout` and `evaluate`, once the learner has offloaded all but its weights.
+        """
+        self._version = version
+        if self.config.engines_sleep:
+            self._wake_check.before_wake(self.config.learner.offload == "all")
+            self.ranks.barrier()
+        self._sync(weights, only_stale=False)
+        if self.sampler and self.config.schedule.max_staleness:
+            sampler, prompts = self.sampler, self.train_prompts
+            self._probe = _Asked(sampler, lambda _: sample_probe(sampler, prompts))
+            self._ask_ahead(sampler, version)
 
     def profile(self, on: bool) -> None:
         if self.sampler:
             self.sampler.pool.profile(on)
 
-    def _send(self, weights: Weights, version: int, only_stale: bool) -> WeightTransferError | None:
-        """Send the weights. Return the error on rank 0 if engines refuse them. Other ranks only pack their tensors."""
-        error, rounds = None, self._rounds(weights)
+    def _sync(self, weights: Weights, only_stale: bool) -> None:
+        assert self._version is not None
+        self._verify()
+        pool = self.sampler and self.sampler.pool
+        with weights() as source:
+            for attempt in range(RESENT + 1):
+                try:
+                    with pool.updating(self._version, only_stale) if pool else nullcontext() as update:
+                        self.sync.run(source, update)
+                    break
+                except WeightTransferError as error:
+                    if attempt == RESENT:
+                        raise
+                    self.log.say(f"{error}; repeating the weight sync")
+        self._log_times()
+
+    def _verify(self) -> None:
+        """Check the weights that the engines have served, if that is due. Raises DamagedWeights."""
+        damage = None
         if self.sampler:
             try:
-                self.sampler.pool.load(rounds, version, only_stale)
-            except WeightTransferError as refused:
-                error = refused
-        for _ in rounds:  # the collectives of the other ranks go on to the end
-            pass
-        return error
+                self.sampler.pool.verify()
+            except DamagedWeights as error:
+                damage = error
+        if damage := self.ranks.broadcast(damage):
+            if self.config.rollout.damaged_weights == "end":
+                raise damage
+            self.log.say(f"{damage}; continuing with freshly synced weights")
 
-    def _rounds(self, weights: Weights) -> Iterator[list[Message]]:
-        """Pack the weights; yield the messages about each round's buckets. A bucket is refilled only after the engines
-        have read it; until then the other ones are filled."""
-        pool = self.sampler and self.sampler.pool
-        clock = pool.clock if pool else Clock()
-        self.ranks.barrier()  # until the engines are ready: GPUs that wait for rank 0 would slow them down
-        parts = weights(self.config.rollout.bucket_mib * 2**20, self._packers)
-        for part, i in zip(parts, itertools.cycle(range(len(self._buckets)))):
-            with clock.during("pack"):
-                message = self._buckets[i].pack(clock.each("gather", part))
-            with clock.during("ranks"):
-                packed = {rank: message for rank, message in enumerate(self.ranks.gather(message)) if message}
-                if self._copies and self.ranks.rank in self._hosts:
-                    self._copies.spread(i, packed)
-            if pool:
-                pool.settle()
+    def _log_times(self) -> None:
+        for part, seconds in self._clock.take().items():
+            self.log.add_time(f"weights_{part}", seconds)
+
+    def _restore(self, weights: Weights) -> None:
+        """Give restarted engines the weights that are being served. Engines that take turns with the learner sleep
+        first, so that this takes no more memory than any other sync."""
+        if self.config.engines_sleep:
+            if self.sampler:
+                self.sampler.pool.sleep(briefly=True)
             self.ranks.barrier()
-            yield list(packed.values())
+        self._sync(weights, only_stale=True)
+        self._wake()
 
     def next_rollout(self, step: int, weights: Weights) -> Rollout | None:
         """Return the scored samples of a training step. `weights` are for engines that are restarted meanwhile."""
@@ -213,7 +207,6 @@ class RolloutSource:
     def _wake(self) -> None:
         """Wake the engines before they generate, once every rank has lent its GPU."""
         if self.config.engines_sleep:
-            self._wake_check.before_wake()
             self.ranks.barrier()
             if self.sampler:
                 self.sampler.pool.wake()
@@ -223,8 +216,11 @@ class RolloutSource:
         if self.config.engines_sleep:
             if self._given_up:  # engines can't sleep in the middle of a response
                 self._close(wait=True)
-            elif self.sampler:
-                self.sampler.pool.sleep()
+            else:
+                self._verify()
+                self._log_times()
+                if self.sampler:
+                    self.sampler.pool.sleep()
             self.ranks.barrier()
             self._wake_check.after_sleep()
 
@@ -247,14 +243,13 @@ class RolloutSource:
     def _result(self, asked: _Asked | None, weights: Weights, advance: Callable[[int], object] | None = None) -> Any:
         """Return the result of what rank 0 has requested; None on other ranks, and if the wait is given up."""
         while not self._given_up:
-            news, done = self.ranks.broadcast(asked and asked.poll(advance))
+            needs_weights, done = self.ranks.broadcast(asked and asked.poll(advance))
             if self.give_up():
                 self._given_up = True
             elif done:
                 return asked and asked.future.result()
-            elif news:
-                assert self._version is not None
-                self._update_weights(weights, self._version)
+            elif needs_weights:
+                self._restore(weights)
         return None
 
     def _close(self, wait: bool) -> None:
@@ -276,10 +271,7 @@ class RolloutSource:
         self._close(wait=error is None)
         if self.sampler and untrustworthy:  # also what has arrived meanwhile
             self.sampler.kept.forget_all()
-        for bucket in self._buckets:
-            bucket.close()
-        if self._copies:
-            self._copies.close()
+        self.sync.close()
 
 
 class _Asked:
@@ -291,12 +283,12 @@ class _Asked:
         self.future = sampler.pool.start(sample(self._arrive))
 
     def poll(self, advance: Callable[[int], object] | None) -> tuple[bool, bool]:
-        """Wait briefly; return whether there is news (the result, or an engine that needs weights), and whether the
-        result is there."""
+        """Wait briefly; return whether a restarted engine needs weights, and whether the result is there."""
         self._advance = advance
         if advance:
             advance(self._arrived)
-        return self._pool.has_news(self.future, POLL_SECONDS), self.future.done()
+        wait([self.future], POLL_SECONDS)
+        return self._pool.needs_weights, self.future.done()
 
     def _arrive(self) -> None:
         self._arrived += 1
@@ -319,21 +311,6 @@ def first_ranks(ranks: Ranks) -> list[int]:
     """Return the first rank of each node, according to the launcher's LOCAL_RANK; without it, only rank 0."""
     local_ranks = ranks.gather(int(os.environ.get("LOCAL_RANK") or ranks.rank))
     return [rank for rank, local in enumerate(local_ranks) if 0 in (rank, local)]
-
-
-def sharing_memory(ranks: Ranks) -> set[int]:
-    """Return the ranks whose memory rank 0 and the engines of its node can map: those that can map rank 0's."""
-    memory, secret = SharedMemory(), secrets.token_bytes(16)
-    memory.grow(len(secret))
-    memory.data.copy_(torch.frombuffer(bytearray(secret), dtype=torch.uint8))
-    path, secret = ranks.broadcast((memory.path, secret) if ranks.rank == 0 else None)
-    try:
-        shares = Path(path).is_file() and Path(path).read_bytes() == secret  # on another node the path may be a pipe
-    except OSError:
-        shares = False
-    sharing = {rank for rank, one in enumerate(ranks.gather(shares)) if one}
-    memory.close()
-    return sharing
 
 
 def start_host(config: Config, invitation: Invitation, node: int, nodes: int) -> Host:

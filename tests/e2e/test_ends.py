@@ -28,6 +28,19 @@ def test_a_rank_that_dies_or_fails_ends_the_others_and_is_named(qwen2, tmp_path,
     assert gone(tmp_path / "run", 10)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("placement", ["colocated", "disaggregated"])
+def test_a_rank_that_dies_during_a_weight_sync_ends_the_run_before_any_sample(qwen2, tmp_path, placement):
+    learner = {"world_size": 2, "pipeline_model_parallel_size": 2}
+    config = write_config(tmp_path, qwen2, 2, learner=learner, rollout={"bucket_mib": 1, "placement": placement})
+    run = start(config, tmp_path / "run", failpoint="rank 1 weight_round 2")
+    _, output = run.communicate(timeout=300)
+    (line,) = [line for line in output.splitlines() if line.startswith("megarl: error:")]
+    assert run.returncode == 1 and "rank 1 was killed by SIGKILL" in line
+    assert gone(tmp_path / "run", 10)
+    assert not [file for kind in ("samples", "rollouts") for file in (tmp_path / "run").glob(f"{kind}/*")]
+
+
 @pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.full)])
 def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     config = write_config(tmp_path, qwen2, 10_000, learner={"world_size": 2}, rollout={"max_response_tokens": 24})

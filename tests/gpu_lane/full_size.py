@@ -24,10 +24,18 @@ import emulated_gpu
 import torch
 import torch.distributed as dist
 from published_models import MODELS
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
 from megarl.models.family import read_hf_config
+from megarl.planner.sync_time import colocated_plan
+from megarl.resharding.layouts import learner_shards, model_boxes
+from megarl.resharding.steps import steps_of
+from megarl.rollout.weight_sync.clock import Clock
+from megarl.rollout.weight_sync.group import RankGroup
+from megarl.rollout.weight_sync.inbox import Inbox
+from megarl.rollout.weight_sync.sender import Sender
 from megarl.runtime.memory import GIB
 
 NODE = 8  # so many ranks run side by side; more are recorded one after the other
@@ -44,6 +52,8 @@ class Counts:
     communicators: int = 0  # NCCL groups that were used
     gemm_flop: int = 0  # of the update, attention included
     micro_batches: int = 0  # of the update
+    staging: float = 0.0  # what a weight sync adds on the rank's side
+    downloaded: int = 0  # bytes that it copies to the host
 
     @property
     def peak(self):
@@ -132,19 +142,19 @@ def _alone(config, rank):
     from emulated_gpu.nccl import trace
 
     join_alone(rank, config.learner.world_size)
-    return _step(config, syncs_weights=False), trace
+    return _step(config), trace
 
 
 def _among_the_others(config, folder):
     from emulated_gpu.nccl import trace
 
-    _step(config, syncs_weights=True)
+    _step(config)
     Path(folder, os.environ["RANK"]).write_bytes(pickle.dumps(trace))
     dist.barrier(device_ids=[0])
 
 
-def _step(config, syncs_weights):
-    """Build the learner, score full micro-batches, update once, and rest."""
+def _step(config):
+    """Build the learner, score full micro-batches, update once, sync the weights, and rest."""
     from emulated_gpu.device import native, state
     from emulated_gpu.nccl import trace
 
@@ -167,13 +177,39 @@ def _step(config, syncs_weights):
     with phase("update"):
         learner.update(share, 0)
     counts.gemm_flop, counts.micro_batches = state.flop, len(share.micro_batches)
-    with learner.at_rest():
+    with learner.at_rest(lambda: _sync(config, learner, counts)):
         counts.resting, counts.pinned = native.allocated() / GIB, native.pinned_peak() / GIB
-        if syncs_weights:
-            for tensors in learner.weight_rounds(config.rollout.bucket_mib * 2**20, set(range(NODE))):
-                list(tensors)
     counts.communicators = len({call.group for calls in trace for call in calls if call.nccl})
     return counts
+
+
+def _sync(config, learner, counts):
+    """Carry out the rank's part of the config's plan, into an inbox that no worker reads."""
+    from emulated_gpu.device import native, state
+
+    mesh, before = learner.mesh, native.allocated()
+    steps = steps_of(colocated_plan(config, learner.arch, mesh.world_size), [mesh.rank])[mesh.rank]
+    state.reset()
+    inbox = Inbox(max(step.inbox_size for step in steps), mesh.device, [], pinned=False)
+    dtypes = dict.fromkeys(model_boxes(learner.arch), torch.bfloat16)
+    sender = Sender(steps, dtypes, mesh.device, RankGroup(mesh.device), inbox)
+    with learner.shards() as shards, _Downloads() as downloads:
+        assert shards.boxes == learner_shards(learner.arch, config.learner, mesh.world_size)[mesh.rank]
+        sender.send(shards, 1, Clock(), lambda: None)
+        sender.checksums(shards)
+    counts.staging, counts.downloaded = (native.peak() - before) / GIB, downloads.size
+
+
+class _Downloads(TorchDispatchMode):
+    """Counts the bytes of host tensors that are made from the GPU's."""
+
+    size = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        if torch.is_tensor(result) and result.is_cpu and any(torch.is_tensor(arg) and arg.is_cuda for arg in args):
+            self.size += result.nbytes
+        return result
 
 
 def _count_syncs_of_micro_batches(syncs):

@@ -165,7 +165,7 @@ def check_resume(learner, scratch):
         learn(one, batch.select(torch.tensor([2])), 1)  # other replicas have nothing to learn from
         if one is restored:
             score(one, batch)  # a forward pass gathers the weights by itself
-        with one.at_rest():
-            synced.append({name: t.cpu() for part in one.weight_rounds(2**18, {0}) for name, t in part})
+        with one.at_rest(), one.shards() as shards:
+            synced.append({name: shards.read(name, box).cpu() for name, box in shards.boxes.items()})
     different = [name for name, tensor in synced[0].items() if not torch.equal(tensor, synced[1][name])]
     assert not different, f"resume: the next step gives another {different[0]}"

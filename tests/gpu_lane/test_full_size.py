@@ -52,6 +52,7 @@ def assert_planned(emulated, case, layers):
     assert of.learner + of.activations == close(counts["peak"])
     assert of.resting(learner.offload) == close(counts["resting"])
     assert communicators(config, arch, ranks) == counts["communicators"]
+    assert 0 < counts["staging"] <= of.inbox + of.staging and counts["downloaded"] < 2**14, "more than the checksums"
     assert not [site for site in counts["syncs"] if site.startswith("megarl")]
     if not config.recipe.needs_critic:
         length = learner.micro_batch_tokens / -(-learner.micro_batch_tokens // config.max_sequence_tokens)

@@ -1,5 +1,4 @@
-"""Run by torchrun: weight rounds under a layout, and who keeps what. Arguments: results, [[model, TP, PP, EP], ...],
-bytes a round."""
+"""Rank program: the weight stream under each layout. Arguments: results, [[model, TP, PP, EP], ...]."""
 
 import json
 import os
@@ -17,7 +16,7 @@ from megarl.models.hugging_face import HuggingFaceFiles
 
 
 def main() -> None:
-    out, cases, size = sys.argv[1:]
+    out, cases = sys.argv[1:]
     results = {}
     for folder, tp, pp, ep in json.loads(cases):
         hf_config = read_hf_config(folder)
@@ -29,13 +28,6 @@ def main() -> None:
         model = build_model(hf_config, transformer_config(hf_config, config, "fp32"), mesh)
         load_hf_weights(model, arch, mesh, folder)
         stream = WeightStream(model, arch, mesh)
-        for keepers in ({0}, {0, 1, 2, 3}, {0, 3}):
-            rounds, right = [], True
-            for part in stream.rounds(int(size), keepers):
-                tensors = list(part)
-                right = right and all(torch.equal(tensor, files[name]) for name, tensor in tensors)
-                rounds.append([name for name, _ in tensors])
-            results[f"{family} {tp} {pp} {ep} {sorted(keepers)}"] = mesh.gather(rounds), all(mesh.gather(right))
         on_rank_0 = [(name, torch.equal(tensor, files[name])) for name, tensor in stream.tensors()]
         results[f"{family} {tp} {pp} {ep}"] = mesh.gather([name for name, equal in on_rank_0 if equal])
         mesh.close(last=False)

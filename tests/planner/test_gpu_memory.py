@@ -98,14 +98,14 @@ def test_optimizer_state_is_counted_where_it_is(learner, on_gpu, on_host, qwen2_
     of = budget(config, qwen2_1_5b, 4, 4, 80)
     assert 4 * of.moments == pytest.approx(on_gpu * billions)
     host = {use: gib / billions for use, gib in host_gib(config, qwen2_1_5b, of, 4, 4, "dp_reshardable").items() if gib}
-    assert host == pytest.approx(on_host | {"sleeping engines": 4 * 2 * 4 / 3, "checkpoint": 14}, rel=1e-3)
+    assert host == pytest.approx(on_host | {"checkpoint": 14}, rel=1e-3)
 
 
 def test_nccl_takes_memory_from_engines_and_more_across_nodes(qwen2_1_5b):
     config = config_of("raft", learner={"tensor_model_parallel_size": 2})
     alone, node, nodes = (budget(config_of("raft") if n == 1 else config, qwen2_1_5b, n, n, 80) for n in (1, 8, 16))
     assert (alone.nccl, node.nccl, nodes.nccl) == (0, 4, 5)  # all ranks, gradient norm, TP, DP; weights to other nodes
-    assert of_rollout(config, node) == pytest.approx(node.learner + 4 + 32 + 1)
+    assert of_rollout(config, node) == pytest.approx(node.learner + 4 + 0.5 + 32 + 1)  # 0.5: the inbox
 
 
 def test_adapters_alone_have_gradients_and_moments(qwen2_1_5b):
@@ -194,7 +194,7 @@ def test_a_run_is_checked_against_the_gpus_that_it_finds(monkeypatch, qwen2, env
     [
         (0.4, 1024, None),
         (0.45, 1024, "engines may fail to wake after the first step: with about 4 GiB for NCCL"),
-        (0.4, 200, "this node has 200 GiB of memory, and the run may take 251 GiB (sleeping engines 151, checkpoint"),
+        (0.4, 200, "this node has 200 GiB of memory, and the run may take 213 GiB (offloaded learner 113, checkpoint"),
     ],
 )
 def test_estimates_of_nccl_and_host_memory_warn(share, host, warning, monkeypatch, tmp_path, capsys):
@@ -205,8 +205,8 @@ def test_estimates_of_nccl_and_host_memory_warn(share, host, warning, monkeypatc
     monkeypatch.setattr("megarl.runtime.processes.memory_limit", lambda: host * GIB)
     monkeypatch.delenv("RANK", raising=False)
     (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen2_5_math_7b"][1]))
-    config = load_config("qwen2_5_math_7b", [f"model.path={tmp_path}", f"rollout.gpu_memory_utilization={share}"])
-    check_gpu_memory(config, "train")
+    settings = [f"rollout.gpu_memory_utilization={share}", f"learner.offload={'optimizer' if host < 1024 else 'none'}"]
+    check_gpu_memory(load_config("qwen2_5_math_7b", [f"model.path={tmp_path}", *settings]), "train")
     said = capsys.readouterr().err
     assert warning in said if warning else not said
 

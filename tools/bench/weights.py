@@ -1,11 +1,12 @@
-"""Measure weight updates of real size, sent by a learner's ranks to an engine: seconds by part, and memory.
+"""Measure weight syncs of real size from a learner's ranks to an engine: seconds by phase, and memory.
 
     python tools/bench/weights.py MODEL [--precision bf16] [--tp 2] [--pp 2] [--ranks 2] [--repeats 5] [key=value ...]
 
 MODEL is a Hugging Face folder, or 1.3B for random weights. The ranks hold only the policy, no optimizer. The first
-update, which is verified, is reported separately. The floor is the model's bytes over the bandwidth of copying a
-gibibyte in one thread, which rank 0 measures after every update. Memory is the growth of each process at its peak
-(VmHWM); shared pages count in each process that maps them. Prints medians and writes them as JSON with --out.
+sync, which plans and connects, is reported separately. The floor is one thread's copy of as many bytes as the engine
+receives, at the bandwidth that rank 0 measures after every sync. Transport adds up the work of both ends (gather, pack,
+ranks, load), though they overlap. Memory is the growth of each process at its peak (VmHWM). Prints medians and writes
+them as JSON with --out.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -72,9 +74,10 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
     from megarl.config import parse_config
     from megarl.data.prompts import load_splits
     from megarl.data.tokenizer import load_tokenizer
+    from megarl.learner.live_shards import LiveShards
     from megarl.learner.mesh import Mesh
     from megarl.learner.model import build_model, transformer_config
-    from megarl.learner.weights import WeightStream, load_hf_weights
+    from megarl.learner.weights import load_hf_weights
     from megarl.models.family import architecture, read_hf_config
     from megarl.models.weights import manifest
     from megarl.rollout.source import RolloutSource
@@ -93,17 +96,16 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
     arch = architecture(hf_config)
     model = build_model(hf_config, transformer_config(hf_config, config.learner, config.model.precision), mesh)
     load_hf_weights(model, arch, mesh, options.model)
-    stream, log, updates = WeightStream(model, arch, mesh), Log(), []
+    shards, log, updates = LiveShards(model, arch, mesh, lambda param: param.data), Log(), []
     problems = load_splits(config.data, "train")
     with RolloutSource(config, mesh, problems, load_tokenizer(options.model), manifest(arch), log) as source:  # type: ignore[arg-type]
-        if source.sampler:
-            source.sampler.pool.wait_ready()
+        source.wait_ready()
         for version in range(options.repeats + 2):
             mesh.barrier()
             processes = [psutil.Process(), *(child for child in psutil.Process().children() if is_engine(child))]
             before = [reset_peak(process) for process in processes]
             log.times, began = {}, time.monotonic()
-            source.update_weights(stream.rounds, version)
+            source.update_weights(lambda: nullcontext(shards), version)
             seconds = time.monotonic() - began
             grown = [peak(process) - start for process, start in zip(processes, before, strict=True)]
             every = mesh.gather(grown)
@@ -116,9 +118,9 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
                     "engine_peak_gib": max(value for of in every for value in of[1:]) / 2**30,
                 }
             )
-    if mesh.rank == 0:
-        size = sum(torch.Size(shape).numel() for shape in manifest(arch).shapes.values())
-        report(options, mesh.layout, size * (4 if options.precision == "fp32" else 2), updates)
+        plan = source.sync.plan
+    if plan:
+        report(options, mesh.layout, sum(transfer.size for transfers in plan.rounds for transfer in transfers), updates)
     mesh.close()
 
 
@@ -162,6 +164,7 @@ def report(options: argparse.Namespace, layout: str, size: int, updates: list[di
     first, _, *rest = updates  # the second prepares what later ones reuse
     found = {name: statistics.median(update.get(name, 0.0) for update in rest) for name in rest[0]}
     floor = size / found["bandwidth"]
+    transport = sum(found[f"weights_{part}"] for part in ("gather", "pack", "ranks", "load"))
     row = {
         "model": Path(options.model).name,
         "precision": options.precision,
@@ -169,9 +172,11 @@ def report(options: argparse.Namespace, layout: str, size: int, updates: list[di
         "gib": size / 2**30,
         "floor": floor,
         "over_floor": found["seconds"] / floor,
+        "transport": transport,
+        "transport_over_floor": transport / floor,
         "load_average": os.getloadavg()[0],
         "first": first["seconds"],
-        "first_verify": first.get("weights_verify", 0.0),
+        "first_plan": first["weights_plan"],
         **found,
     }
     print(json.dumps(row, indent=1))

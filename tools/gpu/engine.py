@@ -1,4 +1,4 @@
-"""Run vLLM and the learner on one device: compare their log-probs around an update, and time weight updates by part."""
+"""Run vLLM and the learner on one device: compare their log-probs around an update, and time weight syncs by phase."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from gpu.models import GPU, make_config, make_learner, only_update, random_model
 from gpu.report import Report
 from megarl.batch import build_demonstration_batch
 from megarl.learner.agreement import LIMITS
+from megarl.learner.learner import Learner
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
@@ -20,23 +21,38 @@ from megarl.rollout.engines.pool import RolloutPool
 
 
 def run(report: Report) -> None:
+    learner = _check(report, "colocated", "", None)
+    if torch.cuda.device_count() > 1:
+        _check(report, "disaggregated", "disaggregated: ", learner)
+    else:
+        report.skipped("weight sync over NCCL", "needs two GPUs")
+
+
+def _check(report: Report, placement: str, prefix: str, learner: Learner | None) -> Learner:
+    """Colocated weights go by CUDA IPC to an engine that has slept at level 2; disaggregated ones over NCCL."""
     precision = "bf16" if GPU else "fp32"
     size, count, prompt, response = ("toy", 8, 12, 8) if report.toy else ("0.5B", 256, 64, 256)
     rollout = {"max_response_tokens": response, "bucket_mib": 1 if report.toy else 256, "enforce_eager": True}
-    options = {"rollout": rollout, "optim": {"lr": 1e-2 if report.toy else 1e-3}}
+    options = {"rollout": rollout | {"placement": placement}, "optim": {"lr": 1e-2 if report.toy else 1e-3}}
     config = make_config(random_model(size, report.folder), precision, prompt, response, **options)
     names = manifest(architecture(read_hf_config(config.model.path)))
-    began = time.monotonic()
-    with RolloutPool(config, report.folder / "engine", names) as pool:
+    began, said = time.monotonic(), list[str]()
+    with RolloutPool(config, report.folder / f"engine_{placement}", names, said.append) as pool:
         pool.wait_ready()
-        report.timing("engine ready", time.monotonic() - began, "s")
-        learner = make_learner(config)
-        for version, when in enumerate(("before an update", "after an update")):
+        report.timing(f"{prefix}engine ready", time.monotonic() - began, "s")
+        learner = learner or make_learner(config)
+        for version, when in enumerate((f"{prefix}before an update", f"{prefix}after an update")):
+            pool.verify()
+            if config.engines_sleep:
+                pool.sleep()
             started = time.monotonic()
-            pool.update_weights(learner.hf_weights(), version)
+            with learner.shards() as shards, pool.updating(version) as update:
+                pool.own_sync.run(shards, update)
             report.timing(f"weights {when}: in all", time.monotonic() - started, "s")
             for part, seconds in pool.clock.take().items():
                 report.timing(f"weights {when}: {part}", seconds, "s")
+            report.holds(f"weights {when}: no fallback or repeat", not said, "; ".join(said))
+            pool.wake()
             batch, by_engine, rate = _sample(pool, learner.arch.vocab_size, count, prompt, response)
             by_learner = score(learner, batch)[batch.mask > 0]
             report.timing(f"generation {when}", rate, "tokens/s")
@@ -48,8 +64,11 @@ def run(report: Report) -> None:
                 moved = float((score(learner, batch)[batch.mask > 0] - by_learner).abs().mean())
                 # Else agreement after the update would prove nothing.
                 report.holds(
-                    "the update moves what they agree on", moved > 5 * float(difference.mean()), f"{moved:.2g} nats"
+                    f"{prefix}the update moves what they agree on",
+                    moved > 5 * float(difference.mean()),
+                    f"{moved:.2g} nats",
                 )
+    return learner
 
 
 def _sample(pool: RolloutPool, vocabulary: int, count: int, prompt: int, response: int) -> tuple[Any, Tensor, float]:

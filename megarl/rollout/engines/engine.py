@@ -21,7 +21,7 @@ from megarl.config.vllm_arguments import check_known
 from megarl.models.family import config_corrections
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.messages import Broken
-from megarl.rollout.weight_sync.transfer import BACKEND, WORKER_EXTENSION
+from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.ipc import Stream
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import LARGE_PAGES
@@ -159,6 +159,8 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     }
+    if config.rollout.placement != "colocated":  # its workers join a NCCL group with the ranks, on their interface
+        environment.pop("NCCL_SOCKET_IFNAME", None)
     if torch.cuda.is_available():
         size, gpus = config.rollout.gpus_per_node, engine_gpus(config, ranks_here())
         environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[(index * size + i) % len(gpus)] for i in range(size))
@@ -251,7 +253,6 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         "max_num_seqs": config.rollout.max_sequences,
         "tensor_parallel_size": config.rollout.tensor_parallel_size,
         "logprobs_mode": "processed_logprobs",
-        "weight_transfer_config": {"backend": BACKEND},
         "worker_extension_cls": WORKER_EXTENSION,
         "enforce_eager": config.rollout.enforce_eager or not on_gpu,
         "disable_log_stats": True,

@@ -18,7 +18,6 @@ from megarl.rollout.engines.engine import (
     EngineDied,
     Here,
     Place,
-    check_engine_options,
     check_node_count,
     engine_options,
     has_gpus,
@@ -88,8 +87,6 @@ class Fleet:
 
             nodes = cluster = RayNodes(config, say)
             self.on_gpu = cluster.on_gpu
-        else:
-            check_engine_options(config, self.on_gpu)
         if not nodes:
             check_node_count(config, 1)
         self._nodes = nodes
@@ -108,6 +105,7 @@ class Fleet:
         self._broken: BaseException | None = None  # an unexpected error that ended one of `_lives`
         self._awake = asyncio.Event()  # cleared while engines sleep: none is restarted, for want of a GPU
         self._awake.set()
+        self._refuses_requests = False
         # vLLM measures a GPU's free memory when it starts: two engines that share one must not start together.
         share_gpus = len(start_waves(config, len(self._places))) > 1
         self._restart: list[AbstractAsyncContextManager[Any]] = [
@@ -133,7 +131,7 @@ class Fleet:
         engine, and `affinity` that of earlier requests; it is used as long as it serves. If no engine serves, the
         requests wait for the next weights.
         """
-        if not self._awake.is_set():
+        if self._refuses_requests:
             raise RolloutError("the engines sleep: wake them first")
         loop, works = asyncio.get_running_loop(), []
         for place, request in enumerate(requests):
@@ -191,23 +189,24 @@ class Fleet:
 
     # Weights.
 
-    async def _tell_all(self, receivers: Receivers, command: Any) -> float:
-        """Have engines carry out a command; return the seconds that the slowest took."""
+    async def _tell_all(self, receivers: Receivers, command: Any) -> dict[Member, Done]:
+        """Have engines carry out a command, or the one that a function makes for each; return their replies."""
         asked = list(receivers.items())
-        replies = await asyncio.gather(*(self._ask(*receiver, command) for receiver in asked), return_exceptions=True)
-        for (member, _), reply in zip(asked, replies, strict=True):
+        asking = (
+            self._ask(member, engine, command(member) if callable(command) else command) for member, engine in asked
+        )
+        replies = dict(zip(receivers, await asyncio.gather(*asking, return_exceptions=True), strict=True))
+        for member, reply in replies.items():
             if isinstance(reply, EngineDied):
                 receivers.pop(member, None)
-        for reply in replies:
+        for reply in replies.values():
             if isinstance(reply, BaseException) and not isinstance(reply, EngineDied):
-                for member in receivers:
-                    member.state, member.witnesses = State.STALE, False
+                self._outdate(receivers)
                 raise reply
-        return max((reply for reply in replies if isinstance(reply, float)), default=0.0)
+        return {member: reply for member, reply in replies.items() if isinstance(reply, Done)}
 
-    async def _ask(self, member: Member, engine: Engine, command: Any) -> float:
-        """Have an engine carry out a command; return the seconds that it took. Raises EngineDied, or the error in KINDS
-        that the engine reports."""
+    async def _ask(self, member: Member, engine: Engine, command: Any) -> Done:
+        """Have an engine carry out a command. Raises EngineDied, or the error in KINDS that the engine reports."""
         if self._broken:
             raise self._broken
         if member.engine is not engine:
@@ -217,12 +216,19 @@ class Fleet:
         done = await member.reply
         if done.error:
             raise next(kind for kind in KINDS if done.error.startswith(kind.__name__))(member.of(done.error))
-        return done.seconds
+        return done
 
-    async def _sleep(self) -> None:
+    def _outdate(self, receivers: Receivers) -> None:
+        """Send these engines no requests before their next weight sync."""
+        for member, engine in receivers.items():
+            if member.engine is engine:
+                member.state = State.STALE
+
+    async def _sleep(self, briefly: bool = False) -> None:
         """Put the engines to sleep. An engine that is being restarted needs the GPU that the learner is about to take.
         Its restart is put off to the next rollout; if that is too short as well, the learner waits for it."""
         self._awake.clear()
+        self._refuses_requests = not briefly
         while starting := [member for member in self.members if member.begins]:
             for member in starting:
                 if self.on_gpu and member.engine and member.lives > 1 and not member.postponed:
@@ -230,23 +236,23 @@ class Fleet:
                     member.postponed, member.deaths = True, member.deaths - 1
                     member.engine.kill()
             await asyncio.sleep(POLL_SECONDS)
+        self._outdate(self._receivers())
         await self._tell_all(self._receivers(), Sleep())
 
     async def _wake(self) -> None:
         await self._tell_all(self._receivers(), Wake())
         self._awake.set()
+        self._refuses_requests = False
 
     def _receivers(self, *states: State) -> Receivers:
         """Return the engines in these states; without any, all that live."""
         states = states or (State.STALE, State.HEALTHY, State.SUSPECT)
         return {m: m.engine for m in self.members if m.state in states and m.engine}
 
-    async def _serve(self, receivers: Receivers, witnessed: bool) -> None:
-        """Let these engines serve the current weights, verified or not; send them the requests that waited."""
+    async def _serve(self, receivers: Receivers) -> None:
+        """Let these engines serve the current weights; send them the requests that waited."""
         for member, engine in receivers.items():
             if member.engine is engine:
-                member.witnesses = witnessed
-                member.verified = member.lives if witnessed else member.verified
                 member.state = State.HEALTHY if member.state is State.STALE else member.state
         self._hand_out([])
 
@@ -358,7 +364,7 @@ class Fleet:
         assert member.engine
         member.engine.kill()
         member.engine, member.state, member.busy_before = None, State.STARTING, member.busy
-        member.witnesses = member.usage.is_full = False
+        member.usage.is_full = False
         owed, member.work = list(member.work.values()), {}
         member.last_words = member.of(cause)
         if member.reply:

@@ -8,10 +8,8 @@ import itertools
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from megarl.config import Config
 from megarl.plugins.process import Child, Command, ProcessGroup, ProcessLost
@@ -25,9 +23,8 @@ from megarl.rollout.engines.engine import (
     check_node_count,
     start_worker,
 )
-from megarl.rollout.engines.messages import Ended, Kill, Launch, LoadBucket, Spawn
+from megarl.rollout.engines.messages import Ended, Kill, Launch, Spawn
 from megarl.rollout.engines.multi_node import NodeGroup
-from megarl.rollout.weight_sync.transfer import content
 from megarl.runtime.background import Background
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, kill_tree
@@ -117,14 +114,6 @@ class RemoteEngine(StreamEngine):
     def __init__(self, stream: Stream, node: int, end: asyncio.Future[str], kill: Callable[[], None]) -> None:
         super().__init__(stream)
         self._node, self._end, self._kill = node, end, kill
-
-    def send(self, message: Any) -> None:
-        if isinstance(message, LoadBucket):
-            if path := message.copies.get(self._node):
-                message = replace(message, bucket=message.bucket | {"path": path})
-            else:
-                message = replace(message, content=content(message.bucket))
-        super().send(message)
 
     def kill(self) -> None:
         self._stream.close()

@@ -43,8 +43,6 @@ class Member:
     work: dict[int, Work] = field(default_factory=dict)  # given to the engine and not answered yet
     reply: asyncio.Future[Done] | None = None  # to the command that it is carrying out
     begins: bool = False  # whether its next process is loading the model
-    witnesses: bool = False  # whether its weights can be verified
-    verified: int = 0  # number (`lives`) of its last process whose weights were verified
     heard: float = 0.0  # when it last sent something, or got work after having none
     tokens: int = 0  # of its unfinished responses, when it last reported
     busy: float = 0.0  # seconds of generation, in all of its processes

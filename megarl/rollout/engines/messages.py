@@ -1,6 +1,6 @@
 """Messages between the trainer and an engine's process.
 
-The engine gets Start, StartUpdate, LoadBucket, FinishUpdate, VerifyWeights, Sleep, Wake and Profile, and answers each
+The engine gets Start, StartUpdate, CallWorkers, FinishUpdate, VerifyWeights, Sleep, Wake and Profile, and answers each
 with a Done before the next is sent. Submit and Abort can be sent at any time and have no answer of their own. The
 engine sends Done, Refused, Finished and Progress, and a final Broken if it can't go on. The leader of a multi-node
 engine gets FindPort before Start; its followers get only Start.
@@ -96,38 +96,33 @@ class StartUpdate:
 
     update: int  # number of the update; later ones have higher numbers
     patience: int | None = None
-    witnessed: bool = False  # whether to remember what it brings, for VerifyWeights
 
 
 @dataclass(frozen=True)
-class LoadBucket:
-    """Load the next bucket of weights, which `Bucket.pack` has described."""
+class CallWorkers:
+    """Have each of vLLM's workers call a `sync_` method of `weight_sync.vllm_worker`, with its own argument if any."""
 
-    update: int
-    index: int  # position among the update's buckets
-    bucket: dict[str, Any]
-    copies: dict[int, str]  # node -> path of the copy of the bucket in that node's memory
-    content: np.ndarray | None = None  # u8[size], the bucket itself, for an engine on a node without a copy
+    method: str
+    arguments: list[Any] | None = None
 
 
 @dataclass(frozen=True)
 class FinishUpdate:
-    """Serve the new weights if all `buckets` buckets have arrived. Responses in progress continue with them, after
-    their tokens so far have been recomputed."""
+    """Serve the new weights, whose checksums are the learner's. Responses in progress continue with them, after their
+    tokens so far have been recomputed."""
 
     update: int
-    buckets: int
     version: int
 
 
 @dataclass(frozen=True)
 class VerifyWeights:
-    """Compare the weights with what the last update brought, which was witnessed. If they differ, serve nothing."""
+    """Compare the weights with those that the workers remembered after a sync. If they differ, serve nothing."""
 
 
 @dataclass(frozen=True)
 class Sleep:
-    """Free the GPU memory, while nothing is being generated; the weights move to host memory."""
+    """Free the GPU memory, while nothing is being generated; the weights are lost."""
 
 
 @dataclass(frozen=True)
@@ -166,6 +161,7 @@ class Done:
 
     error: str | None = None
     seconds: float = 0.0  # how long the command took
+    results: list[Any] = field(default_factory=list)  # of CallWorkers, one for each worker
 
 
 @dataclass(frozen=True)

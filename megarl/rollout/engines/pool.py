@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import itertools
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.models.buckets import bucketfuls
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.background import Background
-from megarl.rollout.engines.engine import weights_dtype
 from megarl.rollout.engines.fleet import Fleet, Receivers, RolloutError
 from megarl.rollout.engines.hosts import Nodes
-from megarl.rollout.engines.member import State
-from megarl.rollout.engines.messages import FinishUpdate, LoadBucket, Profile, StartUpdate, VerifyWeights, Wake
+from megarl.rollout.engines.member import Member, State
+from megarl.rollout.engines.messages import CallWorkers, FinishUpdate, Profile, StartUpdate, VerifyWeights, Wake
 from megarl.rollout.weight_sync.clock import Clock
-from megarl.rollout.weight_sync.transfer import Bucket, Message, Tensors
-from megarl.runtime.phases import phase
+from megarl.rollout.weight_sync.coordinator import Results, WeightSync
+from megarl.rollout.weight_sync.sources import Alone, Tensors, WholeTensors
+from megarl.runtime.phases import get_on, phase
+from megarl.runtime.rendezvous import LOOPBACK, on_one_node
 
 
 class RolloutPool(Fleet):
-    """A fleet that runs on a background thread. It serves nothing until `update_weights` has brought weights."""
+    """A fleet that runs on a background thread. It serves nothing until a weight sync has succeeded."""
 
     def __init__(
         self,
@@ -37,10 +39,10 @@ class RolloutPool(Fleet):
     ) -> None:
         super().__init__(config, log_dir, manifest, say, nodes, ends)
         self.background = Background("rollout")
-        self.clock = Clock()  # times the parts of weight updates
-        self._buckets = [Bucket(weights_dtype(config)) for _ in range(2)]
-        self._loading: Future[None] | None = None  # loads the last round's buckets
+        self.clock = Clock()  # times the parts of weight syncs
+        self.own_sync = WeightSync(Alone(), manifest, self.clock)  # of `update_weights`
         self._updates = itertools.count()
+        self._to_verify: Receivers = {}
         self._started = self.background.start(self._start_all())
 
     def wait_ready(self) -> None:
@@ -49,57 +51,51 @@ class RolloutPool(Fleet):
             self._started.result()
 
     def update_weights(self, tensors: Tensors, version: int, only_stale: bool = False) -> None:
-        """Replace the weights of all engines, or only of stale ones. Raises WeightTransferError if an engine refuses
-        them. Responses in progress continue with the new weights, as far as the config allows."""
-        self.load(self._rounds(tensors), version, only_stale)
+        """Replace the weights of all engines, or only of stale ones, by Hugging Face tensors that this process holds.
+        Raises WeightTransferError. Responses in progress continue with the new weights, as far as the config allows."""
+        self.verify()
+        with self.updating(version, only_stale) as update:
+            self.own_sync.run(WholeTensors(tensors, self._manifest), update)
 
-    def load(self, rounds: Iterable[list[Message]], version: int, only_stale: bool = False) -> None:
-        """Like `update_weights`, but from the packers' messages about each round's buckets. While one round is loaded,
-        the next is packed into other buckets; the packer must call `settle` before the round after that."""
+    @contextmanager
+    def updating(self, version: int, only_stale: bool = False) -> Iterator[PausedEngines]:
+        """Pause the engines for the sync that the block runs. Then they serve `version`; if it raises, nothing."""
         self.wait_ready()
         self._stale_again = Future()
         receivers = self._receivers(State.STALE) if only_stale else self._receivers()
-        number, index = next(self._updates), 0
-        every = self.config.rollout.verify_every
-        witnessed = any(member.lives != member.verified for member in receivers) or bool(every and number % every == 0)
+        number, every = next(self._updates), self.config.rollout.verify_every
         try:
             self._tell(receivers, Wake(for_weights=True), "wake")
-            if witnesses := {member: engine for member, engine in receivers.items() if member.witnesses}:
-                self._tell(witnesses, VerifyWeights(), "verify")
-            for member in receivers:
-                member.witnesses = False
-            self._tell(receivers, StartUpdate(number, self._patience, witnessed), "pause")
-            for messages in rounds:
-                self._finish_loading()
-                loads = [
-                    LoadBucket(number, index + i, message, message.pop("copies", {}))
-                    for i, message in enumerate(messages)
-                ]
-                index += len(loads)
-                self._loading = self.background.start(self._load_all(receivers, loads))
-            self._finish_loading()
-            self._tell(receivers, FinishUpdate(number, index, version), "finish")
-            if witnessed:
-                self._tell(receivers, VerifyWeights(), "verify")
+            self._tell(receivers, StartUpdate(number, self._patience), "pause")
+            yield PausedEngines(self, receivers)
+            if every and number % every == 0:
+                self._tell(receivers, CallWorkers("remember"), "verify")
+                self._to_verify |= receivers
+            self._tell(receivers, FinishUpdate(number, version), "finish")
         except BaseException:
             self.version = None
-            self.settle()
-            self._loading = None
+            self._outdate(receivers)
             raise
         self.version = version
-        self.background.run(self._serve(receivers, witnessed))
+        self.background.run(self._serve(receivers))
 
-    def settle(self) -> None:
-        """Wait until the engines have read, or refused, the buckets that they were given last."""
-        if self._loading:
-            wait([self._loading])
+    def verify(self) -> None:
+        """If rollout.verify_every chose the last sync, raise DamagedWeights unless its weights are unchanged. Call this
+        before they are replaced or discarded."""
+        engines, self._to_verify = self._to_verify, {}
+        if engines:
+            self._tell(engines, VerifyWeights(), "verify")
 
-    def sleep(self) -> None:
-        """Free the engines' GPU memory until `wake`; nothing may be generated meanwhile."""
-        self.background.run(self._sleep())
+    def sleep(self, briefly: bool = False) -> None:
+        """Free the engines' GPU memory and discard their weights; they serve again after a weight sync and `wake`.
+        Until then requests are refused, or with `briefly` they wait."""
+        self._to_verify = {}
+        if not briefly:
+            self.version = None
+        self.background.run(self._sleep(briefly))
 
     def wake(self) -> None:
-        """Take the GPU memory again. A weight update wakes the part that it needs by itself."""
+        """Take the GPU memory again. A weight sync wakes the part that it needs by itself."""
         self.background.run(self._wake())
 
     def profile(self, on: bool) -> None:
@@ -107,15 +103,22 @@ class RolloutPool(Fleet):
         self.background.run(self._tell_all(self._receivers(), Profile(on)))
 
     def start(self, coroutine: Any) -> Future[Any]:
-        """Start a coroutine that generates, in the background. It waits while refused weights are sent again. Raises
-        RolloutError if no weights have arrived, or the last ones were refused."""
+        """Start a coroutine that generates, in the background. It waits while a failed sync is repeated. Raises
+        RolloutError if the engines have no weights."""
         if self.version is None:
             coroutine.close()
-            raise RolloutError("no complete weights: the engines serve nothing before a weight update succeeds")
+            raise RolloutError("no complete weights: the engines serve nothing before a weight sync succeeds")
         return self.background.start(coroutine)
 
+    @property
+    def needs_weights(self) -> bool:
+        """Whether a restarted engine is to get weights now. Where engines take turns with the learner, a GPU has no
+        room for a sync beside a KV cache: it waits for the next turn, unless no other engine serves."""
+        serving = self._receivers(State.HEALTHY, State.SUSPECT)
+        return bool(self._receivers(State.STALE)) and not (self.config.engines_sleep and serving)
+
     def has_news(self, future: Future[Any], seconds: float | None = None) -> bool:
-        """Wait up to `seconds`; return whether the future is done or a restarted engine needs weights."""
+        """Wait up to `seconds`; return whether the future is done or an engine has been restarted."""
         return bool(wait([future, self._stale_again], seconds, "FIRST_COMPLETED").done)
 
     def is_done(self, future: Future[Any]) -> bool:
@@ -139,8 +142,7 @@ class RolloutPool(Fleet):
 
     def close(self) -> None:
         self.background.close(last=self._kill_all)
-        for bucket in self._buckets:
-            bucket.close()
+        self.own_sync.close()
 
     def __enter__(self) -> RolloutPool:
         return self
@@ -153,30 +155,42 @@ class RolloutPool(Fleet):
         """Tokens that a response may gain under one version before an update interrupts it; None: any number."""
         return 0 if self.config.rollout.weight_update == "in_flight" else self.config.schedule.partial_rollouts
 
-    def _rounds(self, tensors: Tensors) -> Iterator[list[Message]]:
-        """Pack the tensors into this process's own buckets, one per round."""
-        parts = bucketfuls(self.clock.each("gather", tensors), self.config.rollout.bucket_mib * 2**20)
-        for part, bucket in zip(parts, itertools.cycle(self._buckets)):
-            with self.clock.during("pack"):
-                message = bucket.pack(part)
-            self.settle()
-            yield [message] if message else []
-
-    async def _load_all(self, receivers: Receivers, loads: list[LoadBucket]) -> None:
-        for load in loads:
-            began = time.monotonic()
-            worked = await self._tell_all(receivers, load)
-            self.clock.seconds["load"] += worked
-            self.clock.seconds["wire"] += time.monotonic() - began - worked
-
-    def _finish_loading(self) -> None:
-        """Wait until the current round is loaded; raises the error if loading failed."""
-        loading, self._loading = self._loading, None
-        if loading:
-            loading.result()
-
     def _tell(self, receivers: Receivers, command: Any, part: str) -> None:
         """Send a command to engines and wait until each has carried it out. An engine that dies is removed from
         `receivers`; it needs weights when it is back. Raises RolloutError or WeightTransferError if an engine fails."""
         with self.clock.during(part):
             self.background.run(self._tell_all(receivers, command))
+
+
+class PausedEngines:
+    """The engines of a weight sync, as `coordinator.Update` describes them."""
+
+    def __init__(self, pool: RolloutPool, receivers: Receivers) -> None:
+        self._pool, self._receivers, self.config, self.say = pool, receivers, pool.config.rollout, pool.say
+        self._lives = {member: member.lives for member in receivers}
+
+    @property
+    def host(self) -> str:
+        if self.config.placement == "ray" and self._pool._nodes:
+            return self._pool._nodes.invitation.addresses[-1]  # by which the cluster knows this node
+        return LOOPBACK if on_one_node() else os.environ["MASTER_ADDR"]
+
+    @property
+    def processes(self) -> list[tuple[int, int]]:
+        return [(member.index, self._lives[member]) for member in self._receivers]
+
+    def call(self, method: str, arguments: Results | None = None) -> Future[Results]:
+        return self._pool.background.start(self._call(method, arguments))
+
+    def progress(self) -> None:
+        get_on()
+        for member in self._lives:
+            if member.reply:
+                member.heard = time.monotonic()
+
+    async def _call(self, method: str, arguments: Results | None) -> Results:
+        def command(member: Member) -> CallWorkers:
+            return CallWorkers(method, arguments[member.index] if arguments else None)
+
+        replies = await self._pool._tell_all(self._receivers, command)
+        return {member.index: done.results for member, done in replies.items()}

@@ -28,11 +28,11 @@ from megarl.rollout.engines.messages import (
     FIRST,
     Abort,
     Broken,
+    CallWorkers,
     Done,
     FindPort,
     Finished,
     FinishUpdate,
-    LoadBucket,
     Profile,
     Progress,
     Refused,
@@ -47,7 +47,7 @@ from megarl.rollout.engines.messages import (
     Wake,
 )
 from megarl.rollout.engines.usage import Usage
-from megarl.rollout.weight_sync.transfer import DamagedWeights, SharedMemory, WeightTransferError, land, register
+from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, listed
 from megarl.runtime.memory import give_back
 from megarl.runtime.phases import phase
 from megarl.runtime.rank import end_with_parent
@@ -63,18 +63,18 @@ class Engine:
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
         from vllm import LLM, EngineArgs
 
-        register()
         EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
         self.llm = LLM(**options)
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
         self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
         self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
-        self.llm.init_weight_transfer_engine({"init_info": asdict(manifest)})
+        self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
         self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
         self.update: StartUpdate | None = None  # requested and not finished yet
+        self._received = False  # whether all workers have all slices of that update
         self.busy = 0.0
         self._asleep: set[str] = set()  # vLLM's tags of the memory that it has freed
         self._waiting: list[Waiting] = []
@@ -83,7 +83,8 @@ class Engine:
 
     @property
     def can_step(self) -> bool:
-        return self.version is not None and bool(self._running or self._waiting and not self.update)
+        serves = self.version is not None and not self._asleep
+        return serves and bool(self._running or self._waiting and not self.update)
 
     @property
     def can_update(self) -> bool:
@@ -94,15 +95,20 @@ class Engine:
         assert self.update
         self.version = None
         self.settle()
-        self.llm.collective_rpc("expect_update", args=(self.update.update, self.update.witnessed))
-        self.llm.start_weight_update()
+        self._received = False
 
-    def load_bucket(self, bucket: dict[str, Any], update: int, index: int) -> None:
-        self._take(bucket | {"update": update, "index": index})
+    def call_workers(self, method: str, arguments: list[Any] | None = None) -> list[Any]:
+        """Return each worker's result of a step of the weight sync. Raises WeightTransferError if one fails."""
+        results: list[Any] = self.llm.collective_rpc("call_sync", args=(method, arguments))
+        for worker, result in enumerate(results):
+            if isinstance(result, WeightTransferError):
+                raise WeightTransferError(f"worker {worker}: {result}")
+        self._received |= method == "receive"
+        return results
 
-    def finish_update(self, update: int, buckets: int, version: int) -> None:
-        self._take({"update": update, "buckets": buckets})
-        self.llm.finish_weight_update()
+    def finish_update(self, update: int, version: int) -> None:
+        if not (self.update and self.update.update == update and self._received):
+            raise WeightTransferError(f"it has not received the weights of sync {update}")
         self._switch_to(version)
 
     def settle(self) -> None:
@@ -125,26 +131,21 @@ class Engine:
                 changes[-1] = (tokens, version)
         self.version, self.update = version, None
 
-    def _take(self, info: dict[str, Any]) -> None:
-        """Pass a bucket, or the end of an update, to vLLM's workers. Raises WeightTransferError if one refuses it."""
-        refusals: list[str | None] = self.llm.collective_rpc("take_weights", args=(info,))
-        if refused := next(filter(None, refusals), None):
-            raise WeightTransferError(refused)
-
     def verify_weights(self) -> None:
-        """Compare the weights with those that were sent. Raises DamagedWeights if they differ."""
-        workers: list[list[str]] = self.llm.collective_rpc("damaged_weights")
-        damaged = [f"{name} (worker {i})" for i, names in enumerate(workers) for name in names]
+        """Raise DamagedWeights if the weights have changed since the workers remembered them."""
+        damaged = [f"{name} (worker {i})" for i, names in enumerate(self.call_workers("damaged")) for name in names]
         if damaged:
             self.version = None
-            raise DamagedWeights(f"{len(damaged)} tensors are not as they were sent: {', '.join(damaged[:8])}")
+            raise DamagedWeights(f"weights have changed since they were synced: {listed(damaged)}")
 
     def sleep(self) -> None:
         if self._running or self._waiting:
             raise RuntimeError("it can't sleep: responses are being generated")
-        if not self._asleep:
+        if "weights" not in self._asleep:
+            self.version = None
             self.settle()
-            self.llm.sleep(level=1)
+            self.llm.collective_rpc("discard_weights_on_cpu")
+            self.llm.sleep(level=2)
             self._asleep = {"weights", "kv_cache"}
 
     def wake(self, for_weights: bool) -> None:
@@ -280,7 +281,6 @@ def follow(options: dict[str, Any]) -> None:
     from vllm.usage.usage_lib import UsageContext
     from vllm.v1.executor.multiproc_executor import MultiprocExecutor
 
-    register()
     config = EngineArgs(**options).create_engine_config(UsageContext.LLM_CLASS, headless=True)
     MultiprocExecutor(config, monitor_workers=False).start_worker_monitor(inline=True)
     raise RuntimeError("a vLLM worker has ended")
@@ -300,7 +300,6 @@ class Worker:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._engine: Engine | None = None
-        self._memory = SharedMemory()  # for weights that come from another node
         self._said = time.monotonic()
 
     def work(self) -> None:
@@ -344,12 +343,10 @@ class Worker:
                 engine.update = message
                 if engine.version is None:  # nothing is being generated
                     self._carry_out(engine.start_update)
-            case LoadBucket(update, index, bucket, _, content):
-                if content is not None:
-                    bucket = land(bucket, content, self._memory)
-                self._carry_out(lambda: engine.load_bucket(bucket, update, index), trims=False)
-            case FinishUpdate(update, buckets, version):
-                self._carry_out(lambda: engine.finish_update(update, buckets, version))
+            case CallWorkers(method, arguments):
+                self._carry_out(lambda: engine.call_workers(method, arguments))
+            case FinishUpdate(update, version):
+                self._carry_out(lambda: engine.finish_update(update, version))
             case VerifyWeights():
                 self._carry_out(engine.verify_weights)
             case Sleep():
@@ -366,21 +363,20 @@ class Worker:
             follow(start.options)
         self._engine = Engine(start.options, start.ends, start.manifest)
 
-    def _carry_out(self, command: Callable[[], None], trims: bool = True) -> None:
-        """Carry out a command and report the result; then free its memory, unless the next command needs it again.
+    def _carry_out(self, command: Callable[[], list[Any] | None]) -> None:
+        """Carry out a command and report the result; then free its memory.
 
         Raises any error but that of refused or damaged weights: after it, vLLM may not work any more.
         """
-        began, reason = time.monotonic(), None
+        began, reason, results = time.monotonic(), None, None
         try:
-            command()
+            results = command()
         except WeightTransferError as error:  # the trainer decides
             reason = told(error)
         except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
             raise RuntimeError(told(error)) from error
-        self._send(Done(reason, time.monotonic() - began))
-        if trims:
-            give_back()
+        self._send(Done(reason, time.monotonic() - began, results or []))
+        give_back()
 
     def _send(self, message: Any) -> None:
         self._connection.send(message)

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
-_END: Any = object()
 
 
 class Clock:
@@ -29,16 +25,6 @@ class Clock:
             took = time.monotonic() - began
             self.seconds[part] += took - self._inner
             self._inner = inner + took
-
-    def each(self, part: str, items: Iterable[T]) -> Iterator[T]:
-        """Yield the items; the time that it takes to get them counts for this part."""
-        iterator = iter(items)
-        while True:
-            with self.during(part):
-                item = next(iterator, _END)
-            if item is _END:
-                return
-            yield item
 
     def take(self) -> dict[str, float]:
         """Return the seconds spent on each part since the last call."""

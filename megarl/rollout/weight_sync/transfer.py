@@ -1,36 +1,76 @@
-"""Weight transfer through shared memory, as a backend of vLLM's own weight-transfer lifecycle.
-
-The sender (`Bucket`) packs tensors into a shared-memory file. The engine side (`SharedMemoryTransfer`, which `register`
-makes known to vLLM) checks that each bucket arrives unchanged, in its turn and in its own update, and loads it. At the
-end it refuses an update if any bucket, tensor or parameter is missing. vLLM is imported only where its engine runs.
-"""
+"""What both ends of a weight sync share: its errors, a worker's description and report, and shared memory."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from typing import Any
+import socket
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
 
-import numpy as np
 import torch
-import xxhash
 from torch import Tensor
 
+from megarl.resharding.boxes import Shards
+from megarl.resharding.checksum import Checksum
+from megarl.resharding.steps import Slice
 from megarl.runtime.memfd import memfd_create
 from megarl.types import Untrustworthy
 
-BACKEND = "megarl_shared_memory"
 WORKER_EXTENSION = "megarl.rollout.weight_sync.vllm_worker.Extension"
-Message = dict[str, Any]  # what the engine needs to read a bucket
-Tensors = Iterable[tuple[str, Tensor]]
 
 
 class WeightTransferError(Untrustworthy):
-    """The engine refused weights: it serves nothing until a complete update succeeds."""
+    """A weight sync failed: the engines serve nothing until a complete one succeeds."""
 
 
 class DamagedWeights(WeightTransferError):
-    """The engine's weights differ from what was loaded into it."""
+    """An engine's weights have changed since they were synced."""
+
+
+class Place(NamedTuple):
+    """Where a process keeps its weights."""
+
+    node: str  # equal for processes that can open each other's files in /proc
+    gpu: str | None  # UUID
+
+    @classmethod
+    def of(cls, device: torch.device) -> Place:
+        boot = Path("/proc/sys/kernel/random/boot_id")
+        namespaces = [os.stat(f"/proc/self/ns/{kind}").st_ino for kind in ("pid", "net")]
+        node = f"{socket.gethostname()} {boot.read_text().strip() if boot.exists() else ''} {namespaces}"
+        return cls(node, str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else None)
+
+
+@dataclass(frozen=True)
+class WorkerLayout:
+    """What a vLLM worker needs of each tensor, and in which dtype."""
+
+    place: Place
+    shards: Shards
+    dtypes: dict[str, torch.dtype]
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """A worker's report of a sync."""
+
+    checksums: list[Checksum]
+    seconds: dict[str, float]
+
+
+def in_buffer(buffer: Tensor, where: Slice, dtype: torch.dtype) -> Tensor:
+    """Return a slice's place in a buffer of bytes, in the shape of its box."""
+    return buffer[where.offset : where.offset + where.box.numel * dtype.itemsize].view(dtype).view(where.box.shape)
+
+
+def synchronize(device: torch.device) -> None:
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
+
+
+def listed(names: list[str]) -> str:
+    return ", ".join(names[:4]) + f" and {len(names) - 4} more" * (len(names) > 4)
 
 
 class SharedMemory:
@@ -55,64 +95,6 @@ class SharedMemory:
         os.close(self._descriptor)
 
 
-class Bucket:
-    """Shared memory into which tensors are packed, one bucketful after another: as `dtype`, or in their own type if
-    that is more exact."""
-
-    def __init__(self, dtype: torch.dtype | None = None) -> None:
-        self.memory, self._dtype = SharedMemory(), dtype
-
-    def pack(self, tensors: Tensors) -> Message | None:
-        """Replace the content by these tensors and return its description; None if there are no tensors."""
-        entries, end = [], 0
-        for name, tensor in tensors:
-            dtype = torch.promote_types(tensor.dtype, self._dtype or tensor.dtype)
-            size = tensor.numel() * dtype.itemsize
-            self.memory.grow(end + size)
-            self.memory.data[end : end + size].view(dtype).view(tensor.shape).copy_(tensor.detach())
-            kind, shape = str(dtype).removeprefix("torch."), list(tensor.shape)
-            entries.append({"name": name, "dtype": kind, "shape": shape, "offset": end})
-            end += -(-size // 64) * 64  # aligned
-        if not entries:
-            return None
-        self.memory.grow(end)
-        return {
-            "path": self.memory.path,
-            "size": end,
-            "checksum": checksum(self.memory.data[:end]),
-            "entries": entries,
-        }
-
-    def close(self) -> None:
-        self.memory.close()
-
-
-def content(message: Message) -> np.ndarray:
-    """Return the bucket's bytes, u8[size]. This process must share the memory that they are in."""
-    return map_file(message["path"], message["size"]).numpy()
-
-
-def land(message: Message, content: np.ndarray, memory: SharedMemory) -> Message:
-    """Copy a bucket that came by another way into `memory`; return the message for an engine that reads it there."""
-    memory.grow(content.size)
-    memory.data[: content.size] = torch.from_numpy(content)
-    return message | {"path": memory.path}
-
-
 def map_file(path: str, size: int) -> Tensor:
     """Return the file's memory as a tensor, u8[size]."""
     return torch.from_file(path, shared=True, size=size, dtype=torch.uint8)
-
-
-def checksum(data: Tensor) -> str:
-    return xxhash.xxh3_64_hexdigest(data.numpy())  # type: ignore[arg-type]
-
-
-def register() -> None:
-    """Make the backend known to vLLM in this process, whichever plugins vLLM loads."""
-    from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
-
-    if BACKEND not in WeightTransferEngineFactory._registry:
-        WeightTransferEngineFactory.register_engine(
-            BACKEND, "megarl.rollout.weight_sync.vllm_transfer", "SharedMemoryTransfer"
-        )

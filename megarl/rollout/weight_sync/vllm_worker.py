@@ -1,14 +1,20 @@
-"""Imported by each of vLLM's worker processes, as its worker's extension: registers the weight transfer there."""
+"""The extension of each of vLLM's workers: the methods of weight sync that the engine calls by name."""
 
 import multiprocessing
 import os
 import signal
 from typing import Any
 
-from megarl.rollout.weight_sync.transfer import WeightTransferError, register
+import torch
+from vllm.config import set_current_vllm_config
+
+from megarl.models.weights import Manifest
+from megarl.rollout.weight_sync.receiver import Assignment, Receiver
+from megarl.rollout.weight_sync.transfer import Place, Receipt, WeightTransferError, WorkerLayout
+from megarl.rollout.weight_sync.verify import WeightVerifier
+from megarl.rollout.weight_sync.vllm_model import EngineModel
 from megarl.runtime.rank import end_with_parent
 
-register()
 if engine := multiprocessing.parent_process():  # one of several: else it would wait for the others, and keep its GPU
     end_with_parent()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm sends it to the whole job; the trainer ends the engines
@@ -17,24 +23,59 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
 
 
 class Extension:
-    """Methods of the worker that the engine calls by name."""
+    """vLLM mixes this class into its worker's, and refuses attributes that both have."""
 
-    weight_transfer_engine: Any
-    update_weights: Any
+    rank: int
+    device: torch.device
+    vllm_config: Any
+    get_model: Any
+    _sync_receiver: Receiver | None = None
 
-    def expect_update(self, update: int, witnessed: bool) -> None:
-        self._weight_update_active = False  # an update that another engine refused was never finished here
-        self.weight_transfer_engine.expect(update, witnessed)
+    def prepare_sync(self, manifest: dict[str, Any]) -> None:
+        """Trace the model's loaders."""
+        model, dtype = self.get_model(), self.vllm_config.model_config.dtype
+        with set_current_vllm_config(self.vllm_config):
+            self._sync_model = EngineModel(model, Manifest(**manifest), dtype, self.device)
+        self._sync_verifier = WeightVerifier(model, dtype, self.device)
 
-    def take_weights(self, info: dict[str, Any]) -> str | None:
-        """Load weights; return the reason if they are refused. An error raised here would reach the engine without its
-        name, because it comes from another process."""
+    def call_sync(self, method: str, arguments: list[Any] | None) -> Any:
+        """Call a `sync_` method with this worker's argument. A failed sync is returned, not raised: vLLM would take
+        an exception for the end of the worker. Closing the connection keeps the ranks from waiting for this worker."""
         try:
-            self.update_weights(info)
-        except WeightTransferError as refused:
-            return str(refused)
-        return None
+            with set_current_vllm_config(self.vllm_config):
+                return getattr(self, f"sync_{method}")(*([] if arguments is None else [arguments[self.rank]]))
+        except WeightTransferError as error:
+            self._disconnect_sync()
+            return WeightTransferError(str(error))
 
-    def damaged_weights(self) -> list[str]:
-        """Return the names of the tensors that are not as they were sent."""
-        return self.weight_transfer_engine.witness.damaged()
+    def sync_describe(self) -> WorkerLayout:
+        return WorkerLayout(Place.of(self.device), self._sync_model.shards, self._sync_model.dtypes)
+
+    def sync_connect(self, assignment: Assignment) -> None:
+        self._disconnect_sync()
+        self._sync_receiver = Receiver(self._sync_model, assignment)
+
+    def sync_receive(self) -> Receipt:
+        assert self._sync_receiver, "connect comes first"
+        receipt = self._sync_receiver.receive()
+        if self.device.type == "cuda":
+            torch.cuda.empty_cache()  # the KV cache is about to need what staging took
+        return receipt
+
+    def sync_remember(self) -> None:
+        self._sync_verifier.remember()
+
+    def sync_damaged(self) -> list[str]:
+        return self._sync_verifier.damaged()
+
+    def discard_weights_on_cpu(self) -> None:
+        """On a CPU vLLM's sleep does nothing. Lose the weights as a GPU does, so that a missing sync shows here too."""
+        if self.device.type == "cpu":
+            for param in self.get_model().parameters():
+                if param.is_floating_point():
+                    param.data.fill_(torch.nan)
+
+    def _disconnect_sync(self) -> None:
+        receiver, self._sync_receiver = self._sync_receiver, None
+        if receiver:
+            receiver.close()

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 import torch
 from dealing import learn, score
-from faults import FAULTS
 from safetensors.torch import save_file
 
 from megarl.config import parse_config
 from megarl.models.weights import manifest
+from megarl.resharding.steps import Step
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutError, RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
@@ -173,23 +173,30 @@ def check_recovery(pool, learner, weights, version):
     assert (scores[batch.mask > 0] - by_vllm).abs().max() < 1e-4
 
 
-def cut_in_layers(learner):
-    """Its weights in two buckets, the first of which leaves layers unfinished."""
-    return sorted(learner.hf_weights(), key=lambda item: item[0].endswith(("k_proj.weight", "up_proj.weight")))
-
-
-def test_a_corrupted_bucket_is_refused_and_nothing_is_served_until_a_complete_update(pool, learner, a_flipped_byte):
-    with a_flipped_byte(), pytest.raises(WeightTransferError, match=r"bucket 0 of update \d+ \(.* corrupted"):
+def test_a_fault_in_transit_is_named_and_nothing_is_served_until_a_complete_sync(pool, learner, in_transit, fault):
+    said = r"rollout engine 0: checksums differ from the learner's for model\.layers\.1\.self_attn\.k_proj\.weight"
+    with in_transit(fault), pytest.raises(WeightTransferError, match=said):
         pool.update_weights(learner.hf_weights(), 7)
     check_recovery(pool, learner, learner.hf_weights(), 8)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_bucket_that_is_lost_or_repeated_or_late_or_old_is_refused_by_name(pool, learner, in_transit, fault):
-    change, said = FAULTS[fault]
-    with in_transit(change), pytest.raises(WeightTransferError, match=said):
-        pool.update_weights(cut_in_layers(learner), 7)
-    check_recovery(pool, learner, cut_in_layers(learner), 8)
+@pytest.mark.parametrize(("times", "said"), [(0, "slices are missing .* in"), (2, "a slice of")])
+def test_a_slice_that_a_worker_skips_or_repeats_is_named(pool, learner, monkeypatch, times, said):
+    """With layers half staged, which the next sync must not see."""
+    name = "model.layers.2.mlp.up_proj.weight"
+
+    def of_worker(step, worker, original=Step.of_worker):
+        slices = [one for one in step.arrivals[worker] for _ in range(times if one.tensor == name else 1)]
+        return replace(original(step, worker), arrivals={worker: slices})
+
+    pool.own_sync.close()
+    with (
+        monkeypatch.context() as patch,
+        pytest.raises(WeightTransferError, match=f"engine 0: .*worker 0: {said} {name}"),
+    ):
+        patch.setattr(Step, "of_worker", of_worker)
+        pool.update_weights(learner.hf_weights(), 7)
+    check_recovery(pool, learner, learner.hf_weights(), 8)
 
 
 def test_a_missing_tensor_is_refused_by_name(pool, learner):
@@ -201,13 +208,13 @@ def test_a_missing_tensor_is_refused_by_name(pool, learner):
 
 def test_a_tensor_that_was_not_announced_so_is_refused_by_name(pool, learner):
     for name, tensor, said in (
-        ("stranger", torch.zeros(3), "never announced: stranger"),
-        ("model.norm.weight", torch.zeros(3), r"model\.norm\.weight was announced as \[128\] and arrived as \[3\]"),
+        ("stranger", torch.zeros(3), "no tensor stranger"),
+        ("model.norm.weight", torch.zeros(3), r"model\.norm\.weight has the shape \[3\], and the model's \[128\]"),
     ):
         with pytest.raises(WeightTransferError, match=said):
             pool.update_weights([(name, tensor)], 11)
     twice = [*learner.hf_weights(), *list(learner.hf_weights())[:1]]
-    with pytest.raises(WeightTransferError, match="model.embed_tokens.weight arrived twice"):
+    with pytest.raises(WeightTransferError, match="model.embed_tokens.weight is given twice"):
         pool.update_weights(twice, 11)
     pool.update_weights(learner.hf_weights(), 12)
 
@@ -358,9 +365,12 @@ def test_an_engine_that_is_slow_is_waited_for(pool, learner, configured):
 def test_an_engine_that_dies_asleep_is_started_again_when_the_others_wake(pool, learner):
     pool.update_weights(learner.hf_weights(), 0)
     _, before = responses(pool)
-    for _ in range(2):  # asleep, with the weights that it had
+    for _ in range(2):
         pool.sleep()
         pool.sleep()
+        with pytest.raises(RolloutError, match="no complete weights"):
+            responses(pool)
+        pool.update_weights(learner.hf_weights(), 0)
         with pytest.raises(RolloutError, match="the engines sleep"):
             responses(pool)
         pool.wake()

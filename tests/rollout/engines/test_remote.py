@@ -1,26 +1,24 @@
-"""An engine of this node and one of another, whose host is a thread of this process; everything else is as ever."""
+"""An engine of this node and one of another, whose host is a thread of this process. They are disaggregated: both get
+their weights in a process group."""
 
 import asyncio
-import os
 import signal
 import time
-from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import psutil
 import pytest
-from faults import FAULTS
+from waiting import wait_until
 
 from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rollout.engines.hosts import Host, Nodes, RemoteEngine
+from megarl.rollout.engines.hosts import Host, Nodes
 from megarl.rollout.engines.member import State
-from megarl.rollout.engines.messages import LoadBucket, Request, Sampling
+from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.weight_sync.transfer import SharedMemory, WeightTransferError, map_file
+from megarl.rollout.weight_sync.transfer import WeightTransferError
 
 pytestmark = pytest.mark.processes
 
@@ -50,7 +48,7 @@ def config(qwen2):
             "model": {"path": str(qwen2)},
             "data": {"train": "arithmetic", "max_prompt_tokens": 16},
             "learner": {},
-            "rollout": {"engines": 2, "max_response_tokens": 40, "bucket_mib": 1},
+            "rollout": {"engines": 2, "max_response_tokens": 40, "bucket_mib": 1, "placement": "disaggregated"},
         }
     )
 
@@ -88,20 +86,14 @@ def worker(index: int) -> psutil.Process:
     return process
 
 
-def bytes_of_weights(process: psutil.Process) -> list[int]:
-    """The sizes of the shared memory that a process has made for weights."""
-    files = Path(f"/proc/{process.pid}/fd").iterdir()
-    return [os.stat(file).st_size for file in files if "megarl-weights" in os.readlink(file)]
-
-
 @pytest.fixture
 def stalls_after(pool):
     """stalls_after(seconds): how long an engine may be silent in a test."""
     before = pool.config
 
-    def change(seconds):
+    def change(seconds, **more):
         pool.config = before.model_copy(
-            update={"rollout": before.rollout.model_copy(update={"stall_seconds": seconds})}
+            update={"rollout": before.rollout.model_copy(update={"stall_seconds": seconds} | more)}
         )
 
     yield change
@@ -119,60 +111,37 @@ def test_an_engine_on_another_node_answers_bit_for_bit_as_one_on_this(pool, weig
     pool.update_weights(weights(), 0)
     ours, theirs = responses(pool, on=0), responses(pool, on=1)
     assert same(ours, theirs) and sum(len(response.token_ids) for response in ours) > 100
-    assert max(bytes_of_weights(worker(1))) > 0 == max(bytes_of_weights(worker(0))), "weights came by the wrong way"
+    assert {transfer.endpoint for transfers in pool.own_sync.plan.rounds for transfer in transfers} == {1, 2}
 
 
-def update_remote(pool, weights, version):
+def test_a_fault_on_the_way_to_another_node_is_named_and_the_group_is_built_again(pool, weights, in_transit, fault):
     pool.members[1].state = State.STALE
-    pool.update_weights(weights(), version, only_stale=True)
-
-
-def test_where_its_node_has_a_copy_of_the_weights_an_engine_reads_that(pool, weights):
-    copy = SharedMemory()
-
-    def copied(change=0):
-        for messages in pool._rounds(weights()):
-            for message in messages:
-                copy.grow(message["size"])
-                copy.data[: message["size"]] = map_file(message["path"], message["size"])
-                copy.data[0] += change
-                yield [message | {"copies": {1: copy.path}}]
-                pool.settle()
-
-    with pytest.raises(WeightTransferError, match=r"engine 1: .*corrupted"):
-        pool.load(copied(change=1), 0)
-    pool.load(copied(), 0)
-    assert same(responses(pool, on=0), responses(pool, on=1))
-    copy.close()
-
-
-def test_weights_that_arrive_corrupted_on_another_node_are_refused(pool, weights, a_flipped_byte):
-    with a_flipped_byte(), pytest.raises(WeightTransferError, match=r"engine 1: .*corrupted"):
-        update_remote(pool, weights, 1)
+    with in_transit(fault), pytest.raises(WeightTransferError, match=r"engine 1: checksums .*1\.self_attn\.k_proj"):
+        pool.update_weights(weights(), 2, only_stale=True)
+    assert pool.members[1].state is State.STALE
     pool.update_weights(weights(), 2)
-    assert (responses(pool, on=1)[0].weight_versions == 2).all()
-
-
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_bucket_that_goes_wrong_on_its_way_to_another_node_is_refused(pool, weights, in_transit, fault):
-    change, said = FAULTS[fault]
-    before = responses(pool, on=1)
-    with in_transit(change), pytest.raises(WeightTransferError, match=f"engine 1: .*{said}"):
-        update_remote(pool, weights, 2)
-    update_remote(pool, weights, 2)
-    assert same(responses(pool, on=1), before)
-
-
-def test_what_one_engine_refuses_is_taken_by_all_when_it_is_sent_again(pool, weights, monkeypatch):
-    def displace(engine, message, send=RemoteEngine.send):
-        send(engine, replace(message, index=message.index + 1) if isinstance(message, LoadBucket) else message)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(RemoteEngine, "send", displace)
-        with pytest.raises(WeightTransferError, match="engine 1: .* arrived where bucket 0 "):
-            pool.update_weights(weights(), 2)
-    pool.update_weights(weights(), 3)
     assert same(responses(pool, on=0), responses(pool, on=1))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("placement", ["disaggregated", "colocated"])
+@pytest.mark.parametrize("sent", [signal.SIGKILL, signal.SIGSTOP])
+def test_an_engine_that_fails_during_a_sync_serves_nothing_and_the_other_gets_its_weights(
+    pool, weights, said, in_transit, stalls_after, placement, sent
+):
+    stalls_after(12.0, placement=placement)
+    pool.update_weights(weights(), 2)
+    before, failing, restarts = responses(pool, on=1), worker(1), pool.restarts
+    said.clear()
+    with in_transit(lambda pack, slices, _: (failing.send_signal(sent), pack(slices))):
+        pool.update_weights(weights(), 3)
+    assert "rollout engine 1: its process was killed" in "".join(said)
+    assert ("the weight sync is repeated without it" in "".join(said)) == (placement == "disaggregated")
+    after = pool.start(pool.generate(REQUESTS, SAMPLING, on=1)).result()
+    assert same(after, before) and all((response.weight_versions == 3).all() for response in after)
+    wait_until(lambda: pool.restarts > restarts)
+    pool.update_weights(weights(), 3, only_stale=True)
+    assert pool.members[1].state is State.HEALTHY and same(responses(pool, on=1), before)
 
 
 def test_an_engine_that_waits_for_another_in_an_update_is_not_taken_for_dead(pool, weights, stalls_after):

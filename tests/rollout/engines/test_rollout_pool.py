@@ -14,6 +14,7 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import EngineDied, engine_environment, engine_options, start_waves
 from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import (
+    CallWorkers,
     Done,
     Finished,
     FinishUpdate,
@@ -21,7 +22,6 @@ from megarl.rollout.engines.messages import (
     Response,
     Sampling,
     Sleep,
-    StartUpdate,
     Submit,
     VerifyWeights,
 )
@@ -149,24 +149,20 @@ class Obedient(Confused):
 @pytest.mark.parametrize(
     ("every", "expected"),
     [
-        (3, ["after", "before", "", "after", "before", ""]),
-        (1, ["after", *["before after"] * 3]),
-        (0, ["after", "before", ""]),
+        (3, ["remember", "verify", "", "remember", "verify", ""]),
+        (1, ["remember", *["verify remember"] * 3]),
+        (0, ["", ""]),
     ],
 )
-def test_weights_are_verified_at_the_start_and_every_so_many_updates_when_they_come_and_when_they_go(
-    tmp_path, every, expected
-):
+def test_the_weights_of_every_so_many_syncs_are_verified_before_they_are_replaced(tmp_path, every, expected):
     engine, seen = Obedient(), []
+    words = {repr(VerifyWeights()): "verify", repr(CallWorkers("remember")): "remember"}
     with RolloutPool(config_of(verify_every=every), tmp_path, Manifest({}, {}), nodes=engine) as pool:
         pool.wait_ready()
         for version in range(len(expected)):
             engine.told.clear()
-            pool.update_weights([("weight", torch.zeros(1))], version)
-            (start,) = [i for i, message in enumerate(engine.told) if isinstance(message, StartUpdate)]
-            checks = [i for i, message in enumerate(engine.told) if isinstance(message, VerifyWeights)]
-            assert engine.told[start].witnessed == any(i > start for i in checks)
-            seen.append(" ".join("before" if i < start else "after" for i in checks))
+            pool.update_weights([], version)
+            seen.append(" ".join(words[told] for told in map(repr, engine.told) if told in words))
     assert seen == expected
 
 
@@ -223,6 +219,16 @@ def test_what_is_asked_of_an_engine_that_was_given_up_is_answered_by_another(ans
     answering.members[1].state = State.DEAD
     (response,) = answering.start(answering.generate([Request([1], seed=0)], SAMPLING, on=1)).result(timeout=60)
     assert response.finish_reason == "stop"
+
+
+@pytest.mark.parametrize(("staleness", "others_serve", "needs"), [(0, True, False), (0, False, True), (1, True, True)])
+def test_a_restarted_engine_waits_for_the_next_turn_while_a_colocated_one_serves(
+    answering, staleness, others_serve, needs
+):
+    answering.config = answering.config.model_copy(update={"schedule": ScheduleConfig(max_staleness=staleness)})
+    assert not answering.needs_weights
+    answering.members[0].state, answering.members[1].state = State.STALE, State.HEALTHY if others_serve else State.DEAD
+    assert answering.needs_weights is needs
 
 
 def test_an_episode_waits_for_weights_that_are_sent_again(answering, monkeypatch):

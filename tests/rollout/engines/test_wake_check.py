@@ -15,9 +15,19 @@ def test_engines_need_what_their_first_sleep_has_freed(free, warns, monkeypatch,
     check.before_sleep()
     check.after_sleep()
     check.before_wake()
-    check.before_wake()  # partly awake: less is needed, and nothing is read
     said = capsys.readouterr().err
     assert "rank 3's GPU has 34.0 GiB free, and its engines need 35.0 to wake" in said if warns else not said
+
+
+def test_weights_that_leave_after_the_sync_count_as_free(monkeypatch, capsys):
+    readings = iter([43, 78, 30])
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (next(readings) * GIB, 79 * GIB))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 6 * GIB)
+    check = WakeCheck(0, torch.device("cuda"))
+    check.before_sleep()
+    check.after_sleep()
+    check.before_wake(weights_leave=True)
+    assert not capsys.readouterr().err
 
 
 def test_nothing_is_read_without_a_gpu(monkeypatch, capsys):

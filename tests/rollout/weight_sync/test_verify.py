@@ -1,177 +1,159 @@
-"""Weights that change inside a real engine are found, by name; the run ends or goes on with new ones, as it is told."""
-
-import sys
-from pathlib import Path
+"""A real engine that takes turns with a learner, with its linear layers written in place as on a GPU: sleep, restart,
+and weights that change after their sync."""
 
 import numpy as np
 import pytest
-import torch
+from inspecting import ask, inspect_engines
 
 from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.data.prompts import load_splits
-from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.learner.learner import Learner
+from megarl.learner.offload import Offload
+from megarl.models.family import read_hf_config
 from megarl.models.weights import manifest
+from megarl.monitoring.logger import RunLog
 from megarl.rollout.engines.fleet import RolloutError
-from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.messages import Request, Sampling, Sleep, Wake
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import DamagedWeights
 
 pytestmark = pytest.mark.processes
 
-WORKER = Path(__file__).with_name("damaging_worker.py")
-
-
-class Alone:
-    """The only rank."""
-
-    rank, device = 0, torch.device("cpu")
-
-    def broadcast(self, value):
-        return value
-
-    def gather(self, value):
-        return [value]
-
-    def barrier(self):
-        pass
-
-
-class Log:
-    def __init__(self, folder):
-        self.folder, self.said, self.times = folder, [], {}
-        self.say, self.add_time = self.said.append, self.times.__setitem__
-
-
-SERVED = [
-    ("qwen2", "bf16"),
-    pytest.param(("llama", "fp32"), marks=pytest.mark.full),  # tied embeddings
-    ("qwen3_moe", "fp32"),
-]
-
-
-@pytest.fixture(scope="module", params=SERVED, ids="-".join)
-def served(request):
-    return request.param
-
 
 @pytest.fixture(scope="module")
-def precision(served):
-    return served[1]
-
-
-@pytest.fixture(scope="module")
-def model(served, request):
-    return request.getfixturevalue(served[0])
-
-
-@pytest.fixture(scope="module")
-def weights(model):
-    arch = architecture(read_hf_config(str(model)))
-    return lambda size, keepers: iter([HuggingFaceFiles(str(model)).tensors(arch)])
-
-
-@pytest.fixture(scope="module")
-def log(tmp_path_factory):
-    return Log(tmp_path_factory.mktemp("run"))
-
-
-@pytest.fixture(scope="module")
-def source(model, precision, log):
-    config = parse_config(
+def config(qwen3_moe, tmp_path_factory):
+    return parse_config(
         {
-            "model": {"path": str(model), "precision": precision},
+            "run": {"dir": str(tmp_path_factory.mktemp("run"))},
+            "model": {"path": str(qwen3_moe)},
             "data": {"train": "arithmetic", "max_prompt_tokens": 16},
-            "learner": {},
-            "schedule": {"prompts_per_step": 2},
-            "rollout": {"max_response_tokens": 8, "verify_every": 1},
+            "learner": {"offload": "all"},
+            "schedule": {"prompts_per_step": 2, "samples_per_prompt": 2},
+            "reward": {"workers": 1},
+            "rollout": {"max_response_tokens": 8, "verify_every": 1, "bucket_mib": 1},
         }
     )
-    names, problems = manifest(architecture(read_hf_config(str(model)))), load_splits(config.data, "train")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("megarl.runtime.processes.python_command", lambda module, fd: [sys.executable, str(WORKER), fd])
-        with RolloutSource(config, Alone(), problems, arithmetic.tokenizer(), names, log) as source:
-            source.sampler.pool.wait_ready()
+
+
+@pytest.fixture(scope="module")
+def learner(config, mesh):
+    return Learner(config, config.recipe, read_hf_config(config.model.path), mesh)
+
+
+@pytest.fixture(scope="module")
+def source(config, mesh, learner):
+    problems, names = load_splits(config.data, "train"), manifest(learner.arch)
+    with pytest.MonkeyPatch.context() as patch, RunLog(config, leads=True, start=0) as log:
+        inspect_engines(patch, plain=True)
+        with RolloutSource(config, mesh, problems, arithmetic.tokenizer(), names, log) as source:
+            source.wait_ready()
             yield source
 
 
-def damage(source, name):
-    pool = source.sampler.pool
-    pool._tell(pool._receivers(), {"damage": name}, "damage")
+@pytest.fixture
+def pool(source):
+    return source.sampler.pool
 
 
-def answers(source):
+@pytest.fixture
+def said(source, monkeypatch):
+    monkeypatch.setattr(source.log, "say", (lines := []).append)
+    return lines
+
+
+def answers(pool):
+    pool.wake()
     sampling = Sampling(temperature=1.0, top_p=1.0, top_k=0, max_tokens=8)
-    pool = source.sampler.pool
     return pool.run(pool.generate([Request([2 + i, 3], seed=i) for i in range(4)], sampling))
 
 
-def damages(family):
-    mlp = "experts.routed_experts.w13_weight" if family == "qwen3_moe" else "gate_up_proj.weight"
-    packed = "model.layers.1.self_attn.qkv_proj.weight", f"model.layers.3.mlp.{mlp}"
-    plain = "model.norm.weight", "model.embed_tokens.weight", "lm_head.weight"
-    return [*packed, *plain, *(["model.layers.2.self_attn.qkv_proj.bias"] if family == "qwen2" else [])]
+def turn(source, learner, step, meanwhile=lambda: None):
+    """The engines' turn, as the training loop gives it."""
+    with learner.at_rest(lambda: source.update_weights(learner.shards, step)):
+        meanwhile()
+        return source.next_rollout(step, learner.shards)
 
 
-def test_the_smallest_change_of_any_tensor_inside_the_engine_is_found_by_name(source, weights, model, log):
-    source.update_weights(weights, 0)
-    assert log.times["weights_verify"] > 0
-    before = answers(source)
-    for version, name in enumerate(damages(model.name), start=1):
-        source.update_weights(weights, 2 * version - 1)  # undamaged
-        damage(source, name)
-        with pytest.raises(DamagedWeights, match=rf"rollout engine 0: .* tensors are not as they were sent: .*{name} "):
-            source.update_weights(weights, 2 * version)
-        source.update_weights(weights, 2 * version)
-        pairs = zip(before, answers(source), strict=True)
-        assert all(np.array_equal(a.logprobs, b.logprobs) for a, b in pairs), "it was not repaired"
+@pytest.fixture
+def events(pool, monkeypatch):
+    """What happens to the GPU's memory, in order."""
+    seen, ask_engine, lend, take_back = [], type(pool)._ask, Offload._lend, Offload._take_back
+
+    async def asking(pool, member, engine, command):
+        if isinstance(command, Sleep | Wake):
+            seen.append("sleep" if command == Sleep() else "wake weights" if command.for_weights else "wake cache")
+        elif getattr(command, "method", None) == "receive":
+            seen.append("sync")
+        return await ask_engine(pool, member, engine, command)
+
+    monkeypatch.setattr(type(pool), "_ask", asking)
+    monkeypatch.setattr(Offload, "_lend", lambda self: (seen.append("offload"), lend(self)))
+    monkeypatch.setattr(Offload, "_take_back", lambda self: (self._lent and seen.append("onload"), take_back(self)))
+    return seen
 
 
-def test_damaged_weights_are_replaced_where_the_config_says_so(source, weights, log):
-    source.update_weights(weights, 100)
-    damage(source, "model.norm.weight")
-    config = source.config
-    source.config = config.model_copy(
-        update={"rollout": config.rollout.model_copy(update={"damaged_weights": "reload"})}
-    )
-    source.update_weights(weights, 101)
-    assert "model.norm.weight" in log.said[-1] and "all weights are sent again" in log.said[-1]
-    assert (answers(source)[0].weight_versions == 101).all()
-    source.config = config
+def test_slices_in_place_staged_and_untraced_make_what_vllm_loads_at_the_same_addresses(source, learner, pool, config):
+    (before,) = ask(pool, "facts")
+    source.update_weights(learner.shards, 0)
+    (after,) = ask(pool, "facts")
+    assert after["addresses"] == before["addresses"] and after["untraced"] == ["model.norm.weight"]
+    assert {name.rpartition(".")[2] for name in after["staged"]} == {"embed_tokens", "lm_head", "routed_experts"}
+    ((count, different),) = ask(pool, "compare", config.model.path)
+    assert count > 40 and not different
 
 
-def test_refused_weights_are_sent_again_once(source, weights, log, in_transit):
-    broken = []
-
-    def lose_one(load):
-        broken.append(load)
-        return [] if len(broken) == 1 else [load]
-
-    with in_transit(lose_one):
-        source.update_weights(weights, 110)
-    assert len(broken) > 1 and "incomplete weight update" in log.said[-1]
-    assert (answers(source)[0].weight_versions == 110).all()
+def test_a_step_offloads_once_and_sleeps_once_and_sleep_destroys_the_weights(source, learner, pool, events):
+    rollout = turn(source, learner, 0)
+    assert all(np.isfinite(sample.rollout_logprobs).all() for sample in rollout.samples)
+    assert events == ["offload", "wake weights", "sync", "offload", "wake cache", "sleep", "onload", "onload"]
+    assert not ask(pool, "facts")[0]["finite"]
+    with pytest.raises(RolloutError, match="no complete weights"):
+        source.next_rollout(1, learner.shards)
+    assert {"time/weights_load", "time/weights_verify", "time/weights_repack"} <= source.log.take_times().keys()
 
 
-def test_engines_sleep_after_an_update_where_the_learner_wants_its_memory_back(source, weights):
-    config, pool = source.config, source.sampler.pool
-    source.update_weights(weights, 115)
-    assert (answers(source)[0].weight_versions == 115).all()
-    source.config = config.model_copy(update={"learner": config.learner.model_copy(update={"offload": "optimizer"})})
-    source.update_weights(weights, 116)
-    with pytest.raises(RolloutError, match="the engines sleep"):
-        answers(source)
-    pool.wake()
-    assert (answers(source)[0].weight_versions == 116).all()
-    source.config = config
+@pytest.mark.parametrize("name", ["model.norm.weight", "model.layers.3.mlp.experts.routed_experts.w13_weight"])
+def test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned(source, learner, pool, name):
+    source.update_weights(learner.shards, 1)
+    ask(pool, "damage", name)
+    with pytest.raises(DamagedWeights, match=rf"rollout engine 0: .* since they were synced: {name} \(worker 0\)"):
+        source.next_rollout(1, learner.shards)
 
 
-def test_what_no_update_writes_is_verified_too(source, weights):
-    """Last: nothing repairs it."""
-    source.update_weights(weights, 120)
+def test_damaged_weights_are_replaced_where_the_config_says_so(source, learner, pool, said, monkeypatch):
+    source.update_weights(learner.shards, 2)
+    before = answers(pool)
+    ask(pool, "damage", "model.layers.1.self_attn.qkv_proj.weight")
+    rollout = source.config.rollout.model_copy(update={"damaged_weights": "reload"})
+    monkeypatch.setattr(source, "config", source.config.model_copy(update={"rollout": rollout}))
+    source.update_weights(learner.shards, 3)
+    assert "qkv_proj.weight" in said[-1] and "freshly synced" in said[-1]
+    assert all(np.array_equal(a.logprobs, b.logprobs) for a, b in zip(before, answers(pool), strict=True))
+
+
+def test_a_failed_sync_is_named_and_repeated_once(source, learner, pool, said, in_transit, fault):
+    with in_transit(fault):
+        source.update_weights(learner.shards, 4)
+    assert "checksums differ from the learner's for model.layers.1.self_attn.k_proj.weight" in said[-1]
+    assert not ask(pool, "compare", source.config.model.path)[0][1]
+
+
+def test_a_rotary_table_is_checked_against_its_first_values(source, learner, pool):
     name = "model.layers.0.self_attn.rotary_emb.cos_sin_cache"
-    damage(source, name)
-    for _ in range(2):
-        with pytest.raises(DamagedWeights, match=name):
-            source.update_weights(weights, 121)
+    source.update_weights(learner.shards, 5)
+    ask(pool, "damage", name)
+    with pytest.raises(DamagedWeights, match=name):
+        source.update_weights(learner.shards, 6)
+    source.update_weights(learner.shards, 6)
+    with pytest.raises(DamagedWeights, match=name):
+        pool.verify()
+    ask(pool, "damage", name)
+
+
+@pytest.mark.full
+def test_a_restarted_engine_sleeps_before_the_learners_weights_come_back(source, learner, pool, events):
+    rollout = turn(source, learner, 7, lambda: (pool.members[0].engine.process.kill(), events.clear()))
+    assert pool.restarts == 1 and all((sample.weight_versions == 7).all() for sample in rollout.samples)
+    restart = ["sleep", "onload", "wake weights", "sync", "offload", "wake cache"]
+    assert events[events.index("sleep") :] == [*restart, "sleep", "onload", "onload"]

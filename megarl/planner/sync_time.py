@@ -1,0 +1,83 @@
+"""The traffic and time of a colocated weight sync, from the plan that a run would carry out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from megarl.config import Config
+from megarl.models.family import Architecture
+from megarl.planner.flops import Gpu
+from megarl.planner.memory import NODE
+from megarl.resharding.layouts import engine_shards, learner_shards, model_boxes
+from megarl.resharding.plan import ReshardPlan, Worker, make_plan
+
+NIC = 40e9  # bytes per second and GPU, between nodes
+ROUND = 1e-3  # seconds of launches and signals in a round; assumed
+SLICE = 50e-6  # seconds to pack or unpack a slice, beside its bytes; assumed
+COPY_PASSES, CHECKSUM_PASSES = 4, 9  # over a GPU's memory: to pack and unpack a byte, and to checksum it
+MEMORY = 0.6  # share reached of a GPU's memory bandwidth
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """Counts of a plan, in bytes."""
+
+    rounds: int
+    sent: list[int]  # by each rank, to its own GPU too
+    received: list[int]  # by each worker
+    between_nodes: int
+    staging: int  # of the fullest GPU: two inbox buffers and an outbox
+
+
+def colocated_plan(config: Config, arch: Architecture, ranks: int) -> ReshardPlan:
+    """Return the plan of a run whose engines lie on its ranks' GPUs, in order."""
+    rollout, tensors = config.rollout, model_boxes(arch)
+    size, itemsizes = rollout.tensor_parallel_size, dict.fromkeys(tensors, 4 if config.model.precision == "fp32" else 2)
+    shards = engine_shards(arch, size, rollout.expert_parallel)
+    engines = [
+        [Worker(own, itemsizes, (engine * size + i) % ranks) for i, own in enumerate(shards)]
+        for engine in range(rollout.engines)
+    ]
+    nodes = [str(rank // NODE) for rank in range(ranks)]
+    return make_plan(tensors, learner_shards(arch, config.learner, ranks), engines, nodes, rollout.bucket_mib * 2**20)
+
+
+def traffic(plan: ReshardPlan, ranks: int) -> Traffic:
+    sent, received, inbox, outbox = Counter[int](), Counter[int](), Counter[int](), Counter[int]()
+    between_nodes = 0
+    for transfers in plan.rounds:
+        arriving, leaving = Counter[int](), Counter[int]()
+        for _, _, size, rank, worker, endpoint in transfers:
+            sent[rank] += size
+            received[worker] += size
+            arriving[endpoint] += size
+            leaving[rank] += size * (rank != endpoint)
+            between_nodes += size * (plan.nodes[rank] != plan.nodes[endpoint])
+        inbox, outbox = inbox | arriving, outbox | leaving
+    staging = max(2 * inbox[endpoint] + outbox[endpoint] for endpoint in range(len(plan.nodes)))
+    by_rank, by_worker = [sent[rank] for rank in range(ranks)], [received[worker] for worker in sorted(received)]
+    return Traffic(len(plan.rounds), by_rank, by_worker, between_nodes, staging)
+
+
+def plan_seconds(plan: ReshardPlan, gpu: Gpu, held: float) -> float:
+    """Each round takes as long as its busiest GPU, with nothing overlapped. Then ranks checksum the `held` bytes of
+    their shards, while workers checksum theirs."""
+    seconds, received, memory = 0.0, Counter[int](), gpu.memory * MEMORY
+    for transfers in plan.rounds:
+        sending, receiving = [0.0] * len(plan.nodes), [0.0] * len(plan.nodes)
+        for _, _, size, rank, _, endpoint in transfers:
+            link = gpu.link if plan.nodes[rank] == plan.nodes[endpoint] else NIC
+            took = SLICE + size * (COPY_PASSES / memory + (rank != endpoint) / link)
+            sending[rank] += took
+            receiving[endpoint] += took
+            received[endpoint] += size
+        seconds += ROUND + max(*sending, *receiving)
+    return seconds + max(held, *received.values()) * CHECKSUM_PASSES / memory
+
+
+def sync_seconds(config: Config, arch: Architecture, ranks: int, gpu: Gpu) -> float:
+    """Return the seconds of a sync. Planning takes seconds for the largest models."""
+    width = 4 if config.model.precision == "fp32" else 2
+    held = max(sum(box.numel for box in own.values()) for own in learner_shards(arch, config.learner, ranks))
+    return plan_seconds(colocated_plan(config, arch, ranks), gpu, held * width)

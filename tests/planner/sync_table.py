@@ -1,0 +1,65 @@
+"""Print the tables of docs/results/weights.md that are calculated: the shipped configs' plans and memory ledgers.
+
+PYTHONPATH=tests/support python tests/planner/sync_table.py
+"""
+
+import json
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+from published_models import MODELS
+
+from megarl.config import load_config
+from megarl.models.family import architecture, read_hf_config
+from megarl.planner.flops import GPUS
+from megarl.planner.ledger import ledger
+from megarl.planner.memory import budget
+from megarl.planner.sync_time import colocated_plan, sync_seconds, traffic
+from megarl.resharding.layouts import engine_shards
+from megarl.resharding.steps import steps_of
+
+H100 = GPUS["h100"]
+PLANNED = ("qwen2_5_math_7b", "qwen3_30b_a3b", "qwen3_235b_a22b")
+
+
+def shipped(name, *overrides):
+    """Return a shipped config, its model's architecture and its budget."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "config.json").write_text(json.dumps(MODELS[name][1]))
+        config = load_config(name, [f"model.path={folder}", *overrides])
+        arch, ranks = architecture(read_hf_config(folder)), config.learner.world_size
+        return config, arch, budget(config, arch, ranks, ranks, H100.gib)
+
+
+def counts(name, *overrides):
+    config, arch, of = shipped(name, *overrides)
+    ranks, rollout, began = config.learner.world_size, config.rollout, time.process_time()
+    plan = colocated_plan(config, arch, ranks)
+    steps_of(plan, range(ranks))  # as rank 0 does
+    planning, found = time.process_time() - began, traffic(plan, ranks)
+    workers = engine_shards(arch, rollout.tensor_parallel_size, rollout.expert_parallel) * rollout.engines
+    shards = [2 * sum(box.numel for box in worker.values()) for worker in workers]
+    return {
+        "rounds": found.rounds,
+        "GB into a worker": max(found.received) / 1e9,
+        "over its shard": max(got / own for got, own in zip(found.received, shards, strict=True)),
+        "busiest sender over the mean": max(found.sent) / statistics.mean(found.sent),
+        "GB between nodes": found.between_nodes / 1e9,
+        "buffers, GiB": found.staging / 2**30,
+        "staging, GiB": of.inbox + of.staging,
+        "planning, s": planning,
+        "sync, s": sync_seconds(config, arch, ranks, H100),
+    }
+
+
+def ledger_row(name):
+    config, _, of = shipped(name)
+    return f"| `{name}` | {' | '.join(f'{gib:.0f}' for gib in ledger(config, of).values())} |"
+
+
+if __name__ == "__main__":
+    columns = [counts(name) for name in PLANNED]
+    print(*(f"| {key} | {' | '.join(f'{one[key]:.4g}' for one in columns)} |" for key in columns[0]), sep="\n")
+    print(*map(ledger_row, MODELS), sep="\n")
