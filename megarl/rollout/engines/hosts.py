@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from megarl.config import Config
 from megarl.plugins.process import Child, Command, ProcessGroup, ProcessLost

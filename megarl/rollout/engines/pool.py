@@ -13,7 +13,6 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.background import Background
 from megarl.rollout.engines.fleet import Fleet, Receivers, RolloutError
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State
@@ -21,6 +20,7 @@ from megarl.rollout.engines.messages import CallWorkers, FinishUpdate, Profile, 
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import Results, WeightSync
 from megarl.rollout.weight_sync.sources import Alone, Tensors, WholeTensors
+from megarl.runtime.background import Background
 from megarl.runtime.phases import get_on, phase
 from megarl.runtime.rendezvous import LOOPBACK, on_one_node
 
