@@ -14,7 +14,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
 PARTS = ["doctor", "nccl", "layouts", "resume", "mfu", "fusions", "train"]
-PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels"]
+PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "engine_options"]
 
 
 def check(*arguments, **variables):
@@ -53,7 +53,8 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     status, shown = check("--dry-run", "--minutes", 30, "--out", tmp_path)
     document = json.loads((tmp_path / "gpu_check.json").read_text())
     assert status == 0 and list(document["parts"]) == PARTS, shown
-    assert {part["status"] for part in document["parts"].values()} == {"passed"}, shown
+    assert {part["status"] for part in document["parts"].values()} == {"passed", "skipped"}, shown
+    assert [name for name, part in document["parts"].items() if part["status"] == "skipped"] == ["engine_options"]
     assert document["dry_run"] and document["machine"]["commit"] and document["versions"]["torch"]
     results = {f"{part}: {r['name']}": r for part, of in document["parts"].items() for r in of["results"]}
     for name, result in results.items():
@@ -81,7 +82,7 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     ):
         assert name in results
     skipped = {name for name, result in results.items() if "skipped" in result and "fit 2" not in result["skipped"]}
-    needs_a_gpu = ("kernels: ", "fp8", "on against off")
+    needs_a_gpu = ("kernels: ", "engine_options: ", "fp8", "on against off")
     assert {name for name in skipped if not any(word in name for word in needs_a_gpu)} == {"te: attention"}
     assert results["learner: bf16 packed: gradient, median of 4 recipes"]["value"] > 0  # bars that something could miss
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
@@ -93,6 +94,15 @@ def test_kernels_and_updates_hold_their_bars_on_a_cpu(tmp_path):
     parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]
     assert status == 0 and {part["status"] for part in parts.values()} == {"passed"}, shown
     assert any(result["name"] == "toy bf16: MFU" for result in parts["te"]["results"])
+
+
+@pytest.mark.full
+def test_route_capture_holds_its_bars_with_interpreted_kernels(tmp_path):
+    path = os.pathsep.join([str(ROOT / "tests/support/v2_runner"), str(ROOT)])
+    variables = {"PYTHONPATH": path, "VLLM_USE_V2_MODEL_RUNNER": "1"}
+    status, shown = check("--dry-run", "--only", "engine_options", "--out", tmp_path, **variables)
+    held = [result["name"] for result in parts_of(tmp_path)["engine_options"]["results"] if result["holds"]]
+    assert status == 0 and "route capture: routes that differ, after an update" in held, shown
 
 
 def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):

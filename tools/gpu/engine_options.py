@@ -1,0 +1,85 @@
+"""Engines with FP8, expert parallelism and route capture, against the learner before and after an update."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+
+from gpu.models import GPU, make_config, make_learner, random_model
+from gpu.report import Report
+from megarl.batch import Credit, Kept
+from megarl.data.batching import Deal
+from megarl.learner.agreement import LIMITS
+from megarl.learner.learner import Learner
+from megarl.learner.routing import Routes
+from megarl.models.weights import manifest
+from megarl.rollout.engines.engine import check_engine_options
+from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.types import Prompt, Sample, SampleGroup, UserError
+
+CASES: dict[str, dict[str, Any]] = {
+    "route capture": {"routing_replay": True},
+    "FP8 weights": {"quantization": "fp8_per_block"},
+    "FP8 KV cache": {"kv_cache_dtype": "fp8"},
+    "EP=2": {"expert_parallel": True, "tensor_parallel_size": 2},
+}
+PROMPTS, GROUP, PROMPT, RESPONSE = 4, 4, 40, 8  # a prompt fills blocks of the prefix cache, which its group then shares
+
+
+def run(report: Report) -> None:
+    precision, model = "bf16" if GPU else "fp32", random_model("toy, experts", report.folder)
+    for name, settings in CASES.items():
+        rollout = settings | {"enforce_eager": True, "max_sequences": PROMPTS * GROUP}
+        sections = {"rollout": rollout, "recipe": {"name": "grpo", "mismatch": "token_tis"}, "optim": {"lr": 3e-2}}
+        config = make_config(model, precision, PROMPT, RESPONSE, **sections)
+        try:
+            check_engine_options(config, GPU)
+        except UserError as refusal:
+            report.skipped(name, str(refusal))
+            continue
+        if GPU and config.rollout.tensor_parallel_size > torch.cuda.device_count():
+            report.skipped(name, "needs 2 GPUs")
+            continue
+        with report.attempt(name):
+            _check(report, name, config, LIMITS["fp8" if config.rollout.fp8_setting else precision])
+
+
+def _check(report: Report, name: str, config: Any, limit: float) -> None:
+    learner = make_learner(config)
+    with RolloutPool(config, report.folder / "engine_options" / name.replace(" ", "_"), manifest(learner.arch)) as pool:
+        for version, when in enumerate(("before an update", "after an update")):
+            pool.update_weights(learner.hf_weights(), version)
+            deal = learner.deal(_sample(pool, learner.arch.vocab_size))
+            assert deal.batch.rollout_logprobs is not None
+            scored, response = learner.score(deal.whole())[0], deal.batch.mask > 0
+            difference = float((scored - deal.batch.rollout_logprobs)[response].abs().mean())
+            report.at_most(f"{name}: engine against learner, {when}", difference, limit, "nats")
+            if config.rollout.routing_replay:
+                report.at_most(f"{name}: routes that differ, {when}", _other_routes(learner, deal), 0.05)
+            if version == 0:
+                learner.update(learner.updates(deal)[0], 0)
+                moved = float((learner.score(deal.whole())[0] - scored)[response].abs().mean())
+                report.holds(f"{name}: stale weights would exceed the limit", moved > limit, f"{moved:.2g} nats")
+
+
+def _sample(pool: RolloutPool, vocabulary: int) -> Kept:
+    tokens = np.random.default_rng(0).integers(2, vocabulary, (PROMPTS, PROMPT))
+    requests = [Request(ids.tolist(), seed, due=0) for seed, ids in enumerate(tokens.repeat(GROUP, 0))]
+    groups = [SampleGroup(Prompt(str(i), "", ids, "", ""), []) for i, ids in enumerate(tokens)]
+    for i, one in enumerate(pool.run(pool.generate(requests, Sampling(1.0, 1.0, 0, RESPONSE), GROUP))):
+        sample = Sample(i, one.token_ids, one.logprobs, "", one.finish_reason, one.weight_versions, routes=one.routes)
+        groups[i // GROUP].samples.append(sample)
+    return Kept(groups, Credit(torch.ones(len(requests), dtype=torch.bool), torch.ones(len(requests))))
+
+
+def _other_routes(learner: Learner, deal: Deal) -> float:
+    """Return the share of (token, layer) pairs for which the learner, left alone, chooses other experts."""
+    by_engine, deal.batch.routes = deal.batch.routes, None
+    recorded = Routes(learner.policy.module, learner.mesh, len(deal.batch.tokens))
+    learner.score(deal.whole(), routes=recorded)
+    deal.batch.routes, own = by_engine, recorded.of_tokens
+    assert by_engine is not None and own is not None
+    return float((by_engine.sort().values != own.sort().values).any(-1)[own[..., 0] >= 0].float().mean())
