@@ -1,6 +1,8 @@
 """Engines on a real Ray cluster of two nodes, both on this machine."""
 
+import asyncio
 import os
+import signal
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -17,6 +19,13 @@ pytest.importorskip("ray", reason="ray is not installed: pip install ray")
 
 STEPS = 2
 TRAIN = [sys.executable, "-m", "megarl.cli", "train"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_usage_reports():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        yield
 
 
 def config_of(**rollout):
@@ -51,6 +60,17 @@ def test_a_cluster_without_room_is_refused():
 
     with pytest.raises(UserError, match="rollout.engines=3: each needs a CPU of the Ray cluster, whose nodes have"):
         shares(config_of(engines=3), [{"CPU": 1.0}, {"CPU": 1.0}])
+
+
+def test_the_clusters_gpus_are_used_from_a_machine_without_any_and_engines_span_its_nodes(monkeypatch):
+    from megarl.rollout.engines.ray import shares
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    nodes = [{"CPU": 0.0}, *[{"CPU": 64.0, "GPU": 8.0}] * 5]
+    assert shares(config_of(engines=5, tensor_parallel_size=8), nodes) == (5, {"CPU": 1, "GPU": 8})
+    assert shares(config_of(engines=4, tensor_parallel_size=8, nodes_per_engine=2), nodes) == (4, {"CPU": 2, "GPU": 8})
+    with pytest.raises(UserError, match="8 GPUs on each of 2 nodes"):
+        shares(config_of(engines=3, tensor_parallel_size=16, nodes_per_engine=2), nodes)
 
 
 @pytest.mark.parametrize(
@@ -111,6 +131,42 @@ def test_a_run_that_loses_an_engine_in_a_ray_cluster_learns_what_one_on_this_nod
     (metrics, samples), (expected_metrics, expected_samples) = runs["ray"], runs["colocated"]
     assert samples == expected_samples and len(samples) > 100
     assert len(metrics) == STEPS + 1 and metrics == [pytest.approx(row, rel=1e-3, abs=1e-5) for row in expected_metrics]
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkeypatch, tmp_path):
+    from ray.cluster_utils import Cluster
+
+    from megarl.rollout.engines.engine import EngineDied
+    from megarl.rollout.engines.messages import FindPort
+    from megarl.rollout.engines.ray import RayNodes
+
+    small = {"object_store_memory": 80 << 20}
+    cluster = Cluster(initialize_head=True, head_node_args={**small, "num_cpus": 0, "include_dashboard": False})
+
+    async def lose_the_node():
+        first, handler = cluster.add_node(**small, num_cpus=1), signal.getsignal(signal.SIGTERM)
+        nodes = RayNodes(config_of(), print)
+        try:
+            assert signal.getsignal(signal.SIGTERM) == handler
+            await nodes.meet()
+            engine = await nodes.places[0].start(0, 1, tmp_path / "engine.log")
+            cluster.remove_node(first)
+            with pytest.raises(EngineDied, match="node 0 is gone"):
+                await asyncio.wait_for(engine.receive(), 120)
+            cluster.add_node(**small, num_cpus=1)
+            engine = await nodes.places[0].start(0, 2, tmp_path / "engine.log")
+            engine.send(FindPort())
+            assert await asyncio.wait_for(engine.receive(), 120) > 0
+        finally:
+            nodes.close()
+
+    try:
+        monkeypatch.setenv("RAY_ADDRESS", cluster.address)
+        asyncio.run(lose_the_node())
+    finally:
+        cluster.shutdown()
 
 
 @pytest.mark.processes
