@@ -33,12 +33,14 @@ def findings(capsys, *arguments):
     return works, {row.pop("name"): Finding(**row) for row in json.loads(capsys.readouterr().out)}
 
 
+@pytest.mark.processes
 def test_where_the_tests_run_nothing_fails(capsys, tmp_path):
     works, found = findings(capsys, "quickstart", [f"run.dir={tmp_path}/run"])
     assert works and "fails" not in {finding.verdict for finding in found.values()}, found
     assert found["config"] == Finding("megarl train would start")
 
 
+@pytest.mark.processes
 def test_what_train_would_refuse_fails_with_the_fix_apart(capsys, tmp_path):
     works, found = findings(capsys, "quickstart", [f"run.dir={tmp_path}", "schedule.prompts_per_step=1000000"])
     assert not works
