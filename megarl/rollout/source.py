@@ -68,7 +68,7 @@ class RolloutSource:
         self._probe: _Asked | None = None
         self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
         self._wake_check = WakeCheck(ranks.rank, ranks.device)
-        hosts = first_ranks(ranks)[: config.rollout.engines] if config.rollout.placement != "ray" else []
+        hosts = first_ranks(ranks)[: config.rollout.engine_nodes] if config.rollout.placement != "ray" else []
         nodes = None
         if ranks.rank == 0:
             self.train_prompts, self.eval_prompts = _load_prompts(config, problems, tokenizer, log)
@@ -184,6 +184,7 @@ class RolloutSource:
             busy = statistics.mean(self.sampler.pool.busy_seconds())
             rollout.seconds["engines"], self._busy = busy - self._busy, busy
             rollout.restarts = self.sampler.pool.restarts
+            rollout.engines = self.sampler.pool.take_metrics()
             self.sampler.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])
         return rollout
 
