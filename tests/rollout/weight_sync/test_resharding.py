@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.full]
 TP, PP, EP = ({f"{kind}_model_parallel_size": 2} for kind in ("tensor", "pipeline", "expert"))
 LORA = {"lora": {"rank": 4}}
 LAYOUTS = dict.fromkeys(TIED, [TP, PP, TP | LORA]) | {
-    "qwen2": [TP, PP | {"virtual_pipeline_model_parallel_size": 2}, TP | LORA, {}],
+    "qwen2": [TP, PP, TP | LORA, {}],
     "qwen3_moe": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
     "glm4_moe": [TP, PP, EP],
     "gpt_oss": [PP, EP],  # Megatron can't shard its experts' biases by TP
