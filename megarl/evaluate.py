@@ -25,6 +25,7 @@ from megarl.preflight import check_data, check_machine, check_model, check_promp
 from megarl.rollout.episodes import check_environment
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues
+from megarl.run.models import pinned_models
 from megarl.types import RewardStatus, UserError
 
 
@@ -32,7 +33,7 @@ def evaluate(config: Config) -> None:
     """Evaluate model.path on data.eval into run.dir, continuing after the results already there, and print a table."""
     if not config.data.eval:
         raise UserError("data.eval is required: what to evaluate on, e.g. data.eval=arithmetic or data.eval=[math500]")
-    config = _with_room(_with_model(config, find_model(config.model.path)))
+    config = _with_room(_with_model(config, find_model(pinned_models(config).path)))
     check_continues(config)
     check_machine(config.model_copy(update={"learner": type(config.learner)(world_size=1)}))  # nothing is trained here
     problems = check_data(config, "eval")

@@ -18,23 +18,32 @@ from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, try_reward
 from megarl.run.launcher import rank_count
 from megarl.run.resume import check_inputs, check_run_folder
+from megarl.run.retention import check_metric
+from megarl.run.stages import find_origin
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
 from megarl.runtime.terminal import warn
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
 
-def check_run(config: Config, command: str, resume: bool) -> Splits:
-    """Check a run and return its data's problems. Raises UserError naming the key or row, and what would be legal."""
+def check_run(config: Config, command: str, resume: bool, *, weights: bool = True) -> Splits:
+    """Check a run and return its data's problems. Raises UserError naming the key or row, and what would be legal.
+
+    Without `weights`, the models' weight files are not needed.
+    """
     check_run_folder(config, command, resume)
     check_precision(config)
     check_machine(config, generates=command != "sft")
-    check_model(config, command)
+    check_model(config, command, weights=weights)
+    if weights:
+        find_origin(config)
     if command == "train":
-        check_reference(config)
+        check_reference(config, weights=weights)
         check_own(config.recipe)
     check_gpu_memory(config, command)
     problems = check_data(config, command, resume)
+    if config.run.keep_best:
+        check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
     check_reward(config, command, problems)
     if config.environment.name and command != "sft":
         from megarl.rollout.episodes import check_environment
@@ -130,7 +139,7 @@ def check_precision(config: Config) -> None:
         )
 
 
-def check_model(config: Config, command: str) -> None:
+def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     import torch
 
     from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
@@ -139,15 +148,16 @@ def check_model(config: Config, command: str) -> None:
 
     path, learner = config.model.path, config.learner
     hf_config = read_hf_config(path)
-    arch, files = architecture(hf_config), HuggingFaceFiles(path)
-    files.check_names(arch, path)
+    arch, files = architecture(hf_config), HuggingFaceFiles(path) if weights else None
+    if files is not None:
+        files.check_names(arch, path)
     if "tie_word_embeddings" in config_corrections(path):
         print(
             f"megarl: model.path={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
             "values; like transformers, megarl does not tie them",
             file=sys.stderr,
         )
-    if files.unread:
+    if files is not None and files.unread:
         print(f"megarl: model.path={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
     for file in model_files(path):
         if not os.access(file, os.R_OK):
@@ -213,7 +223,7 @@ def check_model(config: Config, command: str) -> None:
         )
 
 
-def check_reference(config: Config) -> None:
+def check_reference(config: Config, *, weights: bool = True) -> None:
     """Raise UserError if the KL's reference model can't score what the policy samples."""
     from megarl.data.tokenizer import load_tokenizer
     from megarl.models.hugging_face import HuggingFaceFiles
@@ -223,7 +233,8 @@ def check_reference(config: Config) -> None:
         return
     try:
         arch = architecture(read_hf_config(path))
-        HuggingFaceFiles(path).check_names(arch, path)
+        if weights:
+            HuggingFaceFiles(path).check_names(arch, path)
         arch.check_layout(
             learner.tensor_model_parallel_size,
             learner.pipeline_model_parallel_size,

@@ -22,6 +22,7 @@ from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
 from megarl.rollout.source import RolloutSource
+from megarl.run.models import with_models
 from megarl.types import Metrics, Rollout
 
 
@@ -33,6 +34,7 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
     """
     if isinstance(problems, bool):
         problems, resume = None, problems
+    config = with_models(config, resume)
     with checked(config, "train", problems, resume) as found:
         job = Job(config, resume)
         state = TrainState.read(job.checkpoint)
@@ -85,7 +87,7 @@ class Trainer:
         self.source.claim_memory()
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
         self.source.give_up = job.stop.now
-        if resume and not job.checkpoint:
+        if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
         job.restore(self.learner)
         self.source.retired = state.retired

@@ -12,6 +12,7 @@ from megarl.commands.help import HelpFormatter
 from megarl.config import LearnerConfig
 from megarl.learner.convert import PRECISIONS, certificate_of, convert
 from megarl.learner.mesh import Mesh
+from megarl.models.hub import download, is_hub_id
 from megarl.runtime.files import NotWritten, path
 from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
@@ -62,6 +63,8 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
         again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
         os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
     try:
+        if options.command == "to-megatron" and is_hub_id(str(options.source)):
+            options.source = download(str(options.source), "")
         mesh = Mesh(LearnerConfig(world_size=1))
         print(convert(options.command, options.source, options.out, options.dtype, mesh, True, options.base_model))
         print(f"read back and compared with the original: {certificate_of(options.out)}")

@@ -67,11 +67,13 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
         findings |= parts()
     if torch_works and name:
         from megarl.config import load_config
+        from megarl.run.models import with_models
 
         try:
             config = load_config(name, overrides)
             folder = Path(config.run.dir)
-            findings["config"] = check_config(config)
+            named, config = config, with_models(config, weights=False)
+            findings["config"] = check_config(config, weights=named == config)
             needed = checkpoints_gib(config)
         except UserError as error:
             findings["config"] = _refused(error)
@@ -338,12 +340,12 @@ def engine(kind: str) -> Finding:
     return Finding(_listed(versions))
 
 
-def check_config(config: Config) -> Finding:
+def check_config(config: Config, weights: bool = True) -> Finding:
     """Report what `megarl train` would refuse or warn about."""
     from megarl.preflight import check_run
 
     with redirect_stderr(io.StringIO()) as said:
-        check_run(config, "train", resume=False)
+        check_run(config, "train", resume=False, weights=weights)
     lines = [line.removeprefix("megarl: ") for line in said.getvalue().splitlines() if line.startswith("megarl: ")]
     return Finding("\n".join(lines), "warning") if lines else Finding("megarl train would start")
 
@@ -358,7 +360,8 @@ def checkpoints_gib(config: Config) -> float:
     arch, lora = architecture(read_hf_config(config.model.path)), config.learner.lora
     trained = adapter_parameters(arch, lora.rank, tuple(lora.targets)) if lora else parameters(arch).all
     width = 4 if config.model.precision == "fp32" else 2
-    return min(run.keep_checkpoints + 1, most) * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
+    kept = min(run.keep_checkpoints + 1, most) + bool(run.keep_best) + (run.keep_every and run.steps // run.keep_every)
+    return kept * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
 
 
 def disk(folder: Path, needed: float) -> Finding:

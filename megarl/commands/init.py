@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from os.path import expanduser
 from pathlib import Path
 
-from megarl.config import load_config
+from megarl.config import Config, load_config
 from megarl.data.benchmarks import TRAINING_SETS
 from megarl.data.columns import Row, has, names_of, value_of
 from megarl.data.sources import Rows, is_file_name
 from megarl.data.tokenizer import load_tokenizer
-from megarl.models.family import architecture, read_hf_config
+from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.find_model import model_folder
+from megarl.planner.flops import GPUS, Gpu, gpu_named
+from megarl.planner.search import _ranked, layouts
 from megarl.rewards.extraction import is_solution
-from megarl.runtime.files import path
 from megarl.runtime.machine import unusable_gpus, usable_gpus
 from megarl.types import UserError
 
@@ -38,11 +41,11 @@ data:
   chat_template: {chat}
   prompt_template: '{{problem}} Think step by step and put the answer in \\boxed{{}}.'
 recipe: reinforce_rej          # megarl recipes lists them
-{learner}schedule:
+schedule:
   prompts_per_step: {prompts}        # problems a step
   samples_per_prompt: 8        # responses to each
 rollout:
-{engines}  max_response_tokens: {response}    # longer ones are cut off, and count as wrong
+  max_response_tokens: {response}    # longer ones are cut off, and count as wrong
 optim:
   lr: 1.0e-6
 reward:
@@ -61,7 +64,8 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
     if gpus is not None and gpus < 0:
         raise UserError(f"--gpus {gpus}: expected 0 or more")
     data = expanduser(data)
-    hf_config, is_here = read_hf_config(path(model)), gpus is None
+    folder = model_folder(expanduser(model), "", weights=False)
+    hf_config, is_here = read_hf_config(folder), gpus is None
     gpus = usable_gpus() if gpus is None else gpus
     machine = f"{gpus} GPU{'s' * (gpus > 1)}" if gpus else "CPU cores"
     arch = architecture(hf_config)
@@ -76,21 +80,47 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         run=json.dumps(f"runs/{out.stem}", ensure_ascii=False),
         precision="bf16" if gpus else "fp32",
         columns="".join(f"  {key}: {value}\n" for key, value in keys.items()),
-        chat=str(bool(load_tokenizer(path(model)).chat_template)).lower(),
+        chat=str(bool(load_tokenizer(folder).chat_template)).lower(),
         prompts=128 if gpus else 16,
         response=longest,
-        learner="learner:\n  recompute: selective         # full: less memory, and slower\n" if gpus else "",
-        engines=f"  engines: {gpus}                   # vLLM's, one for each GPU\n" if gpus > 1 else "",
     )
     out.write_text(text, encoding="utf-8")
     try:
-        load_config(out, [])
+        config = load_config(out, [])
+        if gpus:
+            out.write_text(_planned(text, config, arch, gpus, *_gpu(is_here)), encoding="utf-8")
+            load_config(out, [])
     except UserError:
         out.unlink()
         raise
     why = "torch can't use the GPUs here, as megarl doctor says" if unusable_gpus() else "there is no GPU here"
     where = f" ({why}; --gpus 8 is for a machine with eight)" if is_here and not gpus else ""
     return f"{out}, for {machine}{where}: {found}. Look it through, then megarl doctor {out} and megarl train {out}"
+
+
+def _gpu(is_here: bool) -> tuple[str, Gpu]:
+    """Return the GPU to plan for: an H100 for another machine; an unknown one counts as an A100 with its memory."""
+    if not is_here:
+        return "H100", GPUS["h100"]
+    import torch
+
+    device = torch.cuda.get_device_properties(0)
+    return device.name, replace(gpu_named(device.name) or GPUS["a100"], gib=device.total_memory / 2**30)
+
+
+def _planned(text: str, config: Config, arch: Architecture, gpus: int, name: str, gpu: Gpu) -> str:
+    """Return the config's text with the planner's first layout. Raises UserError if none fits."""
+    fitting = _ranked([layout for layout in layouts(config, arch, gpus, gpu) if layout.refusal is None])
+    if not fitting:
+        raise UserError(f"{config.model.path} doesn't fit {gpus} x {name}; plan for more GPUs with --gpus")
+    lines = {
+        "learner": f"learner:                       # megarl plan's layout for {gpus} x {name}\n",
+        "rollout": "rollout:\n",
+    }
+    for key, value in fitting[0].settings.items():
+        section, _, field = key.partition(".")
+        lines[section] += f"  {field}: {value}\n"
+    return text.replace("\nrollout:\n", f"\n{lines['learner']}{lines['rollout']}", 1)
 
 
 def _columns(data: str, subset: str | None) -> tuple[dict[str, str], str]:

@@ -16,6 +16,7 @@ from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
 from megarl.preflight import check_run
 from megarl.run.launcher import found_by_launch, launch
+from megarl.run.models import with_models
 from megarl.run.resume import run_folder
 from megarl.runtime.files import path
 from megarl.runtime.machine import raise_file_limit
@@ -44,13 +45,17 @@ def _config(options: argparse.Namespace) -> Config:
 def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Namespace) -> None:
     """Run a training loop as a rank, or else launch its ranks."""
     is_rank = join_launcher()
-    config = _config(options)
+    named = _config(options)
+    config = with_models(named, options.resume)
     problems: Splits = {}  # stays empty on ranks that don't need them
     with ExitStack() as held:
         if not is_rank or os.environ["RANK"] == "0":
-            problems = found_by_launch() if launched_by_megarl() else check_run(config, options.command, options.resume)
+            check = partial(check_run, config, options.command, options.resume)
+            problems = found_by_launch() if launched_by_megarl() else check()
             if not is_rank:
-                launch(config, options.arguments, problems)
+                found = {key: getattr(config.model, key) for key in ("path", "reference")}  # ranks need no hub
+                fetched = [f"model.{k}={v}" for k, v in found.items() if v != getattr(named.model, k)]
+                launch(config, [*options.arguments, *fetched], problems)
                 return
             held.enter_context(run_folder(config, options.command, options.resume, problems))
         loop(config, problems, options.resume)
@@ -77,7 +82,7 @@ def _eval(options: argparse.Namespace) -> None:
 def _plan(options: argparse.Namespace) -> None:
     from megarl.planner.search import plan
 
-    plan(options, load_config(options.config, options.overrides))
+    plan(options, with_models(load_config(options.config, options.overrides), weights=False))
 
 
 def _study(options: argparse.Namespace) -> None:

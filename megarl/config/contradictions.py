@@ -74,6 +74,8 @@ def contradictions(config: Sections) -> Iterator[str]:
         )
     if config.data.chat_template_kwargs and not config.data.chat_template:
         yield "data.chat_template_kwargs are for the chat template; set data.chat_template=true"
+    if config.rollout.stop and config.environment.name:
+        yield "rollout.stop is for single-turn responses; remove it, and have the environment pass stop in each turn"
     reward = config.reward
     if reward.correct_at != 1 and not gives_scores(reward.name) and not config.environment.name:
         yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"

@@ -18,6 +18,7 @@ from pydantic import BaseModel, ValidationError
 from megarl.algorithms.recipe import Recipe, compose, nearest
 from megarl.algorithms.recipes import RECIPES, variant_fields
 from megarl.config import yaml12
+from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.old_defaults import with_old_defaults
 from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
@@ -85,6 +86,9 @@ def parse_config(values: dict[str, Any]) -> Config:
         for section, keys in published_values(published, recipe).items():
             if isinstance(own := values.get(section, {}), dict):
                 values[section] = {**keys, **own}
+    if is_auto(values):
+        one = validated(Config, values | {"rollout": values["rollout"] | {"engines": 1}})
+        values["rollout"] = values["rollout"] | {"engines": engine_count(one)}
     return validated(Config, values)
 
 

@@ -8,6 +8,7 @@ from pydantic import Field, field_serializer, field_validator
 
 from megarl.config.section import PathText, Section
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
+from megarl.models.hub import pinned_name
 
 Precision = Literal["fp32", "bf16", "fp8"]
 
@@ -16,7 +17,7 @@ class ModelConfig(Section):
     """The policy's starting point."""
 
     path: PathText = Field(
-        description="Hugging Face model of a supported family, with its tokenizer; built-in: the quick start's model"
+        description="Hugging Face folder or hub id (ORG/NAME or ORG/NAME@REVISION); built-in: the quick start's model"
     )
     precision: Precision = Field(
         "fp32", description="precision of learner and engines; fp8: in the learner only, the rest is bf16"
@@ -33,4 +34,4 @@ class ModelConfig(Section):
 
     @field_serializer("path", "reference")
     def _as_given(self, path: str | None) -> str | None:
-        return BUILT_IN if path == str(BUILT_IN_MODEL) else path
+        return BUILT_IN if path == str(BUILT_IN_MODEL) else path and pinned_name(path)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
@@ -14,7 +14,9 @@ from megarl.types import UserError
 class RolloutConfig(Section):
     """Generation with vLLM."""
 
-    engines: int = Field(1, ge=1, description="vLLM engines, one process each, assigned to the nodes in turn")
+    engines: int = Field(
+        1, ge=1, description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold"
+    )
     placement: Literal["colocated", "disaggregated", "ray"] = Field(
         "colocated",
         description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (unless "
@@ -47,6 +49,9 @@ class RolloutConfig(Section):
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
     allow_truncated_sampling: bool = Field(False, description="allow top_p < 1 or top_k > 0 with importance ratios")
     max_response_tokens: int = Field(1024, ge=1, description="length limit; longer responses are truncated")
+    stop: list[Annotated[str, Field(min_length=1)]] = Field(
+        [], description="stop strings, also in evaluations; the response keeps the token that completes one"
+    )
     max_sequences: int = Field(256, ge=1, description="sequences that an engine decodes at a time")
     gpu_memory_utilization: float | None = Field(
         None, gt=0, lt=1, description="share of a GPU's memory per engine; null: 0.4 if colocated, else 0.9 (GPU only)"
@@ -127,6 +132,8 @@ class EvalConfig(Section):
         le=2,
         description="sampling temperature; 0: the likeliest token; rollout.temperature, top_p and top_k don't apply",
     )
+    top_p: float = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
+    top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
     max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: that of rollout")
     problems_per_batch: int = Field(
         64, ge=1, description="megarl eval saves results, and can resume, after each batch of so many problems"

@@ -17,6 +17,14 @@ class RunConfig(Section):
     steps: int = Field(100, ge=1, description="training steps, each on one batch of rollouts")
     checkpoint_every: int = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
     keep_checkpoints: int = Field(2, ge=1, description="latest checkpoints to keep")
+    keep_best: str | None = Field(
+        None, description="also save and keep the best checkpoint by this metric, e.g. eval/avg@8 or validation/loss"
+    )
+    keep_every: int = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
+    export_every: int = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
+    init_from: PathText | None = Field(
+        None, description="staged training: another run, or its checkpoint, whose weights, optimizer and step to take"
+    )
     checkpoint_format: Literal["auto", "fully_reshardable", "dp_reshardable"] = Field(
         "auto",
         description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "

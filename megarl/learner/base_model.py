@@ -7,6 +7,7 @@ from pathlib import Path
 from megarl.config import LoraConfig
 from megarl.config.load import read_yaml
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
+from megarl.models.hub import download, is_hub_id
 from megarl.runtime.files import fingerprint, read_json
 from megarl.types import UserError
 
@@ -28,8 +29,11 @@ def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConf
     try:
         path, lora = values["model"]["path"], LoraConfig(**values["learner"]["lora"])
         base = given or (BUILT_IN_MODEL if path == BUILT_IN else Path(path))
+        hub_id = given is None and is_hub_id(path)
     except (KeyError, TypeError, ValueError):
         raise UserError(f"{run / 'config.yaml'} lacks the model.path and learner.lora of {checkpoint}") from None
+    if hub_id:
+        base = download(path)
     for key, expected in read_json(run / "inputs.json").items():
         file = base / Path(key).name
         is_weights = key.startswith("model.path/") and key.endswith(".safetensors")

@@ -69,6 +69,7 @@ class CheckpointStore:
         self.folder, self.mesh, self.keep = folder, mesh, keep
         self.format, self._gathering_bytes = format, gathering_bytes
         self._writing: tuple[int, Path, Saving] | None = None  # step and folder of the checkpoint being written
+        self.spared: Callable[[list[int]], set[int]] = lambda steps: set()  # those that stay besides the latest
         self._hf_files: list[str] = []  # what a checkpoint's hf/ holds
 
     def latest(self) -> Path | None:
@@ -167,7 +168,7 @@ class CheckpointStore:
 
     def commit(self, wait: bool = False) -> None:
         """Make the checkpoint being written the latest, if all ranks are done with it; `wait` waits for them. Of the
-        complete checkpoints before it, `keep` - 1 stay."""
+        complete checkpoints before it, `keep` - 1 stay, and the `spared` ones."""
         if self._writing is None:
             return
         step, partial, saving = self._writing
@@ -186,10 +187,11 @@ class CheckpointStore:
             _sync(self.folder)
             self._remove(partial)
             complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
-            kept = complete[-self.keep :]
+            kept, spared = complete[-self.keep :], self.spared([step_of(path) for path in complete])
             for other in step_folders(self.folder):
                 half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
-                if step_of(other) < step_of(kept[0]) and (other in complete or half_removed):
+                is_old = step_of(other) < step_of(kept[0]) and step_of(other) not in spared
+                if is_old and (other in complete or half_removed):
                     self._remove(other)
         self.mesh.barrier()
 

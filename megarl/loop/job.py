@@ -11,15 +11,20 @@ from pathlib import Path
 from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.data.prompts import Splits
+from megarl.data.templates import ends_of_turn
+from megarl.data.tokenizer import load_tokenizer
+from megarl.learner.checkpoint import open_verified
 from megarl.learner.learner import Learner
 from megarl.learner.nodes import join_run
-from megarl.models.find_checkpoint import step_of
+from megarl.models.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarms import Alarms
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
 from megarl.run.resume import run_folder
+from megarl.run.retention import best_step, spared_steps
+from megarl.run.stages import find_origin, record_origin
 from megarl.run.stopping import Stop
 from megarl.runtime.memory import memory_of_ranks
 from megarl.types import Metrics, Rollout
@@ -46,13 +51,21 @@ class Job:
     def __init__(self, config: Config, resume: bool) -> None:
         self.config = config
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
-        self.start = step_of(self.checkpoint) if self.checkpoint else 0
+        self.store.spared = partial(spared_steps, config)
+        self.origin: Path | None = None  # another run's checkpoint, until this run has its own
+        if config.run.init_from and not self.checkpoint:
+            self.origin = self.mesh.broadcast(find_origin(config) if self.mesh.rank == 0 else None)
+        first = self.checkpoint or self.origin
+        self.start = step_of(first) if first else 0
         self.done = self._saved = self.start
 
     def __enter__(self) -> Job:
         with ExitStack() as held:
             self.stop = held.enter_context(Stop(Path(self.config.run.dir), Path(self.config.model.path), self.mesh))
-            self.log = held.enter_context(RunLog(self.config, leads=self.mesh.rank == 0, start=self.start))
+            if self.origin and self.mesh.rank == 0:
+                record_origin(self.config, self.origin)
+            recorded = self.start if self.checkpoint else 0
+            self.log = held.enter_context(RunLog(self.config, leads=self.mesh.rank == 0, start=recorded))
             self._held = held.pop_all()
         return self
 
@@ -68,6 +81,10 @@ class Job:
         if self.checkpoint:
             self.log.say(f"resuming from {self.checkpoint}")
             self.store.load(self.checkpoint, learner.stored)
+        elif self.origin:
+            self.log.say(f"starting from {self.origin}")
+            open_verified(self.origin, self.mesh)
+            self.store.load(self.origin, learner.stored)
 
     def steps(self, save: Callable[[], None], profile: Callable[[bool], None] = lambda on: None) -> Iterator[int]:
         """Yield the remaining steps, from 0, until one is to stop; then checkpoint the last complete one.
@@ -95,11 +112,15 @@ class Job:
         return self.done == self.config.run.steps or self.config.run.is_due(self.done, every)
 
     def checkpoint_if_due(self) -> None:
-        if self.is_due(self.config.run.checkpoint_every):
+        if self.is_due(self.config.run.checkpoint_every) or self.is_due(self.config.run.keep_every):
             self._save()
 
     def record(self, learner: Learner, updates: list[Update], metrics: Metrics, rollout: Rollout | None = None) -> None:
         """End the step: log it, and decide whether another follows."""
+        if self._saved < self.done and self._is_best(metrics):
+            self._save()
+        if self.config.run.is_due(self.done, self.config.run.export_every) and not self.stop.reason:
+            self._export(learner)
         metrics = metrics | memory_of_ranks(self.mesh, learner.lent_bytes) | self.log.take_times()
         self.log.step(self.done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
         # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
@@ -107,6 +128,22 @@ class Job:
             self.log.flush()
         self.store.commit(wait=self._saved < self.done)
         self.stop.after_step(metrics, self.done == self.config.run.steps)
+
+    def _is_best(self, metrics: Metrics) -> bool:
+        """Whether this step beats all checkpoints by run.keep_best. Only rank 0 has the evaluation."""
+        metric, is_best = self.config.run.keep_best, False
+        if metric is None:
+            return False
+        if self.mesh.rank == 0 and metric in metrics:
+            steps = {self.done, self._saved, *map(step_of, complete_checkpoints(self.store.folder))} - {0}
+            is_best = best_step(metric, [*self.log.recorded(), metrics | {"step": self.done}], steps) == self.done
+        return bool(self.mesh.broadcast(is_best))
+
+    def _export(self, learner: Learner) -> None:
+        path = self.config.model.path
+        with self.log.phase("export"):
+            ends = ends_of_turn(self.config.data, path, load_tokenizer(path)) if self.mesh.rank == 0 else set()
+            learner.export(self.log.folder / "exports" / f"step_{self.done:06d}" / "hf", ends)
 
     def _save(self) -> None:
         with self.log.phase("checkpoint"):

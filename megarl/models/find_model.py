@@ -8,32 +8,44 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from megarl.models.find_checkpoint import find_checkpoint
+from megarl.models.find_checkpoint import find_checkpoint, step_folders
+from megarl.models.hub import download, is_hub_id
 from megarl.runtime import outputs
 from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
 
 
-def find_model(path: str) -> Path:
-    """Return a Hugging Face folder, local or fetched from the hub, or a checkpoint; for a run, its newest one."""
+def find_model(path: str, key: str = "model.path=", *, weights: bool = True) -> Path:
+    """Return a Hugging Face folder, local or fetched from the hub, or a checkpoint; for a run, its latest checkpoint.
+
+    A run's hf/ may be older than that, so it is used only if no checkpoint is left. Errors begin with `key`.
+    """
     folder = Path(path)
     if (folder / "config.json").is_file():
         return folder
-    if (folder / "adapter").is_dir() and (folder / "hf/config.json").is_file():
-        return folder / "hf"  # this run's checkpoints hold only its adapters
+    if (folder / "hf/config.json").is_file() and not _has_checkpoints(folder):
+        return folder / "hf"
     if folder.is_dir():
         return find_checkpoint(folder)
-    if path.count("/") != 1 or path.startswith((".", "~", "/")):
-        raise UserError(f"model.path={path} is not a folder; expected a Hugging Face model folder or a checkpoint")
-    from huggingface_hub import snapshot_download
+    if not is_hub_id(path):
+        raise UserError(f"{key}{path} is not a folder; expected a Hugging Face model folder or a checkpoint")
+    return download(path, key, weights=weights)
 
-    try:
-        return Path(
-            snapshot_download(path, allow_patterns=["*.json", "*.safetensors", "*.model", "*.jinja", "merges.txt"])
+
+def model_folder(path: str, key: str = "model.path=", *, weights: bool = True) -> Path | str:
+    """Return the Hugging Face folder to train from: a hub model's, or the path as given, which preflight checks."""
+    if is_hub_id(path):
+        return download(path, key, weights=weights)
+    if not (Path(path) / "config.json").is_file() and _has_checkpoints(Path(path)):
+        raise UserError(
+            f"{key}{path} holds Megatron checkpoints; continue from them with run.init_from={path}, or name the "
+            f"output of `megarl convert to-hf {path} MODEL`"
         )
-    except Exception as error:  # the hub client raises dozens of types; all mean that this name can't be had
-        reason = (str(error).splitlines() or [type(error).__name__])[0]
-        raise UserError(f"model.path={path}: neither a folder nor a model that could be fetched: {reason}") from None
+    return path
+
+
+def _has_checkpoints(folder: Path) -> bool:
+    return (folder / "metadata.json").is_file() or bool(step_folders(folder / "checkpoints"))
 
 
 @contextmanager

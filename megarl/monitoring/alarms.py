@@ -71,7 +71,6 @@ class Alarms:
         """`settle` finishes pending work before an alarm ends the run. Collective."""
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log
-        self._has_adapters = config.learner.lora is not None
         self._past = deque(log.recorded(), maxlen=WINDOW)
         self._work: list[list[Work]] = []
         self._patience = SLOW_STEPS
@@ -106,8 +105,6 @@ class Alarms:
         if checkpoint is None:
             return f"{ended}; there is no checkpoint yet: restart with other settings"
         go_on = f"{ended}; continue from {checkpoint} with --resume run.on_spike=skip"
-        if self._has_adapters:  # megarl convert can't convert adapters alone
-            return go_on
         return (
             f"{go_on}, or from its model in a run with other settings: megarl convert to-hf {checkpoint} MODEL, then "
             "model.path=MODEL"

@@ -194,9 +194,11 @@ def reward_pool(reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[
 
 def training_sampling(config: Config) -> Sampling:
     rollout = config.rollout
-    return Sampling(rollout.temperature, rollout.top_p, rollout.top_k, rollout.max_response_tokens)
+    return Sampling(rollout.temperature, rollout.top_p, rollout.top_k, rollout.max_response_tokens, tuple(rollout.stop))
 
 
 def evaluation_sampling(config: Config) -> Sampling:
     max_tokens = config.eval.max_response_tokens or config.rollout.max_response_tokens
-    return Sampling(config.eval.temperature, top_p=1.0, top_k=0, max_tokens=max_tokens)
+    return Sampling(
+        config.eval.temperature, config.eval.top_p, config.eval.top_k, max_tokens, tuple(config.rollout.stop)
+    )

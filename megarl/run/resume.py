@@ -41,6 +41,9 @@ CHANGEABLE = (
     "run.steps",  # only under a constant learning rate
     "run.checkpoint_every",
     "run.keep_checkpoints",
+    "run.keep_best",
+    "run.keep_every",
+    "run.export_every",
     "run.checkpoint_format",
     "run.evaluate_every",
     "run.export",

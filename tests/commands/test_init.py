@@ -55,3 +55,9 @@ def test_no_part_of_a_problem_is_left_out(qwen2, tmp_path, row):
 def test_a_known_set_is_not_looked_into(qwen2, tmp_path):
     assert "its columns are known" in write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml")
     assert load_config(tmp_path / "mine.yaml", []).data.train == "gsm8k"
+
+
+def test_a_config_for_gpus_has_the_planners_layout(qwen2, tmp_path):
+    write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml", 8)
+    config = load_config(tmp_path / "mine.yaml", [])
+    assert config.learner.world_size == config.rollout.engines * config.rollout.tensor_parallel_size == 8

@@ -467,7 +467,7 @@ def test_samples_without_a_verdict_are_counted_beside_the_numbers():
         ("gone/away/model", "model.path=gone/away/model is not a folder; expected a Hugging Face model folder or a"),
         (
             "nobody/no-such-model",
-            "model.path=nobody/no-such-model: neither a folder nor a model that could be",
+            "model.path=nobody/no-such-model: no such folder, not in the cache, and HF_HUB_OFFLINE is set",
         ),
         (str(ROOT / "docs"), "holds neither a Megatron checkpoint"),
     ],
@@ -481,7 +481,7 @@ def test_what_is_no_model_is_refused(monkeypatch, path, words):
     assert words in str(caught.value) and "\n" not in str(caught.value)
 
 
-def test_a_run_of_adapters_is_the_model_that_it_wrote(tmp_path):
+def test_a_run_without_checkpoints_is_the_model_that_it_exported(tmp_path):
     for folder in ("adapter", "hf"):
         (tmp_path / folder).mkdir()
     (tmp_path / "hf/config.json").write_text("{}")

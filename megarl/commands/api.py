@@ -1,0 +1,63 @@
+"""Launch a training run from Python."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from megarl.config import Config, dump_config, load_config, parse_config
+from megarl.config.overrides import apply_overrides
+from megarl.preflight import check_run
+from megarl.run import launcher
+from megarl.run.metrics_file import read_metrics
+from megarl.run.models import with_models
+from megarl.runtime.machine import raise_file_limit
+from megarl.runtime.rank import leave_launcher
+from megarl.types import Metrics, UserError
+
+
+@dataclass(frozen=True)
+class RunResult:
+    folder: Path
+    metrics: list[Metrics]  # the rows of metrics.jsonl
+
+
+def launch(
+    config: Config | dict[str, Any] | str | Path,
+    overrides: Sequence[str] = (),
+    *,
+    command: Literal["train", "sft"] = "train",
+    resume: bool = False,
+) -> RunResult:
+    """Run `megarl COMMAND` with its ranks on this machine, and wait for it. Call this from the main thread.
+
+    `config`: a Config, nested values, a YAML file or a built-in config. Raises UserError for invalid input, RunFailed
+    if a rank fails, and Stopped after a checkpoint because of SIGTERM or a time limit.
+    """
+    if command not in ("train", "sft"):
+        raise UserError(f"command={command!r}: expected train or sft")
+    if isinstance(config, dict):
+        values = deepcopy(config)
+        apply_overrides(values, list(overrides))
+        config, overrides = parse_config(values), ()
+    environment = dict(os.environ)  # the launcher adds variables for its ranks
+    try:
+        with tempfile.TemporaryDirectory() as scratch:
+            file = Path(scratch) / "launch.yaml"
+            if isinstance(config, Config):
+                file.write_text(dump_config(config), encoding="utf-8")
+                config = file
+            leave_launcher()
+            raise_file_limit()
+            config = with_models(load_config(config, list(overrides)), resume)
+            file.write_text(dump_config(config), encoding="utf-8")
+            launcher.launch(config, [command, str(file), *["--resume"] * resume], check_run(config, command, resume))
+    finally:
+        os.environ.clear()
+        os.environ.update(environment)
+    return RunResult(Path(config.run.dir), read_metrics(Path(config.run.dir)))

@@ -1,0 +1,40 @@
+"""Which checkpoints stay besides the latest: the best by run.keep_best, and every run.keep_every-th.
+
+The best is read from metrics.jsonl, which is on disk before a checkpoint is committed, so it survives any kill.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from megarl.config import Config
+from megarl.run.metrics_file import read_metrics
+from megarl.types import Metrics, UserError
+
+
+def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> int | None:
+    """Return the best of these steps, the earliest of equals: the lowest loss, or the highest other metric."""
+    sign = 1 if metric.endswith("loss") else -1
+    scored = [(sign * row.get(metric, math.nan), int(row["step"])) for row in rows if row["step"] in steps]
+    return min(((value, step) for value, step in scored if math.isfinite(value)), default=(0, None))[1]
+
+
+def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
+    """Return those of the checkpoints' steps that must not be deleted."""
+    run = config.run
+    best = best_step(run.keep_best, read_metrics(Path(run.dir)), steps) if run.keep_best else None
+    return {step for step in steps if step == best or run.is_due(step, run.keep_every)}
+
+
+def check_metric(config: Config, command: str, sets: Collection[str]) -> None:
+    """Raise UserError unless the run will record run.keep_best. `sets`: the names of its evaluation sets."""
+    if command == "sft":
+        known = ["validation/loss"] if config.data.validation else []
+    else:
+        groups = ["eval", *(f"eval/{name}" for name in sets if len(sets) > 1)] if sets else []
+        known = [f"{group}/{name}@{config.eval.samples_per_prompt}" for group in groups for name in ("avg", "pass")]
+    if config.run.keep_best not in (None, *known):
+        fix = f"use {', '.join(known)}" if known else f"set data.{'validation' if command == 'sft' else 'eval'}"
+        raise UserError(f"run.keep_best={config.run.keep_best} is not an evaluation metric of this run; {fix}")

@@ -1,0 +1,55 @@
+"""Staged training: a new run that starts from another run's checkpoint (run.init_from), recorded in origin.json."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from megarl.config import Config
+from megarl.models.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
+from megarl.run.resume import differing, held_by, recorded_config
+from megarl.runtime.files import fingerprint, read_json, write_whole
+from megarl.runtime.outputs import check_own
+from megarl.types import UserError
+
+ORIGIN = "origin.json"
+# The checkpoint's tensors and optimizer state depend on these.
+FIXED = ("learner.lora", "model.precision", "optim.beta1", "optim.beta2", "optim.eps", "optim.weight_decay")
+
+
+def find_origin(config: Config) -> Path | None:
+    """Return the other run's checkpoint to start from; None if there is none, or if this run has its own by now.
+
+    Raises UserError if this run can't continue from it.
+    """
+    folder, key = Path(config.run.dir), f"run.init_from={config.run.init_from}"
+    if config.run.init_from is None or latest_checkpoint(folder / "checkpoints"):
+        return None
+    check_own(folder / ORIGIN, r'\{\s*"checkpoint": ')
+    begun = held_by(folder) and (folder / ORIGIN).is_file()  # the other run may have gone on since
+    checkpoint = find_checkpoint(Path(read_json(folder / ORIGIN)["checkpoint"] if begun else config.run.init_from))
+    checkpoint = checkpoint.absolute()
+    run = checkpoint.parent.parent
+    if not STEP.fullmatch(checkpoint.name) or not (run / "inputs.json").is_file():
+        raise UserError(f"{key} is not a checkpoint in its run folder; to start from weights alone, use model.path")
+    if config.run.steps <= (step := step_of(checkpoint)):
+        raise UserError(f"run.steps={config.run.steps}, but {key} is at step {step}, and steps count on; use more")
+    for name, now, old in differing(config, recorded_config(run), ()):
+        if name in FIXED:
+            raise UserError(f"{name}={now!r}, but {key} has {old!r}; keep it, or start from its weights by model.path")
+    for name, expected in read_json(run / "inputs.json").items():
+        file = Path(config.model.path) / Path(name).name
+        if name.startswith("model.path/") and not (file.is_file() and fingerprint(file) == expected):
+            raise UserError(f"{key} began with another {file.name} than model.path has; name that run's model.path")
+    for part, needed in (("critic", config.recipe.needs_critic), ("reference", config.schedule.reference_every)):
+        if needed and not (checkpoint / part).is_dir():
+            raise UserError(f"{key} holds no {part}, which this run needs; start from its weights by model.path")
+    return checkpoint
+
+
+def record_origin(config: Config, checkpoint: Path) -> None:
+    """Write the checkpoint, its step, and the keys in which this run differs from the one that wrote it."""
+    changed = differing(config, recorded_config(checkpoint.parent.parent), ("run.dir", "run.init_from"))
+    changes = {key: {"from": old, "to": now} for key, now, old in changed}
+    record = {"checkpoint": str(checkpoint), "step": step_of(checkpoint), "changes": changes}
+    write_whole(Path(config.run.dir) / ORIGIN, json.dumps(record, indent=2, default=str) + "\n")

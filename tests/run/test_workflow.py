@@ -1,0 +1,109 @@
+"""Hub ids, the engine count, checkpoint retention, staged runs and the Python entry point."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+from huggingface_hub import constants
+
+from megarl.commands.api import launch
+from megarl.config import dump_config, engine_count, load_config
+from megarl.models.find_model import find_model
+from megarl.run.models import pinned_models
+from megarl.run.retention import check_metric, spared_steps
+from megarl.types import UserError
+
+
+class Refusing(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(403 if "gated" in self.path else 404)
+        self.send_header("X-Error-Code", "GatedRepo" if "gated" in self.path else "RepoNotFound")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+
+@pytest.mark.parametrize(("name", "words"), [("org/gated", "it is gated"), ("org/typo", "check the spelling")])
+def test_what_the_hub_refuses_is_one_line(monkeypatch, tmp_path, name, words):
+    with HTTPServer(("127.0.0.1", 0), Refusing) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        with pytest.raises(UserError, match=words) as caught:
+            find_model(name)
+        server.shutdown()
+    assert "\n" not in str(caught.value)
+
+
+def test_a_run_records_the_commit_and_resumes_on_it(monkeypatch, tmp_path):
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    snapshot = tmp_path / "models--org--name/snapshots" / ("a" * 40)
+    (tmp_path / "config.yaml").write_text(dump_config(load_config("quickstart", [f"model.path={snapshot}"])))
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')
+    config = load_config("quickstart", ["model.path=org/name", f"run.dir={tmp_path}"])
+    assert pinned_models(config).path == "org/name@" + "a" * 40
+
+
+def test_a_run_is_its_latest_checkpoint_and_not_an_older_export(tmp_path):
+    checkpoint = tmp_path / "checkpoints/step_000003"
+    for file in (tmp_path / "hf/config.json", tmp_path / "adapter/x", checkpoint / "metadata.json"):
+        file.parent.mkdir(parents=True)
+        file.write_text("{}")
+    (checkpoint / "state.json").write_text('{"step": 3}')
+    assert find_model(str(tmp_path)) == checkpoint
+
+
+@pytest.mark.parametrize(("gpus", "size", "engines"), [(0, 1, 1), (8, 1, 8), (8, 2, 4)])
+def test_auto_engines_fill_the_gpus(monkeypatch, gpus, size, engines):
+    monkeypatch.setattr(engine_count, "usable_gpus", lambda: gpus)
+    config = load_config("quickstart", ["rollout.engines=auto", f"rollout.tensor_parallel_size={size}"])
+    assert config.rollout.engines == engines
+
+
+def test_a_collapse_spares_the_best_checkpoint(tmp_path):
+    rows = [{"step": step, "eval/avg@8": value} for step, value in enumerate([0.9, 0.2, 0.7, 0.7, 0.1, 0.0])]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    config = load_config("quickstart", [f"run.dir={tmp_path}", "run.keep_best=eval/avg@8", "run.keep_every=4"])
+    assert spared_steps(config, [1, 2, 3, 4, 5]) == {2, 4}
+    with pytest.raises(UserError, match="not an evaluation metric of this run; set data.eval"):
+        check_metric(config, "train", [])
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_best_survives_a_kill_and_a_stage_continues_exactly(tmp_path, monkeypatch):
+    from megarl.run.launcher import RunFailed
+
+    values = {
+        "run": {"dir": str(tmp_path / "a"), "steps": 4, "evaluate_every": 1, "checkpoint_every": 1, "export_every": 2},
+        "model": {"path": "built-in"},
+        "data": {"train": "arithmetic", "eval": "arithmetic", "eval_limit": 16, "max_prompt_tokens": 16},
+        "schedule": {"prompts_per_step": 8, "samples_per_prompt": 4},
+        "optim": {"lr": 0.003},
+        "rollout": {"max_response_tokens": 48},
+    }
+    keep = ["run.keep_best=eval/avg@8", "run.keep_checkpoints=1", "run.keep_every=3"]
+    monkeypatch.setenv("MEGARL_FAILPOINT", "rank 0 annotate 4")
+    with pytest.raises(RunFailed):
+        launch(values, keep)
+    monkeypatch.delenv("MEGARL_FAILPOINT")
+    first = launch(values, keep, resume=True)
+    best = max(first.metrics[1:], key=lambda row: row["eval/avg@8"])["step"]
+    assert best < 3
+    assert {int(path.name[5:]) for path in first.folder.glob("checkpoints/step_*")} == {best, 3, 4}
+    origin = first.folder / "checkpoints/step_000003"
+    second = launch(values, [f"run.dir={tmp_path / 'b'}", f"run.init_from={origin}"])
+    assert [row["step"] for row in second.metrics] == [0, 4]
+    weights = "exports/step_000004/hf/model.safetensors"
+    assert (second.folder / weights).read_bytes() == (first.folder / weights).read_bytes()
+    assert json.loads((second.folder / "origin.json").read_text())["checkpoint"] == str(origin)
+
+
+def test_stop_strings_apply_everywhere_and_evaluation_has_its_own_top_p():
+    from megarl.rollout.sampler import evaluation_sampling, training_sampling
+
+    config = load_config("quickstart", ["rollout.stop=[END]", "eval.top_p=0.95", "eval.top_k=20"])
+    found = [(one.top_p, one.top_k, one.stop) for one in (training_sampling(config), evaluation_sampling(config))]
+    assert found == [(1.0, 0, ("END",)), (0.95, 20, ("END",))]
