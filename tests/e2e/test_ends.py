@@ -32,7 +32,8 @@ def test_a_rank_that_dies_or_fails_ends_the_others_and_is_named(qwen2, tmp_path,
 @pytest.mark.parametrize("placement", ["colocated", "disaggregated"])
 def test_a_rank_that_dies_during_a_weight_sync_ends_the_run_before_any_sample(qwen2, tmp_path, placement):
     learner = {"world_size": 2, "pipeline_model_parallel_size": 2}
-    config = write_config(tmp_path, qwen2, 2, learner=learner, rollout={"bucket_mib": 1, "placement": placement})
+    rollout = {"max_response_tokens": 24, "bucket_mib": 1, "placement": placement}
+    config = write_config(tmp_path, qwen2, 2, learner=learner, rollout=rollout)
     run = start(config, tmp_path / "run", failpoint="rank 1 weight_round 2")
     _, output = run.communicate(timeout=300)
     (line,) = [line for line in output.splitlines() if line.startswith("megarl: error:")]
