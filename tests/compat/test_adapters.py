@@ -14,6 +14,7 @@ from megarl.algorithms import RECIPES, Recipe, credit, loss, mismatch_weights
 from megarl.algorithms.credit import credit_groups
 from megarl.config import DataConfig, load_config
 from megarl.data import arithmetic
+from megarl.rewards.pool import RewardPool
 from megarl.study.config import load_study
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
@@ -125,6 +126,13 @@ def test_demonstrations_and_rotary_frequencies(tmp_path):
     hf_config = read_hf_config(config.model.path)
     assert rope_type(hf_config) == "default"
     torch.testing.assert_close(rotary_inv_freq(hf_config), 10000 ** (-torch.arange(16) / 16))
+
+
+@pytest.mark.processes
+def test_a_users_reward_grades_against_a_plain_reference():
+    with RewardPool(reward="operator:eq") as pool:
+        items = [("42", "42", False), ("41", "42", False), ('{"answer": 1}', '{"answer": 1}', False), ("x", "x", False)]
+        assert [verdict.status for verdict in pool.grade(items)] == ["correct", "wrong", "correct", "correct"]
 
 
 def run_tool(monkeypatch, name, *arguments):
