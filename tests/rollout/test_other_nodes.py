@@ -1,6 +1,7 @@
 """Rewards and environments on a second node, whose host is a thread of this process; no engine runs."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import numpy as np
@@ -95,3 +96,24 @@ def test_a_node_that_cannot_import_the_environment_is_left_out(cluster):
     assert {score % 1 for score in play(cluster, 4)} == {0}
     (warning,) = cluster.said
     assert "runs without node 1" in warning and "no such package" in warning
+
+
+@pytest.mark.full
+def test_rewards_run_on_the_nodes_of_a_ray_cluster(tmp_path, monkeypatch):
+    utilities = pytest.importorskip("ray.cluster_utils")
+    from megarl.rollout.engines.ray import RayNodes
+
+    head = {"num_cpus": 1, "object_store_memory": 80 << 20, "include_dashboard": False}
+    with ExitStack() as stack:
+        ray_cluster = utilities.Cluster(initialize_head=True, head_node_args=head)
+        stack.callback(ray_cluster.shutdown)
+        (tmp_path / "mine.py").write_text(MODULE)
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
+        monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+        sections = {"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "rollout": {"placement": "ray"}}
+        nodes, background = RayNodes(parse_config(sections), print), Background("rollout")
+        stack.callback(background.close, last=nodes.close)
+        background.run(nodes.meet())
+        with RewardPool(reward="mine:where", nodes=nodes.others, wall_seconds=20) as pool:
+            assert {verdict.score for verdict in pool.grade([("meet", "", False)] * 2)} == {1, 2}
