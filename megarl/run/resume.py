@@ -262,7 +262,7 @@ def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[st
 
 def keys_of(config: Config) -> dict[str, Any]:
     """Return section.key -> value. The keys of reward.judge count one by one."""
-    found = {}
+    found: dict[str, Any] = {}
     for section, values in config.model_dump(exclude={"setting"}).items():  # the sections contain its values
         for key, value in values.items():
             inner = value if (section, key) == ("reward", "judge") and isinstance(value, dict) else {}
