@@ -93,6 +93,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     source_hash = hashlib.sha256()
     checks = _Checks(job)
     counts: Counter[str] = Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0))
+    first_unusable = ""
     with ExitStack() as stack:
         with writing(job.out.parent, ELSEWHERE):
             stack.enter_context(parents(job.out.parent))
@@ -112,6 +113,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 reason, detail = checks.reason_to_drop(problem)
             except UnusableRow as error:
                 reason, detail = "unusable", str(error).removeprefix(f"{where}: ")
+                first_unusable = first_unusable or f"; {where}: {detail}"
                 question = " ".join(str(value_of(row, column)) for column in layout.problem)
             if reason:
                 counts[reason] += 1
@@ -127,6 +129,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
             told += [f"{counts['eval']} held out by --eval-fraction"] * (counts["eval"] > 0)
             raise UserError(
                 f"{job.source}: of {counts['read']} rows none is left to train on ({', '.join(told) or 'no rows'})"
+                + first_unusable
             )
         last = outputs.pop("manifest")
         if not job.eval_fraction:

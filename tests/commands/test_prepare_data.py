@@ -238,7 +238,9 @@ def test_mistakes_are_one_line_and_leave_nothing_behind(folder, capsys):
     write(folder / "proofs.jsonl", ROWS[44:45] * 3)
     write(folder / "taken.jsonl", [])
     assert "empty.jsonl: of 0 rows none is left to train on (no rows)" in refusal(capsys, folder, source="empty.jsonl")
-    assert "of 3 rows none is left to train on (3 unusable)" in refusal(capsys, folder, source="proofs.jsonl")
+    unusable = refusal(capsys, folder, source="proofs.jsonl")
+    assert "of 3 rows none is left to train on (3 unusable); " in unusable
+    assert unusable.endswith("proofs.jsonl:1: #### (.*) finds nothing in column 'answer'")
     held_out = refusal(capsys, folder, "--eval-fraction", "0.999999", "--limit", "3")
     assert "none is left to train on (3 held out by --eval-fraction)" in held_out
     for option in ("--split", "--subset"):
