@@ -11,11 +11,12 @@ from pathlib import Path
 from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.config.sections import RolloutConfig
-from megarl.data.loading import Splits, load_splits, rows_are_used
+from megarl.data.loading import Splits, load_splits
 from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, try_reward
+from megarl.run.fingerprints import rows_are_used
 from megarl.run.launcher import rank_count
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric

@@ -7,13 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal
 
-from megarl.config import Config, DataConfig
+from megarl.config import DataConfig
 from megarl.data import arithmetic
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows, is_file_name
-from megarl.plugins.loader import terms
 from megarl.runtime.terminal import shortened, warn
 from megarl.types import UserError
 
@@ -21,12 +20,6 @@ Split = Literal["train", "eval"]
 Splits = Mapping[Split, Problems]  # the splits that a command uses
 ARITHMETIC_SEED = 0  # the problems are the same in every run; run.seed orders them
 ARITHMETIC_SIZES = {"train": 20_000, "eval": 128}
-REWARDS_WITHOUT_ROWS = {"math", "math_verify", "countdown", "format"}
-
-
-def rows_are_used(config: Config) -> bool:
-    """Return whether a reward or an environment can read the whole row of a problem."""
-    return bool(config.environment.name or terms(config.reward.name).keys() - REWARDS_WITHOUT_ROWS)
 
 
 def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resume: bool = False) -> Splits:

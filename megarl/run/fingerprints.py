@@ -8,16 +8,21 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.loading import rows_are_used
 from megarl.data.problems import Problem, digests, further_digests
 from megarl.plugins.loader import terms
 from megarl.plugins.snapshot import files_of
+from megarl.rewards import needs_rows
 from megarl.runtime.files import fingerprint
 from megarl.types import Prompt
 
 MODEL_FILES = (".safetensors", ".json", ".model", ".jinja", ".txt", ".tiktoken")  # weights, configuration, tokenizer
 REVISION = " (revision)"  # of a hub data set: recorded to name it later, but only its problems must stay the same
 NEWER = (" (messages)", " (columns)")  # the records of earlier releases lack these
+
+
+def rows_are_used(config: Config) -> bool:
+    """Return whether a reward or an environment can read the whole row of a problem."""
+    return bool(config.environment.name) or needs_rows(config.reward.name)
 
 
 def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem | Prompt]]) -> dict[str, str]:

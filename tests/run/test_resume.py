@@ -12,7 +12,7 @@ import pytest
 from megarl.config import Config, dump_config, load_config
 from megarl.config.reward import JudgeConfig
 from megarl.data.prompts import load_splits
-from megarl.preflight import check_run_folder
+from megarl.preflight import check_data, check_run_folder
 from megarl.run.eval_store import check_continues
 from megarl.run.resume import CHANGEABLE, check_inputs, differing, held_by, run_folder, set_aside
 from megarl.study.config import load_study
@@ -400,3 +400,12 @@ def test_columns_and_messages_are_compared_unless_the_record_is_older_than_that(
     record = project / "run/inputs.json"
     record.write_text(json.dumps({name: x for name, x in json.loads(record.read_text()).items() if "(" not in name}))
     check_inputs(config)
+
+
+@pytest.mark.parametrize(
+    "name, kept",
+    [("math", False), ("countdown + 0.2 * format", False), ("code + 0.2 * format", True), ("grading.mine:check", True)],
+)
+def test_whole_rows_are_kept_only_for_rewards_that_can_read_them(project, name, kept):
+    problem = check_data(load(project, f"reward.name={name}"), "train")["train"][0]
+    assert problem.row == ({"question": "0+2=", "answer": "2"} if kept else {})
