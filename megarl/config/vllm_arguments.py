@@ -59,6 +59,8 @@ def check_not_owned(arguments: VllmArguments) -> None:
             "rollout.vllm.speculative_config: weight sync doesn't load a draft model; use a method without one: "
             f"{', '.join(WITHOUT_DRAFT_MODEL)}"
         )
+    if arguments.get("moe_backend") == "cutlass":
+        raise UserError("rollout.vllm.moe_backend=cutlass keeps GPU state that a weight sync invalidates; use triton")
     for name in arguments:
         for fix, patterns in OWNED.items():
             if any(fnmatchcase(name, pattern) for pattern in patterns.split()):

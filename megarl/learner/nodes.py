@@ -21,6 +21,7 @@ from megarl.learner.model import check_precision
 from megarl.models.family import architecture, read_hf_config
 from megarl.run.fingerprints import inputs
 from megarl.runtime.processes import memory_limit
+from megarl.runtime.rendezvous import reach_ray_engines
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
@@ -35,8 +36,8 @@ FIXES = {
 def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path | None]:
     """Check all ranks; return their mesh, the run's checkpoints and the one to resume from, if any. Collective."""
     check_precision(config.model.precision)
-    if config.rollout.placement == "ray":  # ranks on one node would keep NCCL on loopback, out of the engines' reach
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", "^docker,lo")
+    if config.rollout.placement == "ray":
+        reach_ray_engines()
     mesh = Mesh(config.learner)
     check_ranks(config, mesh)
     store = _checkpoint_store(config, mesh)

@@ -16,7 +16,7 @@ from megarl.runtime.machine import usable_gpus
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.processes import cores, describe_exit, python_command, python_path
 from megarl.runtime.rank import LAST_WORDS, USER_ERROR
-from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
+from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces, reach_ray_engines
 from megarl.types import UserError
 
 FOUND = "found"  # file beside the ranks' last words
@@ -60,6 +60,8 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
     with tempfile.TemporaryDirectory() as last_words:
         os.environ |= python_path() | {LAST_WORDS: last_words}
         (Path(last_words) / FOUND).write_bytes(pickle.dumps(found))
+        if config.rollout.placement == "ray":
+            reach_ray_engines()
         for name, value in rank_environment(ranks, gpus, cores()).items():
             os.environ.setdefault(name, value)
         failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])

@@ -29,6 +29,11 @@ def loopback_interfaces() -> dict[str, str]:
     return dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo") if has_loopback else {}
 
 
+def reach_ray_engines() -> None:
+    """Keep NCCL off loopback even on one node: the weight sync's group includes workers on other nodes."""
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", "^docker,lo")
+
+
 def loopback_store(port: int = 0) -> dist.TCPStore:
     """Serve a TCPStore on loopback only. Given just an address, torch would listen on all interfaces.
 

@@ -63,3 +63,14 @@ def test_the_folders_of_the_ranks_logs_follow_the_umask(tmp_path):
     finally:
         os.umask(before)
     assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*")} == {0o750}
+
+
+@pytest.mark.parametrize(("placement", "interfaces"), [("colocated", "lo"), ("ray", "^docker,lo")])
+def test_nccl_stays_on_loopback_unless_engines_are_on_ray(placement, interfaces, tmp_path, monkeypatch):
+    from megarl.config import load_config
+    from megarl.run.launcher import launch
+
+    monkeypatch.setattr("os.environ", environment := {})
+    monkeypatch.setattr("megarl.run.torchrun.run_ranks", lambda *_: None)
+    launch(load_config("quickstart", [f"run.dir={tmp_path}", f"rollout.placement={placement}"]), [], None)
+    assert environment["NCCL_SOCKET_IFNAME"] == interfaces

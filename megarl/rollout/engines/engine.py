@@ -262,6 +262,9 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["enable_expert_parallel"] = True
     if rollout.quantization != "none":
         options["quantization"] = rollout.quantization
+    if rollout.quantization == "fp8_per_channel":
+        # CUTLASS's MoE kernel keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.
+        options["moe_backend"] = "triton"
     if rollout.kv_cache_dtype != "auto":
         options["kv_cache_dtype"] = rollout.kv_cache_dtype
     if rollout.routing_replay:

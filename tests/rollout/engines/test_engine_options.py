@@ -107,6 +107,13 @@ def test_vllm_reads_the_gpu_only_options_as_they_are_meant():
         assert online.linear.weight.dtype == online.moe.weight.dtype == torch.float8_e4m3fn
 
 
+def test_experts_never_run_on_the_cutlass_kernel_whose_strides_a_sync_frees():
+    config = config_of("model.precision=bf16", "rollout.quantization=fp8_per_channel", CORRECTED)
+    assert engine_options(config, on_gpu=True)["moe_backend"] == "triton"
+    with pytest.raises(UserError, match="moe_backend=cutlass .* use triton"):
+        config_of("rollout.vllm={moe_backend: cutlass}")
+
+
 def test_an_fp8_engine_is_held_to_the_limit_of_fp8():
     from megarl.learner.agreement import MismatchError, check_agreement
 
