@@ -352,7 +352,15 @@ def test_a_reader_that_has_seen_enough_is_no_error():
     assert done.stderr == ""
 
 
-@pytest.mark.parametrize("arguments", [["recipes"], ["recipes", "grpo"], ["plan", "{folder}/größe.yaml"], ["doctor"]])
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["recipes"],
+        ["recipes", "grpo"],
+        ["plan", "{folder}/größe.yaml"],
+        pytest.param(["doctor"], marks=pytest.mark.processes),
+    ],
+)
 def test_output_fits_a_terminal_that_knows_ascii_alone(project, monkeypatch, arguments):
     shutil.copy(project / "config.yaml", project / "größe.yaml")
     output = io.BytesIO()

@@ -204,8 +204,8 @@ class RecipeFields(BaseModel):
         le=1,
         description="penalize only this fraction of tokens, by highest covariance (KL-Cov)",
     )
-    proximal_coef: float = Field(0.1, gt=0, description="weight of log-ratio²/2, or of the absolute log-ratio")
-    kl_coef: float = Field(0.0, ge=0, description="weight of KL(policy‖reference)")
+    proximal_coef: float = Field(0.1, gt=0, description="weight of log-ratio^2 / 2, or of the absolute log-ratio")
+    kl_coef: float = Field(0.0, ge=0, description="weight of KL(policy, reference)")
     kl_in: Literal["loss", "reward", "advantage"] = Field(
         "loss",
         description="reward: a token's KL plus later tokens'; advantage: its own only (distillation)",

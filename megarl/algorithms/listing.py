@@ -17,7 +17,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import MINIMALIST, RECIPES, SOURCES, VARIANTS, VARIANTS_OF_RECIPES
 
 KINDS = {int: "integer", float: "number", str: "text", bool: "true | false", dict: "mapping", NoneType: "null"}
-BOUNDS = {"gt": ">", "ge": "≥", "lt": "<", "le": "≤"}
+BOUNDS = {"gt": ">", "ge": ">=", "lt": "<", "le": "<="}
 DEFAULTS = {name: Recipe.default(name) for name in Recipe.model_fields if name != "name"}
 BASES = ("raft_pp", "reinforce", "grpo")
 

@@ -10,17 +10,17 @@ __all__ = ["RECIPES", "SFT", "SOURCES", "VARIANTS", "VARIANTS_OF_RECIPES", "vari
 MINIMALIST = "arXiv 2504.11343"  # A Minimalist Approach to LLM Reasoning
 OVER_ALL_TOKENS = "its text has `prompt_mean_token_mean`"
 SOURCES: dict[str, str] = {
-    "raft": f"{MINIMALIST} §2",
+    "raft": f"{MINIMALIST}, section 2",
     "raft_pp": f"RAFT++, {MINIMALIST} eq. 6",
-    "raft_pp_no_clip": f"{MINIMALIST} §4",
-    "raft_pp_clip_higher": f"{MINIMALIST} §4",
-    "reinforce": f"{MINIMALIST} §2",
+    "raft_pp_no_clip": f"{MINIMALIST}, section 4",
+    "raft_pp_clip_higher": f"{MINIMALIST}, section 4",
+    "reinforce": f"{MINIMALIST}, section 2",
     "reinforce_mean_zero": f"{MINIMALIST}, ablation 2",
     "reinforce_drop_all_correct": f"{MINIMALIST}, ablation 3",
     "reinforce_drop_all_wrong": f"{MINIMALIST}, ablation 4",
     "reinforce_rej": f"Reinforce-Rej, {MINIMALIST}, ablation 5",
     "reinforce_rej_std": f"{MINIMALIST}, ablation 6",
-    "grpo": f"arXiv 2402.03300 §4.1; without its KL of 0.04, as in {MINIMALIST}",
+    "grpo": f"arXiv 2402.03300, section 4.1; without its KL of 0.04, as in {MINIMALIST}",
     "ppo": "arXiv 1707.06347 eq. 7; GAE, arXiv 1506.02438",
     "iterative_dpo": f"{MINIMALIST}; DPO, arXiv 2305.18290 eq. 7",
     "dr_grpo": "arXiv 2503.20783, with its code's divisor",

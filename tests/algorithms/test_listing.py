@@ -69,8 +69,8 @@ def test_a_variant_is_what_a_config_of_that_setting_runs():
 
 def test_legal_values_say_choices_types_and_bounds():
     assert legal_values("dropped") == "remove | zero"
-    assert legal_values("gamma") == "number, > 0, ≤ 1"
-    assert legal_values("overlong_cache_tokens") == "integer or null, ≥ 1"
+    assert legal_values("gamma") == "number, > 0, <= 1"
+    assert legal_values("overlong_cache_tokens") == "integer or null, >= 1"
     assert all(legal_values(field) for field in DEFAULTS)
 
 
