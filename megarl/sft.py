@@ -14,6 +14,7 @@ from megarl.learner.learner import Learner
 from megarl.loop.job import Job, checked
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
+from megarl.run.models import with_models
 from megarl.types import Metrics
 
 
@@ -28,6 +29,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
     `problems`, or else the config's, are used on rank 0, which sends each rank its demonstrations of a step. Raises
     Stopped after a save because of SIGTERM or a time limit.
     """
+    config = with_models(config, resume)
     with checked(config, "sft", problems, resume) as found, Job(config, resume) as job:
         mesh, log, legacy = job.mesh, job.log, is_legacy(job.checkpoint)
         chosen, held_out, ends = _load(job, found, legacy) if mesh.rank == 0 else (None, None, None)

@@ -32,10 +32,9 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
     `train(config, True)` resumes, too. Raises UserError before anything is generated, and Stopped after a save because
     of SIGTERM or a time limit.
     """
-    if isinstance(problems, bool):
-        problems, resume = None, problems
+    given, resume = (None, problems) if isinstance(problems, bool) else (problems, resume)
     config = with_models(config, resume)
-    with checked(config, "train", problems, resume) as found:
+    with checked(config, "train", given, resume) as found:
         job = Job(config, resume)
         state = TrainState.read(job.checkpoint)
         if job.start == config.run.steps and state.unevaluated is None:

@@ -76,7 +76,7 @@ def _of_math_verify(reference: str, pool: RewardPool) -> str | None:
 
 def _of_countdown(reference: str, _: RewardPool) -> str | None:
     numbers, target = parse_reference(reference)
-    if len(numbers) > MOST_NUMBERS or target in _reachable([Fraction(number) for number in numbers]):
+    if len(numbers) > MOST_NUMBERS or Fraction(target) in _reachable([Fraction(number) for number in numbers]):
         return None
     return "no expression reaches the target"
 

@@ -49,7 +49,8 @@ def failure_of(sandbox: Sandbox, program: str, tests: Tests) -> str | None:
     """Return why the program fails its first failed test, or None. Raises RuntimeError if the tests didn't run."""
     if isinstance(tests, Asserts):
         return sandbox.run({"program": program, "asserts": tests.code}).failure
-    for number, (given, expected) in enumerate(tests.cases, 1):
+    cases: list[tuple[Any, Any]] = tests.cases
+    for number, (given, expected) in enumerate(cases, 1):
         if isinstance(tests, Exchanges):
             run = sandbox.run({"program": program}, given, len(expected))
             passed = _words(run.output) == _words(expected)

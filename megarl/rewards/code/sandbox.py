@@ -31,8 +31,20 @@ from megarl.plugins.process import waited_for_core
 from megarl.runtime.memfd import memfd_create
 
 NOBODY = 65534
-SYSTEM = ("/usr/bin", "/usr/lib", "/usr/lib64", "/usr/libexec", "/usr/local/bin", "/usr/local/lib", "/bin", "/lib")
-SYSTEM += ("/lib64", "/etc/ld.so.cache", "/etc/alternatives")  # not all of /usr: containers keep projects in /usr/src
+# Not all of /usr: containers keep projects in /usr/src.
+SYSTEM = (
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/lib64",
+    "/usr/libexec",
+    "/usr/local/bin",
+    "/usr/local/lib",
+    "/bin",
+    "/lib",
+    "/lib64",
+    "/etc/ld.so.cache",
+    "/etc/alternatives",
+)
 VARIABLES = {"PATH": "/usr/local/bin:/usr/bin:/bin", "HOME": "/tmp", "LANG": "C.UTF-8", "PYTHONHASHSEED": "0"}
 VARIABLES |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MALLOC_ARENA_MAX": "1"}
 WALL_TIMES = 3  # a program that sleeps gets this many times its CPU time
@@ -165,7 +177,7 @@ class Sandbox:
 
     def _watch(self, process: subprocess.Popen[bytes], harness: socket.socket, alive: int) -> str | None:
         """Wait for the end, or return the limit that all processes together exceed. Waiting for a core is free."""
-        if not select.select([harness, alive], [], [], START_SECONDS)[0]:
+        if not select.select([harness.fileno(), alive], [], [], START_SECONDS)[0]:
             return f"no start within {START_SECONDS:g} s"
         began, root, waited = time.monotonic(), psutil.Process(process.pid), 0.0
         while True:

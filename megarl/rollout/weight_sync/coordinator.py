@@ -4,7 +4,7 @@ through it only as through any other rank."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -43,7 +43,11 @@ class Update(Protocol):
     """Rank 0's hold on the engines that are paused for a sync. An engine that dies drops out of it."""
 
     config: RolloutConfig
-    host: str  # rank 0's address, for workers on other nodes
+    say: Callable[[str], object]
+
+    @property
+    def host(self) -> str:
+        """Rank 0's address, for workers on other nodes."""
 
     @property
     def processes(self) -> list[tuple[int, int]]:
@@ -54,8 +58,6 @@ class Update(Protocol):
 
     def progress(self) -> None:
         """Note that the sync has advanced, so that engines that are busy with it don't count as stalled."""
-
-    def say(self, text: str) -> None: ...
 
 
 @dataclass(frozen=True)
