@@ -12,6 +12,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from megarl.commands.prove_resume import TIMED
+
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
@@ -42,8 +44,7 @@ def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess:
 def metrics(folder: Path) -> dict[int, dict]:
     rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert len({row["step"] for row in rows}) == len(rows), "a step was recorded twice"
-    measured = ("time/", "speed/", "memory/")
-    return {row["step"]: {k: v for k, v in row.items() if not k.startswith(measured)} for row in rows}
+    return {row["step"]: {k: v for k, v in row.items() if not k.startswith(TIMED)} for row in rows}
 
 
 # A KL whose weight and reference move: both go on from the checkpoint.
