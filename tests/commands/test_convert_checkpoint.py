@@ -198,6 +198,7 @@ def test_the_exported_folder_has_the_logits_and_the_tokenizer_of_the_original(hf
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.full
 def test_a_converted_checkpoint_loads_under_any_layout(loaded, qwen2, odd_llama, layout):
     results, _ = loaded
     assert same_tensors(results["qwen2", layout], tensors_of(qwen2))
@@ -205,12 +206,14 @@ def test_a_converted_checkpoint_loads_under_any_layout(loaded, qwen2, odd_llama,
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.full
 def test_a_tensor_that_one_stage_misses_is_refused_on_all_ranks(loaded, layout):
     refusals = loaded[0]["refusals", layout]
     assert len(refusals) == 4
     assert all(refusal.endswith("lacks: output_layer.weight") for refusal in refusals), refusals
 
 
+@pytest.mark.full
 def test_a_run_folder_converts_from_its_latest_checkpoint(loaded, odd_llama, tmp_path):
     _, run_folder = loaded
     done = run_tool("to-hf", run_folder, tmp_path / "exported")
@@ -219,6 +222,7 @@ def test_a_run_folder_converts_from_its_latest_checkpoint(loaded, odd_llama, tmp
     assert same_tensors(tensors_of(tmp_path / "exported"), tensors_of(odd_llama))
 
 
+@pytest.mark.full
 def test_a_mistake_is_one_line_and_leaves_nothing_behind(qwen2, tmp_path):
     tensors = tensors_of(qwen2)
     source = with_tensors(qwen2, tmp_path / "source", tensors | {"model.extra.weight": torch.ones(1)})

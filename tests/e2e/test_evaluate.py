@@ -488,6 +488,7 @@ def test_a_run_without_checkpoints_is_the_model_that_it_exported(tmp_path):
     assert find_model(str(tmp_path)) == tmp_path / "hf"
 
 
+@pytest.mark.full
 def test_an_evaluation_needs_room_for_its_own_responses_alone(evaluation, tmp_path):
     """The model has 128 positions; rollout.max_response_tokens would not fit."""
     changes = {"rollout.max_response_tokens": 9999, "eval.max_response_tokens": 24, "data.eval_limit": 2}

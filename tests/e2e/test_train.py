@@ -166,13 +166,14 @@ def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends
 @pytest.mark.parametrize(
     ("recipe", "settings", "expected"),
     [
-        (
+        pytest.param(
             "ppo",
             [
                 "critic.head_start_steps=1",
                 "optim.warmup_steps=4",
                 "recipe.mismatch=seq_tis",
                 "learner.offload=optimizer",
+                *ONE_RANK,
             ],
             {"updates/count": 2},
         ),

@@ -69,11 +69,16 @@ def kind(request, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("recipe", "format"),
-    [(RECIPE, GATHERED), (RECIPES["ppo"], GATHERED), (RECIPES["ppo"], PER_RANK)],
+    ("recipe", "format", "updates"),
+    [
+        (RECIPE, GATHERED, 3),
+        (RECIPES["ppo"], PER_RANK, 0),
+        pytest.param(RECIPE, GATHERED, 0, marks=pytest.mark.full),
+        pytest.param(RECIPES["ppo"], PER_RANK, 3, marks=pytest.mark.full),
+        *(pytest.param(RECIPES["ppo"], GATHERED, updates, marks=pytest.mark.full) for updates in (0, 3)),
+    ],
     ids=lambda x: getattr(x, "name", x),
 )
-@pytest.mark.parametrize("updates", [0, 3])
 def test_a_restored_learner_takes_the_same_next_step(qwen2, mesh, tmp_path, updates, recipe, format, kind):
     precision, optimizer = kind
     config = config_for(str(qwen2), LAYOUT)
@@ -316,6 +321,7 @@ def test_a_checkpoint_that_the_system_refuses_is_named_and_leaves_the_previous_o
     assert save(store, 2, learner, qwen2) == store.latest()
 
 
+@pytest.mark.full
 def test_one_data_parallel_rank_gathers_the_optimizer_and_all_take_the_same_next_step(qwen2, tmp_path, run_ranks):
     run_ranks(Path(__file__).parent / "checkpoint_ranks.py", 2, tmp_path / "out.pt", qwen2, tmp_path / "checkpoints")
     results = torch.load(tmp_path / "out.pt", weights_only=False)

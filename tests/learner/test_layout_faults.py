@@ -7,7 +7,7 @@ import torch
 from fault_ranks import FAULTS
 from test_layouts import TOLERANCE, relative
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import pytest
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import hf_names
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.full]  # every export and layout test reads the stream too
 
 LAYOUTS = [(1, 1, 1), (2, 1, 1), (1, 2, 1), (2, 2, 1), (1, 4, 1)]  # TP, PP, EP of four ranks
 OF_EXPERTS = [(1, 1, 1), (1, 1, 2), (1, 1, 4), (2, 1, 2), (1, 2, 2)]

@@ -30,7 +30,7 @@ SAMPLING = Sampling(temperature=2.0, top_p=1.0, top_k=0, max_tokens=16)
 GENERATION = {"do_sample": True, "temperature": 0.1, "top_k": 1, "repetition_penalty": 5.0, "max_new_tokens": 2}
 
 
-@pytest.fixture(scope="module", params=["qwen2", "llama"])  # llama: tied embeddings
+@pytest.fixture(scope="module", params=["qwen2", pytest.param("llama", marks=pytest.mark.full)])  # llama: tied
 def config(request, tmp_path_factory):
     """A model with what must not change how it is read and sampled: its own habits, another format's files."""
     model = shutil.copytree(request.getfixturevalue(request.param), tmp_path_factory.mktemp("model") / "model")
