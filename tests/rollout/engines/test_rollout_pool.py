@@ -114,7 +114,7 @@ class Confused:
     """An engine that answers requests as if they were questions, on a node of its own."""
 
     def __init__(self):
-        self.places, self._said = [self], asyncio.Queue()
+        self.places, self.others, self._said = [self], [], asyncio.Queue()
 
     async def meet(self):
         pass

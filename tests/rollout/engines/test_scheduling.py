@@ -59,7 +59,7 @@ class Cluster:
     """A node whose engines start as `starts` says, one after another, and then without trouble."""
 
     def __init__(self, *starts):
-        self.places, self.starts, self.engines = [self], list(starts), []
+        self.places, self.others, self.starts, self.engines = [self], [], list(starts), []
 
     async def meet(self):
         pass
