@@ -363,7 +363,7 @@ def test_rewards_are_any_numbers_and_what_is_correct_is_said_apart():
 @pytest.mark.parametrize("rewards", [[1.0, -1.0], [2, 0], [float("nan"), 0.0]])
 def test_rewards_of_another_scale_are_refused_where_the_recipe_says_what_0_is_worth(rewards):
     prompts, given = torch.zeros(2, dtype=torch.int64), torch.tensor(rewards)
-    with pytest.raises(UserError, match=r"wrong_reward=-1 .* set recipe\.wrong_reward=0"):
+    with pytest.raises(UserError, match=r"wrong_reward=-1; set recipe\.wrong_reward=0"):
         credit(RECIPES["reinforce"], prompts, given)
     as_given = Recipe.named("reinforce", name="scores", wrong_reward=0)
     if given.isfinite().all():
