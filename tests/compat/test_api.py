@@ -23,7 +23,8 @@ def test_a_removed_argument_key_or_flag_is_a_break(monkeypatch):
     def gae(rewards, values): ...
 
     monkeypatch.setattr("megarl.algorithms.gae", gae)
-    monkeypatch.delitem(RunConfig.model_fields, "seed")
+    fields = {key: field for key, field in RunConfig.model_fields.items() if key != "seed"}
+    monkeypatch.setattr(RunConfig, "__pydantic_fields__", fields)  # undoing a delitem would reorder the keys
     found = breaks([*SNAPSHOT.read_text().splitlines(), "flag megarl train --fast False"])
     assert "megarl.algorithms:gae: Parameter was removed: mask" in found
     assert {"gone or changed: key run.seed", "gone or changed: flag megarl train --fast False"} <= set(found)
