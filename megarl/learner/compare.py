@@ -11,10 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from megarl.learner.families import builder_of
 from megarl.learner.layers import PackedSequences
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
-from megarl.models.family import Architecture
+from megarl.models.family import Architecture, architecture
 from megarl.ops.linear import linear_logprob
 
 PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
@@ -52,11 +53,10 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
 
     disable_progress_bar()
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
+    builder = builder_of(architecture(model.config))
     parts = {"embedding": model.model.embed_tokens}
     for i, layer in enumerate(model.model.layers):
-        added = [layer.self_attn, layer.mlp]
-        if hasattr(layer, "post_feedforward_layernorm"):  # Gemma: megarl's parts include the norms behind them
-            added = [layer.post_attention_layernorm, layer.post_feedforward_layernorm]
+        added = builder.compared_parts(layer)
         parts |= {f"attention of layer {i}": added[0], f"MLP of layer {i}": added[1]}
 
     def logprobs(tokens: Tensor) -> Tensor:

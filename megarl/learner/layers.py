@@ -25,10 +25,15 @@ from megarl.learner.packed import Rectangle as Rectangle
 from megarl.ops.transfer import upload
 
 
+def layer_numbers(config: TransformerConfig, virtual_stage: int | None = None) -> range:
+    """Return the global numbers, from 0, of this pipeline stage's layers."""
+    first = get_transformer_layer_offset(config, virtual_stage)
+    return range(first, first + get_num_layers_to_build(config, virtual_stage))
+
+
 def local_block_spec(config: TransformerConfig, virtual_stage: int | None = None) -> TransformerBlockSubmodules:
     """Return the spec of this pipeline stage: Megatron's local GPT layers with megarl's attention and norm."""
-    first = get_transformer_layer_offset(config, virtual_stage)
-    layers = range(first, first + get_num_layers_to_build(config, virtual_stage))
+    layers = layer_numbers(config, virtual_stage)
     experts = [config.num_moe_experts if config.layers_with_experts[layer] else None for layer in layers]
     return TransformerBlockSubmodules(layer_specs=[_layer(config, count) for count in experts], layer_norm=RMSNorm)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import replace
 
 from torch import Tensor
 
@@ -12,9 +11,9 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.weights import own_weights
 from megarl.models.family import Architecture
-from megarl.models.weights import Layout, Weight, join
+from megarl.models.weights import Weight
 from megarl.resharding.boxes import Box, Shards, as_matrix, read_box, stacked
-from megarl.resharding.layouts import EXPERTS, megatron_shard, model_boxes
+from megarl.resharding.layouts import EXPERTS, megatron_shard, places
 
 
 class LiveShards:
@@ -22,18 +21,18 @@ class LiveShards:
 
     def __init__(self, model: Stage, arch: Architecture, mesh: Mesh, value: Callable[[Tensor], Tensor]) -> None:
         self.device, self._value = mesh.device, value
-        self._arch, self._tp = arch, mesh.tp_size
+        self._arch = arch
         self.boxes: Shards = {}
         self._parameters: dict[str, dict[int, tuple[Weight, Tensor, int]]] = defaultdict(dict)  # by expert
         self._last: tuple[str, list[Tensor]] | None = None
         for weight, param in own_weights(model, arch, mesh):
             for index, (name, expert) in enumerate(map(stacked, weight.hf)):
                 self._parameters[name][expert] = weight, param, index
-        for name, whole in model_boxes(arch).items():
+        for name, place in places(arch).items():
             if experts := self._parameters.get(name):
-                group, layout = mesh.etp_group if "*" in name else mesh.tp_group, experts[min(experts)][0].layout
-                held = whole.along(EXPERTS, range(min(experts), max(experts) + 1))
-                if box := megatron_shard(layout, held, group.rank(), group.size()):
+                group = mesh.etp_group if "*" in name else mesh.tp_group
+                held = place.whole.along(EXPERTS, range(min(experts), max(experts) + 1))
+                if box := megatron_shard(place, held, group.rank(), group.size()):
                     self.boxes[name] = box
 
     def read(self, name: str, box: Box) -> Tensor:
@@ -48,8 +47,4 @@ class LiveShards:
         self._last = None
 
     def _matrix(self, weight: Weight, param: Tensor, index: int) -> Tensor:
-        arch = self._arch
-        if weight.layout is Layout.QKV:  # a shard is laid out like the whole of a model with fewer heads
-            heads, groups = arch.num_attention_heads // self._tp, arch.num_query_groups // self._tp
-            arch = replace(arch, num_attention_heads=heads, num_query_groups=groups)
-        return as_matrix(join(weight.layout, [self._value(param)], arch)[index])
+        return as_matrix(weight.layout.unpack(self._value(param), self._arch)[index])

@@ -62,7 +62,11 @@ class Adapter(torch.nn.Module):
         """Return what to add to the layer's output for input x: [S, B, inputs] -> [S, B, outputs]."""
         (layer,) = self.layer
         if (norm := getattr(layer, "layer_norm_weight", None)) is not None:  # Transformer Engine fuses in the norm
-            x = F.rms_norm(x, (x.size(-1),), norm, layer.config.layernorm_epsilon)
+            eps, size = layer.config.layernorm_epsilon, (x.size(-1),)
+            if layer.config.layernorm_zero_centered_gamma:  # in bf16, adding 1 would round the weights
+                x = F.rms_norm(x.float(), size, norm.float() + 1, eps).to(x.dtype)
+            else:
+                x = F.rms_norm(x, size, norm, eps)
         low = torch.matmul(x, self.a.t())
         if self.cuts_outputs:
             copy, gather = mappings.copy_to_tensor_model_parallel_region, mappings.gather_from_sequence_parallel_region

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import math
-from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
-from megatron.core.activations import quick_gelu
 from megatron.core.models.gpt.gpt_model import GPTModel
 from megatron.core.tensor_parallel.mappings import gather_from_sequence_parallel_region
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.learner.experts import group_experts
+from megarl.learner.families import builder_of
 from megarl.learner.fast_paths import check_attention_backend, fast_paths
-from megarl.learner.layers import RMSNorm, local_block_spec
 from megarl.learner.megatron_patches import forget_routing, freeze_expert_bias, has_apex, without_apex_check
 from megarl.learner.mesh import Mesh
 from megarl.learner.pass_through import megatron_config
-from megarl.learner.shared_prompts import support_shared_prompts
 from megarl.learner.update_configs import ddp_config, optimizer_config
-from megarl.models.family import Architecture, architecture, layers_of_stages, rotary
+from megarl.models.family import Architecture, architecture, layers_of_stages
 from megarl.models.keys import Experts
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.types import UserError
@@ -47,6 +44,7 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
     """Raise UserError if this machine, or Megatron, can't train this model with these options."""
     check_precision(precision)
     check_attention_backend(learner, params_dtype(precision))
+    builder_of(architecture(hf_config)).check(learner, params_dtype(precision))
     config = transformer_config(hf_config, learner, precision)
     for option in ("precision_aware_optimizer", "optimizer_cpu_offload"):
         if getattr(learner, option) and not uses_transformer_engine(config.params_dtype):
@@ -112,6 +110,8 @@ def token_multiple(config: TransformerConfig) -> int:
 def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Architecture | None = None) -> bool:
     """Return whether several responses may continue one shared prompt: not under context parallelism, and in
     Transformer Engine's attention only if learner.share_prompts=true asks for it."""
+    if arch is not None and not arch.shares_prompts:
+        return False
     fused = uses_transformer_engine(params_dtype(precision)) and (arch is None or arch.fits_transformer_engine)
     return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
 
@@ -141,8 +141,7 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
         layout[-1].append("loss")
         stages = {"pipeline_model_parallel_layout": layout}
     with_experts = [int(arch.has_experts(layer)) for layer in range(arch.num_layers)]
-    inv_freq, rotary_scale, inv_freq_of_windows = rotary(hf_config)
-    clamp = arch.experts.clamp if arch.experts else None
+    inv_freq, rotary_scale, inv_freq_of_windows = arch.rotary(hf_config)
     with_transformer_engine = uses_transformer_engine(dtype) and arch.fits_transformer_engine
     fields = dict(
         num_layers=arch.num_layers,
@@ -154,15 +153,11 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
         normalization="RMSNorm",
         layernorm_epsilon=arch.norm_eps,
         gated_linear_unit=True,
-        activation_func=quick_gelu if clamp else partial(F.gelu, approximate="tanh") if arch.gemma else F.silu,
-        activation_func_clamp_value=clamp,
-        glu_linear_offset=1.0 if clamp else 0.0,
-        add_bias_linear=arch.sinks,
+        activation_func=F.silu,
+        add_bias_linear=False,
         add_qkv_bias=arch.qkv_bias,
         qk_layernorm=arch.qk_norm,
-        layernorm_zero_centered_gamma=arch.gemma,
-        softmax_scale=rotary_scale**2 / math.sqrt(getattr(hf_config, "query_pre_attn_scalar", arch.head_dim)),
-        softmax_type="learnable" if arch.sinks else "vanilla",
+        softmax_scale=rotary_scale**2 / math.sqrt(arch.head_dim),
         window_size=(arch.window - 1, 0) if arch.window else None,
         window_attn_skip_freq=[int(windowed) for windowed in arch.windowed] or None,
         hidden_dropout=0.0,
@@ -184,7 +179,9 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
         moe_layer_freq=1 if len(set(with_experts)) == 1 else with_experts,  # a list makes Megatron store layers singly
         **recompute | stages | _mixture(arch.experts, learner) | fast_paths(arch, learner, dtype),
     )
-    config = megatron_config(learner, "megatron", fields)
+    builder = builder_of(arch)
+    fields |= builder.fields(hf_config, learner, with_transformer_engine)
+    config = megatron_config(learner, "megatron", fields, builder.config_class)
     config.with_transformer_engine = with_transformer_engine
     config.rotary_inv_freq, config.rotary_inv_freq_of_windows = inv_freq, inv_freq_of_windows
     config.router_aux_loss, config.layers_with_experts = learner.router_aux_loss, with_experts
@@ -260,13 +257,8 @@ def _build_chunk(
     """Build chunk number `place`, from 0, of this rank's `count` chunks."""
     virtual_stage = place if count > 1 else None
     is_last = mesh.is_last_stage and place == count - 1
-    if config.with_transformer_engine:
-        from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
-
-        spec = get_gpt_decoder_block_spec(config, use_transformer_engine=True, vp_stage=virtual_stage)
-        position_embedding = "rope"
-    else:
-        spec, position_embedding = local_block_spec(config, virtual_stage), "none"  # the local attention applies RoPE
+    builder = builder_of(arch)
+    spec = builder.block_spec(config, virtual_stage)
     if not config.moe_grouped_gemm:
         group_experts(spec.layer_specs)
     with without_apex_check():
@@ -279,17 +271,13 @@ def _build_chunk(
             post_process=is_last,
             parallel_output=True,
             share_embeddings_and_output_weights=tied,
-            position_embedding_type=position_embedding,
             vp_stage=virtual_stage,
+            **builder.model_options(config),
         )
-    if position_embedding == "rope":
-        model.rotary_pos_emb.inv_freq = config.rotary_inv_freq.to(mesh.device)
-        support_shared_prompts(model.decoder.layers)
     if is_last:
         # Replace Megatron's output layer, which would compute the logits of all tokens at once.
         model.output_layer.forward = lambda hidden, **_: (_of_all_tokens(hidden, config), None)
-    if arch.gemma:
-        _as_gemma(model, config)
+    builder.finish(model, mesh.device)
     model.to(device=mesh.device, dtype=config.params_dtype)
     for module in model.modules():
         if hasattr(module, "token_dispatcher"):
@@ -297,22 +285,6 @@ def _build_chunk(
         if getattr(module, "expert_bias", None) is not None:
             freeze_expert_bias(module)
     return model
-
-
-def _as_gemma(model: GPTModel, config: TransformerConfig) -> None:
-    """Add what Gemma has: scaled embeddings, and a norm of the outputs of attention and MLP."""
-    if model.pre_process:
-        scale = torch.tensor(math.sqrt(config.hidden_size), dtype=config.params_dtype).item()  # rounded like a weight
-        model.embedding.register_forward_hook(lambda _, __, output: output * scale)
-    for layer in model.decoder.layers:
-        for name in ("self_attention", "mlp"):
-            norm = RMSNorm(config, config.hidden_size, config.layernorm_epsilon)
-            layer.add_module(f"norm_behind_{name}", norm)
-            layer.get_submodule(name).register_forward_hook(partial(_normed, norm))
-
-
-def _normed(norm: torch.nn.Module, _: Any, __: Any, output: tuple[torch.Tensor, Any]) -> tuple[torch.Tensor, Any]:
-    return norm(output[0]), output[1]
 
 
 def output_weight(model: Stage) -> torch.Tensor:

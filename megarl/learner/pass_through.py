@@ -82,14 +82,14 @@ OWNED = {
 }
 
 
-def megatron_config(learner: LearnerConfig, key: str, own: dict[str, Any]) -> Any:
-    """Return the Megatron config of `key`: megarl's `own` values, overridden by the user's.
+def megatron_config(learner: LearnerConfig, key: str, own: dict[str, Any], subclass: Any = None) -> Any:
+    """Return the Megatron config of `key`, or a `subclass` of it: megarl's `own` values, overridden by the user's.
 
     Raises UserError for a field that doesn't exist, that megarl owns, or whose value Megatron can't take.
     """
     given = _fields(learner, key)
     try:
-        return CLASSES[key](**own | given)
+        return (subclass or CLASSES[key])(**own | given)
     except (AssertionError, ValueError) as error:
         if not given:
             raise

@@ -10,9 +10,12 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megarl.types import UserError
+
+if TYPE_CHECKING:
+    from megarl.models.architecture import Architecture
 
 READ = {
     "architectures",
@@ -126,13 +129,26 @@ class Family:
     qkv_bias: bool | str = False  # on queries, keys and values; a string: the key that says whether
     qk_norm: bool | str = False  # on each head's queries and keys, before they are rotated
     own_head_dim: bool = True  # head_dim may differ from hidden_size / num_attention_heads
-    sinks: bool = False  # as in `Architecture`
+    sinks: bool = False  # short for the `decoder` and `layer_types` of gpt-oss
     windows: bool = False  # layer_types says which layers see only the last sliding_window tokens
-    gemma: bool = False  # as in `Architecture`
+    gemma: bool = False  # short for the `decoder`, `layer_types` and `rope_per_layer_type` of Gemma 3
     experts: Callable[[Any], Experts] | None = None  # reads them from a transformers configuration
     read: tuple[str, ...] = ()  # further keys that this family reads
     silent: tuple[str, ...] = ()  # further keys that don't affect what it computes
     fixed: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)  # keys understood at these values only
+    decoder: type[Architecture] | None = None  # its subclass, if its layers differ from the common decoder's
+    layer_types: tuple[str, ...] = ("full_attention",)  # the pattern that this key must repeat; empty: any
+    rope_per_layer_type: bool = False  # rope_parameters has an entry for each type of layer
+
+    def __post_init__(self) -> None:
+        if self.sinks or self.gemma:
+            object.__setattr__(self, "layer_types", () if self.gemma else ("sliding_attention", "full_attention"))
+            object.__setattr__(self, "rope_per_layer_type", self.gemma)
+
+    def ropes(self, hf_config: Any) -> list[Mapping[str, Any]]:
+        """Return a configuration's sets of rotary parameters."""
+        parameters = hf_config.rope_parameters or {}
+        return list(parameters.values()) if self.rope_per_layer_type else [parameters]
 
 
 def check_keys(config: Mapping[str, Any], family: Family) -> None:
@@ -154,10 +170,8 @@ def check_values(config: Mapping[str, Any], family: Family) -> None:
     for key, values in fixed.items():
         if key in config and key not in family.read and config[key] not in values:
             _refuse(family, key, config[key], values)
-    layers, kinds = config.get("layer_types") or [], ["full_attention"]
-    if family.sinks:  # vLLM alternates them, whatever the key says
-        kinds = ["sliding_attention", "full_attention"]
-    if not family.gemma and any(layer != kinds[i % len(kinds)] for i, layer in enumerate(layers)):
+    layers, kinds = config.get("layer_types") or [], family.layer_types
+    if kinds and any(layer != kinds[i % len(kinds)] for i, layer in enumerate(layers)):
         _refuse(family, "layer_types", layers, ([*kinds, "..."],))
 
 
@@ -166,7 +180,7 @@ def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
     kind = parameters.get("rope_type", "default")
     # YaRN's factor applies to whole queries and keys: also to dimensions that aren't rotated, and in layers whose
     # frequencies aren't scaled.
-    if kind == "yarn" and ("partial_rotary_factor" in family.read or family.gemma):
+    if kind == "yarn" and ("partial_rotary_factor" in family.read or family.rope_per_layer_type):
         _refuse(family, "rope_type", kind, ROPE.keys() - {"yarn"})
     if kind not in list(ROPE):  # a list, for the value may not be hashable
         _refuse(family, "rope_type", kind, ROPE)

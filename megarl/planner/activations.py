@@ -66,34 +66,13 @@ def critical_stages(config: Config, arch: Architecture) -> list[int]:
 
 
 def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, int]:
-    """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
-
-    Attention: inputs and outputs of both norms, queries, keys, values, the attention output, and the inputs of the
-    query and key norms. MLP: gate, up, and the fused SwiGLU's output. Tensor-parallel ranks split these values.
-
-    `local`: for megarl's own layers (float32 and CPUs) instead of Transformer Engine's. They also keep the values that
-    a norm scales, the attention output as the next product takes it, and the steps of an unfused SwiGLU.
-    """
-    queries, keys = arch.num_attention_heads * arch.head_dim, arch.num_query_groups * arch.head_dim
-    of_features, more = (5, 1) if local else (3, 0)
-    mlp = of_features * _mlp_features(arch)
-    if arch.experts:  # they get copies of the tokens
-        mlp += (1 + more) * arch.experts.per_token * arch.hidden_size
-    norms = 2 if arch.gemma else 1  # norms at attention, and as many at the MLP
-    attention = norms * (4 + 2 * more) * arch.hidden_size + (2 + more) * queries + 2 * keys
-    return attention + (1 + more) * (queries + keys) * arch.qk_norm, mlp
-
-
-def _mlp_features(arch: Architecture) -> int:
-    """Count the features of the MLP, or of all experts, that a token goes through."""
-    if experts := arch.experts:
-        return experts.per_token * experts.ffn_hidden_size + experts.shared_ffn_hidden_size
-    return arch.ffn_hidden_size
+    """Return what `Architecture.activation_numbers` does."""
+    return arch.activation_numbers(local)
 
 
 def _bytes_per_token(config: Config, arch: Architecture) -> tuple[float, float, float]:
     """Return what one of Transformer Engine's layers keeps for attention and for the MLP, and what it holds briefly."""
-    learner, hidden, features = config.learner, arch.hidden_size, _mlp_features(arch)
+    learner, hidden, features = config.learner, arch.hidden_size, arch.mlp_features
     fp8 = config.model.precision == "fp8"
     attention, mlp = (2.0 * numbers for numbers in activation_numbers(arch))
     if learner.megatron.get("bias_activation_fusion") is False:

@@ -70,9 +70,9 @@ def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: 
     head = arch.vocab_size * arch.hidden_size
     layers = (parameters(arch).active - head) * float((lengths - repeated).sum())
     windowed = sum(arch.windowed)
-    pairs = (arch.num_layers - windowed) * (_pairs(lengths) - _pairs(repeated))
+    pairs = arch.global_layers * (_pairs(lengths) - _pairs(repeated))
     pairs += windowed * (_pairs(lengths, arch.window) - _pairs(repeated, arch.window))
-    attention = 2 * pairs * arch.num_attention_heads * arch.head_dim  # with keys, and with values
+    attention = pairs * arch.pair_products
     passes, models = 2 if frozen else 3, 2 if critic else 1
     return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(share.batch.mask.sum()))
 

@@ -201,9 +201,8 @@ def _converted_gib(config: Config, arch: Architecture) -> float:
 
 def cached_per_token(config: Config, arch: Architecture) -> float:
     """Bytes of keys and values on each GPU of an engine, of the layers that see the whole sequence."""
-    heads = max(arch.num_query_groups / config.rollout.tensor_parallel_size, 1)
     width = 4 if config.model.precision == "fp32" else 2
-    return 2 * (arch.num_layers - sum(arch.windowed)) * heads * arch.head_dim * width
+    return arch.cached_numbers(config.rollout.tensor_parallel_size) * width
 
 
 @cache

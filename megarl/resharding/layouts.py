@@ -6,28 +6,38 @@ A run asks its live processes instead. These functions are for planning without 
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import NamedTuple
 
 from megarl.config import LearnerConfig
 from megarl.models.family import Architecture, layers_of_stages
-from megarl.models.weights import Layout, manifest, weight_table
+from megarl.models.weights import Layout, Weight, manifest, weight_table
 from megarl.resharding.boxes import Box, Shards, stacked, whole_boxes
 
 EXPERTS, ROWS, COLUMNS = range(3)
 VLLM_VOCAB_MULTIPLE = 64
-CUT_BY_VLLM = {  # end of a tensor's name -> the axis that vLLM's tensor parallelism cuts
-    **dict.fromkeys(("q_proj.weight", "q_proj.bias", "sinks", "gate_proj.weight", "up_proj.weight"), ROWS),
-    **dict.fromkeys(("o_proj.weight", "down_proj.weight"), COLUMNS),
-    **{"gate_up_proj": COLUMNS, "gate_up_proj_bias": ROWS, "down_proj": ROWS},  # gpt-oss stores inputs first
-}
 
 
-def megatron_shard(layout: Layout, whole: Box, rank: int, size: int) -> Box | None:
-    """Return what a tensor-parallel rank sends of a tensor. Replicated tensors come from rank 0, as in an export."""
-    if layout is Layout.VOCAB:
+class Place(NamedTuple):
+    """Where a stacked tensor is in the weight table."""
+
+    row: Weight
+    number: int  # among the row's tensors
+    whole: Box
+
+    @property
+    def axis(self) -> int:
+        """The axis of the box that tensor parallelism cuts."""
+        return ROWS + (self.row.layout.axis or 0) % len(self.row.shapes[self.number])
+
+
+def megatron_shard(place: Place, whole: Box, rank: int, size: int) -> Box | None:
+    """Return what a tensor-parallel rank sends of `whole`, some or all experts of a tensor. Replicated tensors come
+    from rank 0, as in an export."""
+    if place.row.layout is Layout.VOCAB:
         return _vocabulary(whole, rank, size, size)
-    if layout in (Layout.ROW, Layout.QKV, Layout.GATE_UP):
-        return whole.part(COLUMNS if layout is Layout.ROW else ROWS, rank, size)
-    return None if rank else whole
+    if place.row.layout.axis is None:
+        return None if rank else whole
+    return whole.part(place.axis, rank, size)
 
 
 def learner_shards(arch: Architecture, learner: LearnerConfig, ranks: int) -> list[Shards]:
@@ -37,13 +47,13 @@ def learner_shards(arch: Architecture, learner: LearnerConfig, ranks: int) -> li
     chunks = layers_of_stages(arch.num_layers, pp * learner.virtual_pipeline_model_parallel_size)
     stage_of_layer = [chunk % pp for chunk, layers in enumerate(chunks) for _ in range(layers)]
     per_stage, shards = ranks // pp, [Shards() for _ in range(ranks)]
-    for name, (layout, whole) in _tensors(arch).items():
-        stage = 0 if "embed_tokens" in name else pp - 1
-        if name.startswith("model.layers."):
-            stage = stage_of_layer[int(name.split(".")[2])]
+    for name, place in places(arch).items():
+        stage = 0 if place.row.megatron.startswith("embedding.") else pp - 1
+        if place.row.megatron.startswith("decoder.layers."):
+            stage = stage_of_layer[int(place.row.megatron.split(".")[2])]
         size, parts = (etp, ep) if "*" in name else (tp, 1)
         boxes = [
-            megatron_shard(layout, whole.part(EXPERTS, part, parts), rank, size)
+            megatron_shard(place, place.whole.part(EXPERTS, part, parts), rank, size)
             for part in range(parts)
             for rank in range(size)
         ]
@@ -58,29 +68,23 @@ def engine_shards(arch: Architecture, size: int, expert_parallel: bool = False) 
     return [
         {
             name: box
-            for name, (layout, whole) in _tensors(arch).items()
-            if (box := _vllm_shard(arch, name, layout, whole, rank, size, expert_parallel))
+            for name, place in places(arch).items()
+            if (box := _vllm_shard(arch, name, place, rank, size, expert_parallel))
         }
         for rank in range(size)
     ]
 
 
-def _vllm_shard(
-    arch: Architecture, name: str, layout: Layout, whole: Box, rank: int, size: int, expert_parallel: bool
-) -> Box | None:
+def _vllm_shard(arch: Architecture, name: str, place: Place, rank: int, size: int, expert_parallel: bool) -> Box | None:
+    layout, whole = place.row.layout, place.whole
     if layout is Layout.VOCAB:
         return _vocabulary(whole, rank, size, VLLM_VOCAB_MULTIPLE)
     if "*" in name and expert_parallel:
         each, more = divmod(len(whole.experts), size)
         first = rank * each + min(rank, more)
         return _unless_empty(whole.along(EXPERTS, range(first, first + each + (rank < more))))
-    if ".k_proj." in name or ".v_proj." in name:  # with fewer KV heads than workers, neighbours have the same one
-        parts = min(size, arch.num_query_groups)
-        return whole.part(ROWS, rank * parts // size, parts)
-    if name.endswith("down_proj_bias"):  # added once, before the all-reduce
-        return None if rank else whole
-    axis = next((axis for end, axis in CUT_BY_VLLM.items() if name.endswith(f".{end}")), None)
-    return whole if axis is None else whole.part(axis, rank, size)
+    part = layout.engine_part(place.number, rank, size, arch)
+    return whole.part(place.axis, *part) if part else None
 
 
 def _vocabulary(whole: Box, rank: int, size: int, multiple: int) -> Box | None:
@@ -94,11 +98,15 @@ def _unless_empty(box: Box) -> Box | None:
 
 
 @lru_cache(maxsize=8)
-def _tensors(arch: Architecture) -> dict[str, tuple[Layout, Box]]:
-    layouts = {stacked(name)[0]: weight.layout for weight in weight_table(arch) for name in weight.hf}
-    return {name: (layouts[name], whole) for name, whole in whole_boxes(manifest(arch)).items()}
+def places(arch: Architecture) -> dict[str, Place]:
+    """Return the first place of every stacked tensor, in the order of the model's layers."""
+    boxes, found = whole_boxes(manifest(arch)), dict[str, Place]()
+    for row in weight_table(arch):
+        for number, (name, _) in enumerate(map(stacked, row.hf)):
+            found.setdefault(name, Place(row, number, boxes[name]))
+    return found
 
 
 def model_boxes(arch: Architecture) -> Shards:
     """Return the whole box of every tensor of a model."""
-    return {name: whole for name, (_, whole) in _tensors(arch).items()}
+    return {name: place.whole for name, place in places(arch).items()}

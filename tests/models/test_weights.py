@@ -179,6 +179,20 @@ def test_a_file_of_gpt_oss_has_one_tensor_for_those_of_all_experts():
     assert together.keys() == whole.keys() and all(torch.equal(together[name], whole[name]) for name in whole)
 
 
+def test_a_family_that_stacks_its_experts_exports_them_as_transformers_holds_them(monkeypatch):
+    sizes = {"hidden_size": 8, "head_dim": 4, "vocab_size": 9, "moe_intermediate_size": 6, "num_experts": 3}
+    config = AutoConfig.for_model("qwen3_moe", num_hidden_layers=1, **sizes)
+    state = AutoModelForCausalLM.from_config(config).state_dict()
+    monkeypatch.setattr(Architecture, "stacks_experts", True)
+    stored = dict(to_store(reversed(as_saved(state).items()), architecture(config)))
+    assert stored.keys() == state.keys() and all(torch.equal(stored[name], state[name]) for name in state)
+
+
+def test_the_flags_of_released_programs_select_a_familys_own_table():
+    assert "model.layers.0.pre_feedforward_layernorm.weight" in hf_names(replace(QWEN3, gemma=True))
+    assert type(replace(QWEN2, sinks=True)).__name__ == "GptOss" and type(replace(QWEN2)) is Architecture
+
+
 @pytest.mark.parametrize("arch", [QWEN2, LLAMA])
 def test_the_manifest_names_what_is_sent_and_what_stands_in_for_what_is_not(arch):
     made = manifest(arch)

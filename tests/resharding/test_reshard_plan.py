@@ -30,7 +30,7 @@ FAMILIES = {
     "glm4_moe": replace(
         MOE, qkv_bias=True, experts=replace(MOE.experts, biased=True, shared_ffn_hidden_size=8, first_layer=1)
     ),
-    "gpt_oss": replace(MOE, qk_norm=False, sinks=True),
+    "gpt_oss": replace(MOE, qk_norm=False, qkv_bias=True, sinks=True),
 }
 
 

@@ -1,0 +1,251 @@
+"""What megarl knows of a model without Megatron: its sizes, weights, rotary frequencies, layouts and activations.
+
+`Architecture` is the common decoder. A family that differs subclasses it, with its own fields, and names the subclass
+in its `Family`; its Megatron side is in learner/families.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from torch import Tensor
+
+from megarl.models.keys import Experts, Family, check_rope, check_sizes
+from megarl.models.layouts import Layout, Shape, Weight
+from megarl.types import UserError
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """A decoder with rotary positions, RMSNorm, grouped queries, and a gated MLP or experts in each layer."""
+
+    num_layers: int
+    hidden_size: int
+    ffn_hidden_size: int
+    num_attention_heads: int
+    num_query_groups: int
+    head_dim: int
+    vocab_size: int
+    max_position_embeddings: int
+    norm_eps: float
+    qkv_bias: bool
+    qk_norm: bool
+    tied_embeddings: bool
+    experts: Experts | None = None
+    draft_layers: int = 0  # extra layers at the end that guess further tokens: neither read nor written
+    sinks: bool = False  # only selects a subclass, see __new__
+    window: int | None = None  # tokens that the `windowed` layers see
+    windowed: tuple[bool, ...] = ()  # for each layer; empty: all layers see every token
+    gemma: bool = False  # only selects a subclass, see __new__
+
+    fits_transformer_engine: ClassVar[bool] = True  # False: megarl's own layers on GPUs too
+    shares_prompts: ClassVar[bool] = True  # several responses can continue one pass over their prompt
+    stacks_experts: ClassVar[bool] = False  # exports hold a layer's experts as gate_up_proj and down_proj, [E, O, I]
+
+    def __new__(cls, *_: Any, **fields: Any) -> Architecture:
+        """Programs that pass sinks=True or gemma=True get the subclass that has this default."""
+        flags = [flag for flag in ("sinks", "gemma") if fields.get(flag) and not getattr(cls, flag)]
+        return object.__new__(next((sub for flag in flags for sub in cls.__subclasses__() if getattr(sub, flag)), cls))
+
+    @classmethod
+    def read(cls, hf_config: Any, family: Family) -> dict[str, Any]:
+        """Return the fields for a transformers configuration. Raises UserError if they can't represent it."""
+        for parameters in family.ropes(hf_config):
+            check_rope(parameters, family)
+        check_sizes(hf_config)
+        heads, groups = hf_config.num_attention_heads, hf_config.num_key_value_heads or hf_config.num_attention_heads
+        head_dim = getattr(hf_config, "head_dim", None) or hf_config.hidden_size // heads
+        if heads % groups:
+            raise UserError(f"config.json: num_key_value_heads={groups} does not divide num_attention_heads={heads}")
+        if not family.own_head_dim and head_dim != hf_config.hidden_size // heads:
+            raise UserError(
+                f"config.json: this {hf_config.model_type} model's head_dim={head_dim} is not supported; only "
+                f"hidden_size / num_attention_heads ({hf_config.hidden_size // heads})"
+            )
+        return dict(
+            num_layers=hf_config.num_hidden_layers,
+            hidden_size=hf_config.hidden_size,
+            ffn_hidden_size=hf_config.intermediate_size,
+            num_attention_heads=heads,
+            num_query_groups=groups,
+            head_dim=head_dim,
+            vocab_size=hf_config.vocab_size,
+            max_position_embeddings=hf_config.max_position_embeddings,
+            norm_eps=hf_config.rms_norm_eps,
+            qkv_bias=_says(hf_config, family.qkv_bias),
+            qk_norm=_says(hf_config, family.qk_norm),
+            tied_embeddings=bool(hf_config.tie_word_embeddings),
+            experts=family.experts(hf_config) if family.experts else None,
+            draft_layers=getattr(hf_config, "num_nextn_predict_layers", 0),
+            window=hf_config.sliding_window if family.windows else None,
+            windowed=tuple(kind == "sliding_attention" for kind in hf_config.layer_types) if family.windows else (),
+        )
+
+    def rotary(self, hf_config: Any) -> tuple[Tensor, float, Tensor | None]:
+        """Return the rotary frequencies, f32[D/2], their factor, and the frequencies of layers with a window.
+
+        All are as transformers computes them. The frequencies include any scaling, and are fewer if only the first
+        dimensions of a head are rotated. Queries and keys are multiplied by the factor (YaRN, 2309.00071). Layers with
+        a window may have no frequencies of their own: None.
+        """
+        from transformers.models.glm4_moe.modeling_glm4_moe import Glm4MoeRotaryEmbedding  # can rotate parts of heads
+
+        found: Any = Glm4MoeRotaryEmbedding(hf_config)
+        return found.inv_freq.float(), found.attention_scaling, None
+
+    def has_experts(self, layer: int) -> bool:
+        return self.experts is not None and layer >= self.experts.first_layer
+
+    def padded_vocab_size(self, tensor_model_parallel_size: int) -> int:
+        return -(-self.vocab_size // tensor_model_parallel_size) * tensor_model_parallel_size
+
+    # The weight table. Names are relative to a layer; `fused_norms` is as in `weight_table`.
+
+    def layer_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
+        mlp = self.moe_weights() if self.has_experts(layer) else self.mlp_weights("mlp.", "mlp.", self.ffn_hidden_size)
+        return [*self.attention_weights(layer, fused_norms), self.mlp_norm(layer, fused_norms), *mlp]
+
+    def attention_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
+        """Return the rows of a layer's attention and of the norm before it."""
+        hidden, queries = self.hidden_size, self.num_attention_heads * self.head_dim
+        outputs = {"q_proj": queries} | dict.fromkeys(("k_proj", "v_proj"), self.num_query_groups * self.head_dim)
+        rows = [
+            Weight.of("linear_qkv.weight", {f"{n}.weight": (size, hidden) for n, size in outputs.items()}, Layout.QKV),
+            Weight.of("linear_proj.weight", {"o_proj.weight": (hidden, queries)}, Layout.ROW),
+        ]
+        if self.qk_norm:
+            rows += [Weight.of(f"{x}_layernorm.weight", {f"{x}_norm.weight": (self.head_dim,)}) for x in "qk"]
+        if self.qkv_bias:
+            rows += [Weight.of("linear_qkv.bias", {f"{n}.bias": (size,) for n, size in outputs.items()}, Layout.QKV)]
+        norm = "self_attention.linear_qkv.layer_norm_weight" if fused_norms else "input_layernorm.weight"
+        return [self.norm(norm, "input_layernorm"), *(row.under("self_attention.", "self_attn.") for row in rows)]
+
+    def mlp_norm(self, layer: int, fused_norms: bool) -> Weight:
+        fused = fused_norms and not self.has_experts(layer)
+        name = "mlp.linear_fc1.layer_norm_weight" if fused else "pre_mlp_layernorm.weight"
+        return self.norm(name, "post_attention_layernorm")
+
+    def moe_weights(self) -> list[Weight]:
+        assert self.experts
+        count, shared = self.experts.count, self.experts.shared_ffn_hidden_size
+        rows = [Weight.of("mlp.router.weight", {"mlp.gate.weight": (count, self.hidden_size)})]
+        if self.experts.biased:
+            rows += [Weight.of("mlp.router.expert_bias", {"mlp.gate.e_score_correction_bias": (count,)})]
+        for i in range(count):
+            rows += self.expert_weights(f"mlp.experts.local_experts.{i}.", f"mlp.experts.{i}.")
+        return rows + (self.shared_expert_weights(shared) if shared else [])
+
+    def expert_weights(self, megatron: str, hf: str) -> list[Weight]:
+        assert self.experts
+        return self.mlp_weights(megatron, hf, self.experts.ffn_hidden_size)
+
+    def shared_expert_weights(self, features: int) -> list[Weight]:
+        return self.mlp_weights("mlp.shared_experts.", "mlp.shared_experts.", features)
+
+    def mlp_weights(self, megatron: str, hf: str, features: int) -> list[Weight]:
+        """Return the rows of a gated MLP, under these prefixes."""
+        up: dict[str, Shape] = {f"{hf}{part}_proj.weight": (features, self.hidden_size) for part in ("gate", "up")}
+        down: dict[str, Shape] = {f"{hf}down_proj.weight": (self.hidden_size, features)}
+        return [
+            Weight.of(megatron + "linear_fc1.weight", up, Layout.GATE_UP),
+            Weight.of(megatron + "linear_fc2.weight", down, Layout.ROW),
+        ]
+
+    def norm(self, megatron: str, hf_module: str) -> Weight:
+        """Return the row of a norm of the hidden states."""
+        return Weight.of(megatron, {f"{hf_module}.weight": (self.hidden_size,)})
+
+    # Parallel layouts
+
+    def sharded_sizes(self) -> dict[str, int]:
+        """Return the sizes that the tensor-parallel size must divide, by their names in a message."""
+        widths = {self.experts.ffn_hidden_size, self.experts.shared_ffn_hidden_size} if self.experts else set()
+        widths |= set() if self.has_experts(0) else {self.ffn_hidden_size}
+        heads = {"query heads": self.num_attention_heads, "key-value heads": self.num_query_groups}
+        return heads | {"MLP features": math.gcd(*widths)}
+
+    def check_layout(
+        self,
+        tensor_model_parallel_size: int,
+        pipeline_model_parallel_size: int,
+        expert_model_parallel_size: int = 1,
+        virtual_pipeline_model_parallel_size: int = 1,
+    ) -> None:
+        """Raises UserError, naming the sizes that this model allows, if a parallel size doesn't divide it."""
+        tp, pp, ep = tensor_model_parallel_size, pipeline_model_parallel_size, expert_model_parallel_size
+        chunks, sizes = virtual_pipeline_model_parallel_size, self.sharded_sizes()
+        if (common := math.gcd(*sizes.values())) % tp:
+            raise UserError(
+                f"learner.tensor_model_parallel_size={tp} does not divide this model's "
+                f"{_listed([f'{size} {name}' for name, size in sizes.items()], 'and')}; "
+                f"it allows {_listed(_divisors(common))}"
+            )
+        if self.num_layers < pp * chunks:
+            times = f" x virtual_pipeline_model_parallel_size={chunks}" * (chunks > 1)
+            raise UserError(
+                f"learner.pipeline_model_parallel_size={pp}{times} is more than this model's {self.num_layers} layers; "
+                "use at most that"
+            )
+        count = self.experts.count if self.experts else 1
+        if count % ep:
+            raise UserError(
+                f"learner.expert_model_parallel_size={ep} does not divide this model's {count} experts; "
+                f"it allows {_listed(_divisors(count))}"
+                if self.experts
+                else f"learner.expert_model_parallel_size={ep}, but this model has no experts; use 1"
+            )
+
+    # The planner's estimates. Where layers differ, those of one layer are the mean.
+
+    @property
+    def global_layers(self) -> int:
+        """The number of layers whose attention sees the whole sequence."""
+        return self.num_layers - sum(self.windowed)
+
+    @property
+    def pair_products(self) -> int:
+        """The multiplications of a layer for a token and one that it sees: with its key, and with its value."""
+        return 2 * self.num_attention_heads * self.head_dim
+
+    @property
+    def mlp_features(self) -> int:
+        """The features of the MLP, or of all experts, that a token goes through."""
+        if experts := self.experts:
+            return experts.per_token * experts.ffn_hidden_size + experts.shared_ffn_hidden_size
+        return self.ffn_hidden_size
+
+    def cached_numbers(self, tensor_parallel_size: int) -> float:
+        """Return the values per token in the KV cache of one of an engine's workers, without layers with a window."""
+        return 2 * self.global_layers * max(self.num_query_groups / tensor_parallel_size, 1) * self.head_dim
+
+    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
+        """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
+
+        Attention: inputs and outputs of both norms, queries, keys, values, the attention output, and the inputs of the
+        query and key norms. MLP: gate, up, and the fused SwiGLU's output. Tensor-parallel ranks split these values.
+
+        `local`: for megarl's own layers (float32 and CPUs) instead of Transformer Engine's. They also keep the values
+        that a norm scales, the attention output as the next product takes it, and the steps of an unfused SwiGLU.
+        """
+        queries, keys = self.num_attention_heads * self.head_dim, self.num_query_groups * self.head_dim
+        of_features, more = (5, 1) if local else (3, 0)
+        mlp = of_features * self.mlp_features
+        if self.experts:  # they get copies of the tokens
+            mlp += (1 + more) * self.experts.per_token * self.hidden_size
+        attention = (4 + 2 * more) * self.hidden_size + (2 + more) * queries + 2 * keys
+        return attention + (1 + more) * (queries + keys) * self.qk_norm, mlp
+
+
+def _says(hf_config: Any, either: bool | str) -> bool:
+    return bool(getattr(hf_config, either)) if isinstance(either, str) else either
+
+
+def _divisors(n: int) -> list[int]:
+    return [d for d in range(1, n + 1) if n % d == 0]
+
+
+def _listed(values: list[int] | list[str], last: str = "or") -> str:
+    words = [str(value) for value in values]
+    return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} {last} {words[-1]}"

@@ -1,0 +1,167 @@
+"""A row of the weight table, and the ways in which a Megatron parameter is made of Hugging Face tensors.
+
+Tensor parallelism cuts each of a row's Hugging Face tensors into equal parts along one axis. A rank's shard is its
+parts, packed into one tensor. A family with another packing subclasses `Layout`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, ClassVar
+
+import torch
+from torch import Tensor
+
+if TYPE_CHECKING:
+    from megarl.models.architecture import Architecture
+
+Shape = tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A parameter that is one Hugging Face tensor, as it is."""
+
+    axis: int | None = None  # of the Hugging Face tensors, which tensor parallelism cuts; None: replicated
+
+    REPLICATED: ClassVar[Layout]
+    COLUMN: ClassVar[Layout]  # column-parallel: output features (dim 0) are cut
+    ROW: ClassVar[Layout]  # row-parallel: input features (dim 1) are cut
+    VOCAB: ClassVar[Layout]
+    QKV: ClassVar[Layout]
+    GATE_UP: ClassVar[Layout]
+    TRANSPOSED: ClassVar[Layout]
+    GATE_UP_BY_TURNS: ClassVar[Layout]
+
+    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+        """Return a rank's shard, from its part of each Hugging Face tensor."""
+        return parts[0]
+
+    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+        """Undo `pack`, with views where possible."""
+        return [shard]
+
+    def split(self, tensors: Sequence[Tensor], arch: Architecture, tp: int) -> list[Tensor]:
+        """Return the shard of each of the `tp` ranks."""
+        if self.axis is None:
+            return [self.pack(tensors, arch)] * tp
+        return [self.pack(parts, arch) for parts in zip(*(t.chunk(tp, self.axis) for t in tensors), strict=True)]
+
+    def join(self, shards: Sequence[Tensor], arch: Architecture) -> list[Tensor]:
+        """Undo `split`; `shards` are in rank order."""
+        if self.axis is None or len(shards) == 1:
+            return self.unpack(shards[0], arch)
+        return [torch.cat(parts, self.axis) for parts in zip(*(self.unpack(s, arch) for s in shards), strict=True)]
+
+    def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
+        """Return (i, n) if a vLLM worker holds part i of n of the row's tensor `index`; None if it holds nothing.
+
+        Only the planner asks: a run traces vLLM's loaders.
+        """
+        return (0, 1) if self.axis is None else (rank, size)
+
+
+@dataclass(frozen=True)
+class Vocabulary(Layout):
+    """Rows are the vocabulary, padded to a multiple of the ranks."""
+
+    axis: int | None = 0
+
+    def split(self, tensors: Sequence[Tensor], arch: Architecture, tp: int) -> list[Tensor]:
+        padding = arch.padded_vocab_size(tp) - tensors[0].size(0)
+        return super().split([torch.nn.functional.pad(tensors[0], (0, 0, 0, padding))], arch, tp)
+
+    def join(self, shards: Sequence[Tensor], arch: Architecture) -> list[Tensor]:
+        return [super().join(shards, arch)[0][: arch.vocab_size]]
+
+
+@dataclass(frozen=True)
+class Concatenated(Layout):
+    """A rank's rows of the first tensor, then its rows of the next."""
+
+    axis: int | None = 0
+    shares: tuple[int, ...] = (1, 1)  # proportional to the tensors' rows
+
+    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+        return torch.cat(list(parts))
+
+    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+        return list(shard.split([len(shard) * share // sum(self.shares) for share in self.shares]))
+
+
+@dataclass(frozen=True)
+class QueryGroups(Layout):
+    """Group after group: its query heads, its key, its value."""
+
+    axis: int | None = 0
+
+    def rows(self, arch: Architecture) -> list[int]:
+        """Return the rows that one group has in each tensor."""
+        return [arch.num_attention_heads // arch.num_query_groups * arch.head_dim, arch.head_dim, arch.head_dim]
+
+    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+        groups = [part.unflatten(0, (-1, rows)) for part, rows in zip(parts, self.rows(arch), strict=True)]
+        return torch.cat(groups, dim=1).flatten(0, 1)
+
+    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+        rows = self.rows(arch)
+        return [part.flatten(0, 1) for part in shard.unflatten(0, (-1, sum(rows))).split(rows, dim=1)]
+
+    def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
+        parts = min(size, arch.num_query_groups) if index else size  # with few KV heads, neighbours have the same one
+        return rank * parts // size, parts
+
+
+@dataclass(frozen=True)
+class Transposed(Layout):
+    """A row-parallel weight that is stored with its inputs first."""
+
+    axis: int | None = 0
+
+    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+        return parts[0].t()
+
+    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+        return [shard.t()]
+
+
+@dataclass(frozen=True)
+class Interleaved(Layout):
+    """Gate and up in one tensor, inputs first, whose outputs alternate between them; or the bias of such a layer."""
+
+    axis: int | None = -1
+
+    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+        outputs = parts[0].t()
+        return torch.cat([outputs[::2], outputs[1::2]])
+
+    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+        return [torch.stack(shard.chunk(2), dim=1).flatten(0, 1).t()]
+
+
+Layout.REPLICATED, Layout.COLUMN, Layout.ROW = Layout(), Layout(axis=0), Layout(axis=1)
+Layout.VOCAB, Layout.QKV, Layout.GATE_UP = Vocabulary(), QueryGroups(), Concatenated()
+Layout.TRANSPOSED, Layout.GATE_UP_BY_TURNS = Transposed(), Interleaved()
+
+
+@dataclass(frozen=True)
+class Weight:
+    """One Megatron parameter; `{layer}` in the names is the global layer number, from 0."""
+
+    megatron: str
+    hf: tuple[str, ...]
+    layout: Layout
+    shapes: tuple[Shape, ...] = ()  # of the Hugging Face tensors
+
+    @classmethod
+    def of(cls, megatron: str, tensors: dict[str, Shape], layout: Layout = Layout.REPLICATED) -> Weight:
+        return cls(megatron, tuple(tensors), layout, tuple(tensors.values()))
+
+    def under(self, megatron: str, hf: str) -> Weight:
+        """Return the row with these prefixes on its names."""
+        return Weight(megatron + self.megatron, tuple(hf + name for name in self.hf), self.layout, self.shapes)
+
+    def at(self, layer: int) -> Weight:
+        hf = tuple(name.format(layer=layer) for name in self.hf)
+        return replace(self, megatron=self.megatron.format(layer=layer), hf=hf)
