@@ -34,9 +34,7 @@ def find_origin(config: Config) -> Path | None:
         raise UserError(f"{key} is not a checkpoint in its run folder; to start from weights alone, use model.path")
     if config.run.steps <= (step := step_of(checkpoint)):
         raise UserError(f"run.steps={config.run.steps}, but {key} is at step {step}, and steps count on; use more")
-    for name, now, old in differing(config, recorded_config(run), ()):
-        if name in FIXED:
-            raise UserError(f"{name}={now!r}, but {key} has {old!r}; keep it, or start from its weights by model.path")
+    check_changes(config, recorded_config(run))
     for name, expected in read_json(run / "inputs.json").items():
         file = Path(config.model.path) / Path(name).name
         if name.startswith("model.path/") and not (file.is_file() and fingerprint(file) == expected):
@@ -45,6 +43,20 @@ def find_origin(config: Config) -> Path | None:
         if needed and not (checkpoint / part).is_dir():
             raise UserError(f"{key} holds no {part}, which this run needs; start from its weights by model.path")
     return checkpoint
+
+
+def check_changes(config: Config, first: Config) -> None:
+    """Raise UserError if a stage differs from the run before it in a way that it can't continue with."""
+    key = f"run.init_from={config.run.init_from}"
+    changes = {name: (now, old) for name, now, old in differing(config, first, ())}
+    for name, (now, old) in changes.items():
+        if name in FIXED:
+            fix = "keep it, or start from its weights by model.path"
+        elif name == "schedule.prompts_per_step" and not changes.keys() & {"run.seed", "data.train"}:
+            fix = "the data position would jump, so keep it, or reshuffle with another run.seed"
+        else:
+            continue
+        raise UserError(f"{name}={now!r}, but {key} has {old!r}; {fix}")
 
 
 def record_origin(config: Config, checkpoint: Path) -> None:

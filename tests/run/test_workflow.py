@@ -6,12 +6,14 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from huggingface_hub import constants
+from small_runs import rows_of
 
 from megarl.commands.api import launch
 from megarl.config import dump_config, engine_count, load_config
 from megarl.models.find_model import find_model
 from megarl.run.models import pinned_models
 from megarl.run.retention import check_metric, spared_steps
+from megarl.run.stages import check_changes
 from megarl.types import UserError
 
 
@@ -35,6 +37,14 @@ def test_what_the_hub_refuses_is_one_line(monkeypatch, tmp_path, name, words):
             find_model(name)
         server.shutdown()
     assert "\n" not in str(caught.value)
+
+
+def test_offline_a_model_that_is_not_in_the_cache_is_one_line(monkeypatch, tmp_path):
+    monkeypatch.setattr(constants, "ENDPOINT", "http://127.0.0.1:9")
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(UserError, match="^model.path=org/name: .* HF_HUB_OFFLINE is set; run `hf download org/name`"):
+        find_model("org/name")
 
 
 def test_a_run_records_the_commit_and_resumes_on_it(monkeypatch, tmp_path):
@@ -71,6 +81,15 @@ def test_a_collapse_spares_the_best_checkpoint(tmp_path):
         check_metric(config, "train", [])
 
 
+def test_a_stage_may_change_its_batch_size_only_with_a_new_data_order():
+    first, larger = load_config("quickstart"), "schedule.prompts_per_step=128"
+    check_changes(load_config("quickstart", [larger, "run.seed=1", "recipe=grpo", "optim.lr=1e-5"]), first)
+    with pytest.raises(UserError, match="^schedule.prompts_per_step=128, but .* has 64; the data position would jump"):
+        check_changes(load_config("quickstart", [larger]), first)
+    with pytest.raises(UserError, match="^optim.beta2=0.5, but"):
+        check_changes(load_config("quickstart", ["optim.beta2=0.5", "run.seed=1"]), first)
+
+
 @pytest.mark.full
 @pytest.mark.processes
 def test_the_best_survives_a_kill_and_a_stage_continues_exactly(tmp_path, monkeypatch):
@@ -82,6 +101,7 @@ def test_the_best_survives_a_kill_and_a_stage_continues_exactly(tmp_path, monkey
         "data": {"train": "arithmetic", "eval": "arithmetic", "eval_limit": 16, "max_prompt_tokens": 16},
         "schedule": {"prompts_per_step": 8, "samples_per_prompt": 4},
         "optim": {"lr": 0.003},
+        "learner": {"world_size": 2, "tensor_model_parallel_size": 2},
         "rollout": {"max_response_tokens": 48},
     }
     keep = ["run.keep_best=eval/avg@8", "run.keep_checkpoints=1", "run.keep_every=3"]
@@ -99,6 +119,16 @@ def test_the_best_survives_a_kill_and_a_stage_continues_exactly(tmp_path, monkey
     weights = "exports/step_000004/hf/model.safetensors"
     assert (second.folder / weights).read_bytes() == (first.folder / weights).read_bytes()
     assert json.loads((second.folder / "origin.json").read_text())["checkpoint"] == str(origin)
+
+    changed = ["optim.lr=1e-4", "recipe=ppo", "rollout.max_response_tokens=4"]
+    third = [f"run.dir={tmp_path / 'c'}", f"run.init_from={origin}", *changed]
+    with pytest.raises(UserError, match="holds no critic"):
+        launch(values, third)
+    last = launch(values, [*third, "recipe=dr_grpo", "learner.tensor_model_parallel_size=1"]).metrics[-1]
+    assert (last["step"], last["optim/lr"]) == (4, 1e-4)
+    old, new = (rows_of(folder / "samples/step_000004.jsonl") for folder in (first.folder, tmp_path / "c"))
+    assert [row["prompt_id"] for row in new] == [row["prompt_id"] for row in old]
+    assert max(row["tokens"] for row in new) == 4 < max(row["tokens"] for row in old)
 
 
 def test_stop_strings_apply_everywhere_and_evaluation_has_its_own_top_p():
