@@ -1,7 +1,7 @@
 """Gradients, the optimizer's step and the step without samples, equal under every layout.
 
-Each model, layout and recipe comes up in some case. The full suite has the whole grid, and every layout that is legal
-on up to four ranks.
+Each model, kind of parallelism and kind of recipe comes up in some case. The full suite has the whole grid, and every
+layout that is legal on up to four ranks.
 """
 
 import json
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from layout_ranks import LAYOUTS, TESTED, legal
+from layout_ranks import EXTRA, LAYOUTS, TESTED, legal
 
 PROGRAM = Path(__file__).parent / "layout_ranks.py"
 TOLERANCE = 1e-5  # relative to the largest gradient of a tensor, fp32
@@ -65,7 +65,8 @@ CASES += [
     for name in ("recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2")
     for recipe in OF_EACH_KIND
 ]
-COVERING = covering(CASES)
+QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
+COVERING = covering([case for case in CASES if case[1] in QUICK_LAYOUTS and case[2] in (*OF_EACH_KIND, *EXTRA)])
 LEGAL = [(layout, name) for ranks in LAYOUTS for name, layout in legal(ranks).items()]
 EVERY = [
     (EXPERTS if layout.ep > 1 else (*MODELS, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)
@@ -96,7 +97,7 @@ pytestmark = pytest.mark.processes
 
 
 def others(*kinds: str) -> pytest.MarkDecorator:
-    """What isn't a recipe's: under every second layout for one model, in turns; the rest in the full suite."""
+    """What isn't a recipe's: under every third layout for one model, in turns; the rest in the full suite."""
     chosen = []
     for i, layout in enumerate(dict.fromkeys(layout for _, layout, _ in CASES)):
         for j, what in enumerate(kinds):
@@ -104,8 +105,9 @@ def others(*kinds: str) -> pytest.MarkDecorator:
             if what == "replay":
                 models = [] if "padded" in layout else [model for model in models if model not in (*MODELS, SCALED)]
             for k, model in enumerate(models):
-                marks = () if (i + j) % 2 == 0 and (i + j) // 2 % len(models) == k else pytest.mark.full
-                chosen.append(pytest.param(model, layout, what, marks=marks))
+                is_quick = layout in QUICK_LAYOUTS and (i + j) % 3 == 1 and (i + j) // 3 % len(models) == k
+                is_quick |= (model, layout, j) == ("qwen2", "DP=2", 0)  # where the optimizer is sharded
+                chosen.append(pytest.param(model, layout, what, marks=() if is_quick else pytest.mark.full))
     return pytest.mark.parametrize(("model", "layout", "what"), chosen)
 
 
@@ -159,7 +161,7 @@ def test_updates_go_through_the_experts_that_the_step_began_with(results, model,
     assert (before - after).abs().sum() > 0.1 * before.sum(), "the routers chose alike, so nothing was replayed"
 
 
-@pytest.mark.parametrize("layout", ["TP=2 SP padded", "PP=2", "TP=2 SP PP=2"])
+@pytest.mark.parametrize("layout", ["TP=2 SP padded", "PP=2", pytest.param("TP=2 SP PP=2", marks=pytest.mark.full)])
 @pytest.mark.parametrize(("model", "what"), [(EXPERTS, "balance")])
 def test_what_evens_out_the_work_of_experts_does_not_depend_on_who_shares_their_tokens(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
