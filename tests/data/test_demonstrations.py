@@ -15,8 +15,8 @@ from megarl.data.prompts import load_problems
 from megarl.data.templates import CLOCK, closing_tokens
 from megarl.types import UserError
 
-WITH_TOOLS = ("qwen2_5", "qwen3", "glm4_5", "gpt_oss", "llama3", "mistral")
-ENDS = {"qwen2_5": "<|im_end|>", "qwen3": "<|im_end|>", "glm4_5": "<|user|>", "gpt_oss": "<|return|>"}
+WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")
+ENDS = dict.fromkeys(("qwen2_5", "qwen3", "qwen3_5"), "<|im_end|>") | {"glm4_5": "<|user|>", "gpt_oss": "<|return|>"}
 ENDS |= {"gemma3": "<end_of_turn>", "llama3": "<|eot_id|>", "mistral": "</s>", "r1_distill": ("</s>", "sentence｜>")}
 CALL_ENDS = ENDS | {"glm4_5": "<|observation|>", "gpt_oss": "<|call|>"}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds a and b."}}]
@@ -94,7 +94,7 @@ def test_a_plain_answer_is_trained_as_rendered_up_to_the_end_of_its_turn(read, f
 def test_reasoning_is_trained_on_or_its_loss_is_reported_by_row(read, family, make, key):
     tokenizer, thought = make(), "6 + 6 is 12, and one more."
     ((_, target),) = read(tokenizer, [ASKED, said("13", **{key: thought})])
-    own = {"qwen3": "reasoning_content", "glm4_5": "reasoning_content", "gpt_oss": "thinking"}.get(family)
+    own = (dict.fromkeys(("qwen3", "qwen3_5", "glm4_5"), "reasoning_content") | {"gpt_oss": "thinking"}).get(family)
     assert (thought in target) == bool(own)
     assert_as_rendered(family, tokenizer, read.sequences[0], [ASKED, said("13", **{own or key: thought})])
     for warnings in (read.warnings, read.told):
@@ -120,7 +120,7 @@ def test_an_answer_goes_on_behind_the_think_tag_of_the_generation_prompt(read, f
     assert context.endswith("><think>\n") and target.startswith("sum up</think>13") and not read.warnings
 
 
-@families("qwen3")
+@families("qwen3", "qwen3_5")
 def test_an_answer_that_thinks_although_thinking_is_off_has_one_think_block(read, family, make):
     chat = [ASKED, said("<think>\nsum up\n</think>\n\n13")]
     ((context, target),) = read(tokenizer := make(), chat, chat_template_kwargs={"enable_thinking": False})
@@ -163,7 +163,7 @@ def test_every_assistant_turn_is_trained_on_once_as_it_is_rendered_when_it_is_th
     alone = [read(tokenizer, chat[:count], tools=TOOLS)[0] for count in (2, 4, 6)]
     found = read(tokenizer, chat, tools=TOOLS, assistant_turns="all")
     assert [["".join(parts[:i]), parts[i]] for parts in found for i in range(1, len(parts), 2)] == alone
-    assert len(found) == {"qwen3": 3, "gpt_oss": 2}.get(family, 1) or family == "mistral"
+    assert len(found) == {"qwen3": 3, "qwen3_5": 2, "gpt_oss": 2}.get(family, 1) or family == "mistral"
     assert_as_rendered(family, tokenizer, read.sequences[-1], chat, TOOLS)
     batch = build_demonstration_batch(read.sequences)
     assert tokenizer.decode(batch.tokens[batch.mask > 0]) == "".join(target for _, target in alone)

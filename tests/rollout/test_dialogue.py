@@ -22,7 +22,7 @@ from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.parsing import Parsed, Parser, parse_harmony
 from megarl.types import Prompt, Sample, SampleGroup, UserError
 
-WITH_TOOLS = ("qwen2_5", "qwen3", "glm4_5", "gpt_oss", "llama3", "mistral")
+WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")
 SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}, "b": {"type": "integer"}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds a and b.", "parameters": SCHEMA}}]
 ASKED = {"role": "user", "content": "What is 6 + 7?"}
@@ -188,7 +188,7 @@ def parser():
 
 @pytest.mark.full
 @pytest.mark.processes
-@families("qwen2_5", "qwen3", "glm4_5", "llama3", "mistral")
+@families("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "llama3", "mistral")
 def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, monkeypatch, family, make):
     episode = Scripted(make(), TOOLS)
     monkeypatch.setattr(parser, "_reader", episode.reader)
@@ -196,7 +196,8 @@ def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, mon
     text = episode.reader.text_of(episode.encoded(episode.text_of(CALLED)))
     ((name, arguments),) = asyncio.run(parser.parse(text, TOOLS)).calls
     assert (name, json.loads(arguments)) == ("add", {"a": 6, "b": 7})
-    assert parser._tool == {"glm4_5": "glm45", "llama3": "llama3_json", "mistral": "mistral"}.get(family, "hermes")
+    expected = {"qwen3_5": "qwen3_coder", "glm4_5": "glm45", "llama3": "llama3_json", "mistral": "mistral"}
+    assert parser._tool == expected.get(family, "hermes")
     assert asyncio.run(parser.parse("It is 13.", TOOLS)) == (None, "It is 13.", [])
     assert asyncio.run(parser.parse(text)) == (None, text, []), "without tools there are no calls"
     for end in range(len(text)):  # no turn that was cut off is a failure

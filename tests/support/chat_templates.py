@@ -20,13 +20,18 @@ _JSON_CALLS = (
     "{% for c in m.tool_calls or [] %}<tool_call>\n"
     "{{ {'name': c.function.name, 'arguments': c.function.arguments} | tojson }}\n</tool_call>{% endfor %}"
 )
+_XML_CALLS = (
+    "{% for c in m.tool_calls or [] %}<tool_call>\n<function={{ c.function.name }}>\n"
+    "{% for k, v in c.function.arguments.items() %}<parameter={{ k }}>\n{{ v }}\n</parameter>\n{% endfor %}"
+    "</function>\n</tool_call>{% endfor %}"
+)
 
 
-def _chatml(assistant, opening=""):
+def _chatml(assistant, opening="", calls=_JSON_CALLS):
     return (
         _LAST_USER + "{% if tools %}<|im_start|>system\nTools: {{ tools | tojson }}<|im_end|>\n{% endif %}"
         "{% for m in messages %}{% if m.role == 'assistant' %}<|im_start|>assistant\n"
-        f"{assistant}{_JSON_CALLS}<|im_end|>\n"
+        f"{assistant}{calls}<|im_end|>\n"
         "{% elif m.role == 'tool' %}<|im_start|>user\n<tool_response>{{ m.content }}</tool_response><|im_end|>\n"
         "{% elif m.role in ('user', 'system') %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n"
         "{% endif %}{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n" + opening + "{% endif %}"
@@ -41,6 +46,12 @@ TEMPLATES = {
         _THOUGHT + "{% if loop.index0 > at.user and (thought or loop.last) %}<think>\n{{ thought }}\n</think>\n\n"
         "{% endif %}{{ said }}",
         "{% if enable_thinking is false %}<think>\n\n</think>\n\n{% endif %}",
+    ),
+    # opens a think block for generation; every turn behind the last user message has one; writes calls as XML
+    "qwen3_5": _chatml(
+        _THOUGHT + "{% if loop.index0 > at.user %}<think>\n{{ thought }}\n</think>\n\n{% endif %}{{ said }}",
+        "<think>\n{% if enable_thinking is false %}{{ '\n' }}</think>\n\n{% endif %}",
+        _XML_CALLS,
     ),
     # has no end-of-turn token: the next role's token ends a turn
     "glm4_5": (
