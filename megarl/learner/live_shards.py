@@ -12,7 +12,7 @@ from megarl.learner.model import Stage
 from megarl.learner.weights import own_weights
 from megarl.models.family import Architecture
 from megarl.models.weights import Weight
-from megarl.resharding.boxes import Box, Shards, as_matrix, read_box, stacked
+from megarl.resharding.boxes import Box, Shards, as_matrix, read_box, section_of, stacked
 from megarl.resharding.layouts import EXPERTS, megatron_shard, places
 
 
@@ -29,7 +29,7 @@ class LiveShards:
             for index, (name, expert) in enumerate(map(stacked, weight.hf)):
                 self._parameters[name][expert] = weight, param, index
         for name, place in places(arch).items():
-            if experts := self._parameters.get(name):
+            if experts := self._parameters.get(section_of(name)[0]):
                 group = mesh.etp_group if "*" in name else mesh.tp_group
                 held = place.whole.along(EXPERTS, range(min(experts), max(experts) + 1))
                 if box := megatron_shard(place, held, group.rank(), group.size()):
@@ -39,12 +39,14 @@ class LiveShards:
         held = self.boxes[name]
         if not self._last or self._last[0] != name:
             self.forget()
-            self._last = name, [self._matrix(*self._parameters[name][expert]) for expert in held.experts]
+            tensor, section = section_of(name)
+            self._last = name, [self._matrix(*self._parameters[tensor][expert], section) for expert in held.experts]
         return read_box(self._last[1], held, box)
 
     def forget(self) -> None:
         """Drop the tensor that was read last: it may be a copy, which an update would outdate."""
         self._last = None
 
-    def _matrix(self, weight: Weight, param: Tensor, index: int) -> Tensor:
-        return as_matrix(weight.layout.unpack(self._value(param), self._arch)[index])
+    def _matrix(self, weight: Weight, param: Tensor, index: int, section: int | None) -> Tensor:
+        part = weight.layout.unpack(self._value(param), self._arch)[index]
+        return as_matrix(part if section is None else weight.layout.sections_of(part)[section])

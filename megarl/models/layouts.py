@@ -1,13 +1,13 @@
 """A row of the weight table, and the ways in which a Megatron parameter is made of Hugging Face tensors.
 
-Tensor parallelism cuts each of a row's Hugging Face tensors into equal parts along one axis. A rank's shard is its
-parts, packed into one tensor. A family with another packing subclasses `Layout`.
+Tensor parallelism cuts each of a row's Hugging Face tensors, or each section of one, into equal parts along one axis.
+A rank's shard is its parts, packed into one tensor. A family with another packing subclasses `Layout`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar
 
 import torch
@@ -24,6 +24,7 @@ class Layout:
     """A parameter that is one Hugging Face tensor, as it is."""
 
     axis: int | None = None  # of the Hugging Face tensors, which tensor parallelism cuts; None: replicated
+    sections: tuple[int, ...] = field(default=(), kw_only=True)  # rows of the first tensor that are cut separately
 
     REPLICATED: ClassVar[Layout]
     COLUMN: ClassVar[Layout]  # column-parallel: output features (dim 0) are cut
@@ -46,13 +47,22 @@ class Layout:
         """Return the shard of each of the `tp` ranks."""
         if self.axis is None:
             return [self.pack(tensors, arch)] * tp
+        if self.sections:
+            tensors = [_in_turns([section.chunk(tp) for section in self.sections_of(tensors[0])]), *tensors[1:]]
         return [self.pack(parts, arch) for parts in zip(*(t.chunk(tp, self.axis) for t in tensors), strict=True)]
 
     def join(self, shards: Sequence[Tensor], arch: Architecture) -> list[Tensor]:
         """Undo `split`; `shards` are in rank order."""
         if self.axis is None or len(shards) == 1:
             return self.unpack(shards[0], arch)
-        return [torch.cat(parts, self.axis) for parts in zip(*(self.unpack(s, arch) for s in shards), strict=True)]
+        tensors = [torch.cat(parts, self.axis) for parts in zip(*(self.unpack(s, arch) for s in shards), strict=True)]
+        if self.sections:
+            tensors[0] = _in_turns([self.sections_of(part) for part in tensors[0].chunk(len(shards))])
+        return tensors
+
+    def sections_of(self, first: Tensor) -> Sequence[Tensor]:
+        """Return the sections of the row's first tensor, or of a rank's part of it."""
+        return first.split([len(first) * rows // sum(self.sections) for rows in self.sections])
 
     def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
         """Return (i, n) if a vLLM worker holds part i of n of the row's tensor `index`; None if it holds nothing.
@@ -60,6 +70,11 @@ class Layout:
         Only the planner asks: a run traces vLLM's loaders.
         """
         return (0, 1) if self.axis is None else (rank, size)
+
+
+def _in_turns(groups: Sequence[Sequence[Tensor]]) -> Tensor:
+    """Concatenate the first tensor of every group, then the second of every group, and so on."""
+    return torch.cat([tensor for turn in zip(*groups, strict=True) for tensor in turn])
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 import torch
@@ -49,18 +49,23 @@ def _shapes(arch: Architecture) -> dict[str, Shape]:
     return {name: shape for row in weight_table(arch) for name, shape in zip(row.hf, row.shapes, strict=True)}
 
 
+@lru_cache(maxsize=16)
+def _sections(arch: Architecture) -> dict[str, tuple[int, ...]]:
+    return {row.hf[0]: row.layout.sections for row in weight_table(arch) if row.layout.sections}
+
+
 @dataclass(frozen=True)
 class Manifest:
     """The tensors that every transfer of a model's weights brings, no more and no less."""
 
     shapes: dict[str, tuple[int, ...]]  # of the Hugging Face tensors, in the order of the model's layers
     tied: dict[str, str]  # a tensor that the model doesn't hold -> the one that it uses instead
+    sections: dict[str, tuple[int, ...]] = field(default_factory=dict)  # as in `Layout`, of the tensors that have them
 
 
 def manifest(arch: Architecture) -> Manifest:
-    return Manifest(
-        dict(_shapes(arch)), {"lm_head.weight": "model.embed_tokens.weight"} if arch.tied_embeddings else {}
-    )
+    tied = {"lm_head.weight": "model.embed_tokens.weight"} if arch.tied_embeddings else {}
+    return Manifest(dict(_shapes(arch)), tied, dict(_sections(arch)))
 
 
 def hf_names(arch: Architecture) -> set[str]:

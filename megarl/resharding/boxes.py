@@ -1,11 +1,15 @@
 """The coordinates in which learner and engines name slices of weights: boxes of Hugging Face tensors.
 
 Every tensor counts as [experts, rows, columns]. A layer's experts are stacked under one name, with `*` for the expert's
-number, which turns the 36,945 tensors of Qwen3-235B into 1,037. A vector is a single column.
+number, which turns the 36,945 tensors of Qwen3-235B into 1,037. A vector is a single column, and further
+dimensions count as columns. A process holds one box of a tensor, so a tensor whose sections are sharded separately
+counts as several, `NAME#0`, `NAME#1`, ..., each with its own rows of the whole.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
@@ -76,7 +80,14 @@ def stacked(name: str) -> tuple[str, int]:
 
 
 def unstacked(name: str, expert: int) -> str:
-    return name.replace("*", str(expert))
+    """Return the Hugging Face tensor that holds an expert of a stacked tensor, or a section."""
+    return section_of(name)[0].replace("*", str(expert))
+
+
+def section_of(name: str) -> tuple[str, int | None]:
+    """Return the tensor that a name is a section of, and which; None if it is all of it."""
+    tensor, _, number = name.partition("#")
+    return tensor, int(number) if number else None
 
 
 def whole_boxes(manifest: Manifest) -> Shards:
@@ -84,13 +95,15 @@ def whole_boxes(manifest: Manifest) -> Shards:
     boxes = {}
     for name, shape in manifest.shapes.items():
         tensor, expert = stacked(name)
-        rows, columns, *_ = *shape, 1
-        boxes[tensor] = Box(range(expert + 1), range(rows), range(columns))
+        sections = manifest.sections.get(name)
+        for i, rows in enumerate(itertools.pairwise(itertools.accumulate(sections or shape[:1], initial=0))):
+            box = Box(range(expert + 1), range(*rows), range(math.prod(shape[1:])))
+            boxes[f"{tensor}#{i}" if sections else tensor] = box
     return boxes
 
 
 def as_matrix(tensor: Tensor) -> Tensor:
-    return tensor.unsqueeze(1) if tensor.dim() == 1 else tensor
+    return tensor.unsqueeze(1) if tensor.dim() == 1 else tensor.flatten(1)
 
 
 def read_box(matrices: Sequence[Tensor], held: Box, box: Box) -> Tensor:

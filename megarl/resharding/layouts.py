@@ -11,7 +11,7 @@ from typing import NamedTuple
 from megarl.config import LearnerConfig
 from megarl.models.family import Architecture, layers_of_stages
 from megarl.models.weights import Layout, Weight, manifest, weight_table
-from megarl.resharding.boxes import Box, Shards, stacked, whole_boxes
+from megarl.resharding.boxes import Box, Shards, section_of, stacked, whole_boxes
 
 EXPERTS, ROWS, COLUMNS = range(3)
 VLLM_VOCAB_MULTIPLE = 64
@@ -100,11 +100,11 @@ def _unless_empty(box: Box) -> Box | None:
 @lru_cache(maxsize=8)
 def places(arch: Architecture) -> dict[str, Place]:
     """Return the first place of every stacked tensor, in the order of the model's layers."""
-    boxes, found = whole_boxes(manifest(arch)), dict[str, Place]()
+    found = dict[str, tuple[Weight, int]]()
     for row in weight_table(arch):
         for number, (name, _) in enumerate(map(stacked, row.hf)):
-            found.setdefault(name, Place(row, number, boxes[name]))
-    return found
+            found.setdefault(name, (row, number))
+    return {name: Place(*found[section_of(name)[0]], box) for name, box in whole_boxes(manifest(arch)).items()}
 
 
 def model_boxes(arch: Architecture) -> Shards:

@@ -35,7 +35,7 @@ class WholeTensors:
 
     def read(self, name: str, box: Box) -> Tensor:
         matrices = [self._tensors[unstacked(name, expert)] for expert in box.experts]
-        return read_box(matrices, self.boxes[name].along(0, box.experts), box)
+        return read_box(matrices, Box(box.experts, *map(range, matrices[0].shape)), box)
 
 
 class Alone:

@@ -41,10 +41,10 @@ class _Copy(NamedTuple):
 
 
 def trace(load: Load, name: str, whole: Box, shape: tuple[int, ...], dtype: torch.dtype, keys: dict[int, str]) -> Route:
-    """Trace the loading of a stacked tensor whose experts have this shape. `keys` names the parameters by
-    `storage_key`; none of them is changed."""
+    """Trace the loading of a stacked tensor whose experts have this shape, or of the section `whole` of one. `keys`
+    names the parameters by `storage_key`; none is changed. Raises ValueError for a section that is not just copied."""
     sources = [torch.empty(shape, dtype=dtype, device="meta") for _ in whole.experts]
-    recorder = _Recorder(sources, len(whole.columns), keys)
+    recorder = _Recorder(sources, whole, keys)
     try:
         with torch.no_grad(), recorder:
             load([(unstacked(name, expert), source) for expert, source in enumerate(sources)])
@@ -53,6 +53,8 @@ def trace(load: Load, name: str, whole: Box, shape: tuple[int, ...], dtype: torc
     merged = [_merge(copies) for copies in recorder.copies.values()]
     copies = [copy for copy in merged if copy]
     if not recorder.is_plain or len(copies) < len(merged) or len({copy.box for copy in copies}) > 1:
+        if len(whole.rows) < shape[0]:  # the loader would need all sections at once
+            raise ValueError(f"vLLM's loader does more than copy {name}, whose sections are sharded separately")
         return Route(whole, [], recorder.written)
     return Route(copies[0].box if copies else None, [copy.target for copy in copies], recorder.written)
 
@@ -79,12 +81,12 @@ def _merge(copies: list[_Copy]) -> _Copy | None:
 class _Recorder(TorchDispatchMode):
     """Records writes to parameters instead of making them."""
 
-    def __init__(self, sources: list[Tensor], columns: int, parameters: dict[int, str]) -> None:
+    def __init__(self, sources: list[Tensor], whole: Box, parameters: dict[int, str]) -> None:
         super().__init__()
         self.copies: dict[str, list[_Copy]] = defaultdict(list)  # by parameter
         self.written: set[str] = set()
         self.is_plain = True  # whether the loader has done nothing but copy and pad with zeros
-        self._columns, self._parameters = columns, parameters
+        self._whole, self._columns, self._parameters = whole, len(whole.columns), parameters
         self._experts = {storage_key(source): expert for expert, source in enumerate(sources)}
         self._made: dict[int, tuple[Tensor, Tensor | None]] = {}  # storage -> a clone and its original, or zeros, None
 
@@ -130,5 +132,6 @@ class _Recorder(TorchDispatchMode):
         if source.numel():
             self.is_plain &= column + sizes[1] <= self._columns
             box = Box(range(expert, expert + 1), range(row, row + sizes[0]), range(column, column + sizes[1]))
-            target = Target(parameter, int(to.storage_offset()), (0, strides[0], strides[1]))
-            self.copies[parameter].append(_Copy(box, target))
+            if (own := box & self._whole).numel:
+                offset = int(to.storage_offset()) + (own.rows.start - row) * strides[0]
+                self.copies[parameter].append(_Copy(own, Target(parameter, offset, (0, strides[0], strides[1]))))

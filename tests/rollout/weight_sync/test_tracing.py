@@ -31,14 +31,14 @@ COMPUTING = {
 }
 
 
-def traced(loader):
+def traced(loader, whole=WHOLE):
     param = torch.zeros(4, 8, 8)
 
     def load(tensors):
         for name, tensor in tensors:
             loader(param, int(name.split(".")[5]), tensor)
 
-    route = trace(load, NAME, WHOLE, (6, 8), torch.float32, {storage_key(param): "w"})
+    route = trace(load, NAME, whole, (6, 8), torch.float32, {storage_key(param): "w"})
     assert not param.any(), "tracing wrote to the parameter"
     return route
 
@@ -59,6 +59,26 @@ def test_replaying_the_trace_writes_what_the_loader_does(kind):
 def test_a_loader_that_does_more_than_copy_gets_the_whole_tensor(kind):
     route = traced(COMPUTING[kind])
     assert (route.box, route.targets, route.parameters) == (WHOLE, [], {"w"})
+
+
+def halves_of_sections(param, expert, tensor):
+    param[expert, :1].copy_(tensor[1:2])
+    param[expert, 1:3].copy_(tensor[4:])
+
+
+@pytest.mark.parametrize("loader", [halves_of_sections, COPYING["columns"]])
+def test_each_section_of_a_tensor_has_its_own_route(loader):
+    values, expected, found = torch.randn(WHOLE.shape), torch.zeros(4, 8, 8), torch.zeros(4, 8, 8)
+    for expert, tensor in enumerate(values):
+        loader(expected, expert, tensor)
+    for rows in (range(2), range(2, 6)):
+        route = traced(loader, section := WHOLE.along(1, rows))
+        ((_, offset, strides),) = route.targets
+        assert route.box & section == route.box
+        found.as_strided(route.box.shape, strides, offset).copy_(values[route.box.within(WHOLE)])
+    assert torch.equal(found, expected)
+    with pytest.raises(ValueError, match="does more than copy .*up_proj"):
+        traced(COMPUTING["scaled"], section)
 
 
 def test_a_worker_that_writes_zeros_needs_nothing():
