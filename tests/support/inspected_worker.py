@@ -37,6 +37,14 @@ class Extension(vllm_worker.Extension):
         model = self.get_model()
         dict([*model.named_parameters(), *model.named_buffers()])[name].data.view(-1).view(torch.uint8)[28] ^= 1
 
+    def sync_damage_packed(self, name):
+        """Change one number slightly, only in the packed copy of an embedding."""
+        layer = self.get_model().get_submodule(name)
+        intact, layer.weight.data = layer.weight.data, layer.weight.data.clone()
+        layer.weight.data.view(-1)[layer.weight.abs().argmax()] *= 1 + max(1e-3, 8 * torch.finfo(intact.dtype).eps)
+        layer.quant_method.process_weights_after_loading(layer)
+        layer.weight.data = intact
+
     def sync_compare(self, folder: Path):
         """Return how many tensors the model has, and those that differ from what vLLM itself loads from a folder."""
         config = copy.copy(self.vllm_config)

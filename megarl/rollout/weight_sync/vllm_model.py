@@ -29,6 +29,7 @@ from megarl.models.weights import Manifest
 from megarl.resharding.boxes import Box, unstacked, whole_boxes
 from megarl.resharding.checksum import Checksums
 from megarl.rollout.weight_sync.clock import Clock
+from megarl.rollout.weight_sync.recycling import RecycledMemory
 from megarl.rollout.weight_sync.tracing import Route, Target, storage_key, trace
 from megarl.rollout.weight_sync.transfer import WeightTransferError, listed, synchronize
 
@@ -42,7 +43,7 @@ class EngineModel:
     def __init__(self, model: nn.Module, manifest: Manifest, dtype: torch.dtype, device: torch.device) -> None:
         self.model, self.device, self._dtype, self._manifest = model, device, dtype, manifest
         self.checksums, self.clock = Checksums(), Clock()
-        layers = {name: layer for name, layer in model.named_modules() if _is_processed(layer)}
+        layers: dict[str, Any] = {name: layer for name, layer in model.named_modules() if _is_processed(layer)}
         live = dict(model.named_parameters(remove_duplicate=False))
         try:
             for layer in layers.values():
@@ -68,6 +69,7 @@ class EngineModel:
         run = (route for route in self._routes.values() if not route.targets)
         staged |= {_layer_of(name) for route in run for name in route.parameters} & layers.keys()
         self.staged = {name: layers[name] for name in staged}
+        self._embeddings = [layer for name, layer in layers.items() if name not in staged and _is_embedding(layer)]
         self._layers_of = {
             name: sorted({_layer_of(parameter) for parameter in route.parameters} & staged)
             for name, route in self._routes.items()
@@ -76,6 +78,7 @@ class EngineModel:
         self._missing: dict[str, int] = {}  # elements of each tensor that this sync has yet to bring
         self._incomplete: dict[str, list[str]] = {}  # staged layer -> its tensors, until it is processed
         self._open: set[str] = set()
+        self._memory = RecycledMemory()
         self._whole: dict[str, Tensor] = {}  # tensors that are being assembled for vLLM's loader
 
     @contextmanager
@@ -96,12 +99,16 @@ class EngineModel:
                     raise WeightTransferError(f"slices are missing or repeated in {listed(missing)}")
                 for name in self._routes:
                     self._checksum(name, None)
+                with self.clock.during("repack"):
+                    for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
+                        embedding.quant_method.process_weights_after_loading(embedding)
                 for attention in filter(is_deferred_attention_layer, self.model.modules()):
                     attention.process_weights_after_loading(self._dtype)  # type: ignore[operator]
         finally:
             self._whole.clear()
             while self._open:
                 _restore(self.staged[self._open.pop()])
+            self._memory.clear()
 
     def write(self, name: str, box: Box, values: Tensor) -> None:
         """Load a slice of a tensor."""
@@ -170,7 +177,11 @@ class EngineModel:
         layer = self.staged[name]
         self._open.add(name)
         _to_meta(layer)
+        temporary = [key for key, param in layer.named_parameters(recurse=False) if param.is_meta and param.numel()]
         materialize_layer(layer, layerwise.get_layerwise_info(layer))
+        if self.device.type == "cpu":
+            for param in map(layer.get_parameter, temporary):
+                param.data = self._memory.empty_like(param)
         self._clear_padding(name)
 
     def _run_loader(self, name: str, whole: Tensor) -> None:
@@ -218,9 +229,16 @@ def _is_processed(layer: nn.Module) -> bool:
     return has_method and not is_deferred_attention_layer(layer) and bool(layer._parameters)
 
 
+def _is_embedding(layer: Any) -> bool:
+    return type(layer.quant_method) is UnquantizedEmbeddingMethod
+
+
 def _keeps_layout(layer: Any, device: torch.device) -> bool:
-    """Whether that processing, by vLLM's source, neither changes the weights nor keeps a copy of them."""
+    """Whether that processing, by vLLM's source, leaves the weights as they are. Only an embedding may also keep a
+    copy of them: it is processed again after every sync."""
     method = layer.quant_method
+    if _is_embedding(layer):
+        return True
     if type(method) is UnquantizedFusedMoEMethod:
         return method.unquantized_backend.name in PLAIN_MOE_BACKENDS
     return type(method) in UNQUANTIZED and (device.type == "cuda" or getattr(layer, "cpu_linear", None) is F.linear)

@@ -98,7 +98,7 @@ def test_slices_in_place_staged_and_untraced_make_what_vllm_loads_at_the_same_ad
     source.update_weights(learner.shards, 0)
     (after,) = ask(pool, "facts")
     assert after["addresses"] == before["addresses"] and after["untraced"] == ["model.norm.weight"]
-    assert {name.rpartition(".")[2] for name in after["staged"]} == {"embed_tokens", "lm_head", "routed_experts"}
+    assert {name.rpartition(".")[2] for name in after["staged"]} == {"routed_experts"}
     ((count, different),) = ask(pool, "compare", config.model.path)
     assert count > 40 and not different
 
@@ -119,6 +119,13 @@ def test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned
     ask(pool, "damage", name)
     with pytest.raises(DamagedWeights, match=rf"rollout engine 0: .* since they were synced: {name} \(worker 0\)"):
         source.next_rollout(1, learner.shards)
+
+
+def test_a_change_in_weights_that_a_cpu_kernel_has_packed_is_found(source, learner, pool):
+    source.update_weights(learner.shards, 1)
+    ask(pool, "damage_packed", "lm_head")
+    with pytest.raises(DamagedWeights, match=r"synced: lm_head.weight \(packed\) \(worker 0\) "):
+        pool.verify()
 
 
 def test_damaged_weights_are_replaced_where_the_config_says_so(source, learner, pool, said, monkeypatch):
