@@ -3,6 +3,9 @@
 import os
 import sys
 
+from megarl.runtime.imports import importing
+from megarl.runtime.startup import restart_to_fork
+
 
 def _use_utf8() -> None:
     """In a locale of another encoding, start again in Python's UTF-8 mode, which all children inherit. Models' files
@@ -15,7 +18,10 @@ def _use_utf8() -> None:
 def main() -> None:
     _use_utf8()
     try:
-        from megarl.cli import main as command_line
+        if sys.argv[1:2] in (["train"], ["sft"], ["eval"]):
+            restart_to_fork()
+        with importing():
+            from megarl.cli import main as command_line
     except (ImportError, OSError) as error:  # OSError: a shared library that torch needs
         if sys.argv[1:2] != ["doctor"]:
             sys.exit(f"megarl: error: {error}; `megarl doctor` says what is wrong here")

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # as `python -m megarl`, which prepares the process for the imports below
+    import runpy
+
+    runpy.run_module("megarl", run_name="__main__")
+    raise SystemExit
+
 import argparse
 import importlib
 import io
@@ -114,7 +120,3 @@ def _fail(message: str, status: int, details: str = "") -> None:
         with suppress(OSError):  # the message may be about a full disk
             stream.flush()
     os._exit(status)  # other ranks may be gone: no collective teardown
-
-
-if __name__ == "__main__":
-    main()

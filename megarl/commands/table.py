@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from megarl.commands.prefork import prefork
 from megarl.config import Config, load_config
 from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
@@ -19,6 +20,7 @@ from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
 from megarl.runtime.files import path
+from megarl.runtime.imports import importing
 from megarl.runtime.machine import raise_file_limit
 from megarl.runtime.rank import join_launcher, launched_by_megarl
 from megarl.types import UserError
@@ -46,6 +48,8 @@ def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Na
     """Run a training loop as a rank, or else launch its ranks."""
     is_rank = join_launcher()
     named = _config(options)
+    if not is_rank:
+        prefork(named, options.command)
     config = with_models(named, options.resume)
     problems: Splits = {}  # stays empty on ranks that don't need them
     with ExitStack() as held:
@@ -62,21 +66,24 @@ def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Na
 
 
 def _train(config: Config, problems: Splits, resume: bool) -> None:
-    from megarl.train import train
+    with importing():
+        from megarl.train import train
 
     train(config, problems, resume)
 
 
 def _sft(config: Config, problems: Splits, resume: bool) -> None:
-    from megarl.sft import sft
+    with importing():
+        from megarl.sft import sft
 
     sft(config, problems, resume)
 
 
 def _eval(options: argparse.Namespace) -> None:
+    prefork(config := _config(options), "eval")
     from megarl.evaluate import evaluate
 
-    evaluate(_config(options))
+    evaluate(config)
 
 
 def _plan(options: argparse.Namespace) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping
@@ -21,6 +22,7 @@ import psutil
 from torch.distributed import DistError
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, LogsDest
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from torch.distributed.run import config_from_args, parse_args
 
@@ -28,6 +30,7 @@ from megarl.run.stopping import TERMINATED, TIME_IS_UP
 from megarl.runtime.processes import describe_exit
 from megarl.runtime.rank import LOST_A_RANK, USER_ERROR
 from megarl.runtime.rendezvous import LOOPBACK, loopback_store
+from megarl.runtime.standby import standby_pids, take_standby
 from megarl.runtime.watchdog import STALLED
 
 INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
@@ -56,7 +59,7 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
         store = loopback_store()
         endpoint = f"{LOOPBACK}:{store.port}"
         config = replace(config, rdzv_backend="static", rdzv_endpoint=endpoint, rdzv_configs={"rank": 0})
-    others, terminated = set(psutil.Process().children()), False
+    others, terminated = {child for child in psutil.Process().children() if child.pid not in standby_pids()}, False
 
     def send(number: int) -> bool:
         ranks = set(psutil.Process().children()) - others
@@ -75,7 +78,7 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
         handlers[signal.SIGHUP] = signal.default_int_handler
     before = {number: signal.signal(number, new) for number, new in (handlers | {signal.SIGTERM: pass_on}).items()}
-    agent = _in_thread(lambda: elastic_launch(config, program)(*arguments))
+    agent = _in_thread(lambda: _launch(config, program, arguments))
     try:
         while not wait([agent], timeout=0.5).done:  # a signal that another thread takes doesn't end a wait
             pass
@@ -94,6 +97,24 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
         for number, handler in before.items():
             signal.signal(number, handler)
     return None
+
+
+def _launch(config: LaunchConfig, program: str | Callable[..., Any], arguments: list[str]) -> None:
+    """Run the agent. It starts the forks that wait to be ranks, in their order, before it starts new processes."""
+    popen = SubprocessHandler._popen
+
+    def start(handler: SubprocessHandler, args: tuple[str, ...], env: dict[str, str]) -> subprocess.Popen[bytes]:
+        if not (standby := take_standby("megarl.cli")):
+            return popen(handler, args, env)
+        out, errors = handler._stdout, handler._stderr
+        standby.start(args, env, [0, out.fileno() if out else 1, errors.fileno() if errors else 2])
+        return standby
+
+    SubprocessHandler._popen = start  # type: ignore[method-assign, assignment]
+    try:
+        elastic_launch(config, program)(*arguments)
+    finally:
+        SubprocessHandler._popen = popen  # type: ignore[method-assign]
 
 
 def _in_thread(work: Callable[[], object]) -> Future[object]:

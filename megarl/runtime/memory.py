@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from megarl.runtime.startup import READ_AT_LOAD
 from megarl.types import Metrics
 
 if TYPE_CHECKING:
@@ -23,9 +24,7 @@ if TYPE_CHECKING:
 
 GIB = 2**30
 MEASURE_SECONDS = 10.0
-# GLIBC_TUNABLES of processes that compute on a CPU: pages of 2 MiB. Blocks that are allocated and freed in every step
-# then cost far fewer page faults.
-LARGE_PAGES = "glibc.malloc.hugetlb=1"
+LARGE_PAGES = READ_AT_LOAD["GLIBC_TUNABLES"]
 CHILDREN = {"megarl.rollout.engines.worker": "engines", "megarl.rewards.worker": "graders"}
 
 

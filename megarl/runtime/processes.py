@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 
 from megarl.runtime.rank import LAUNCHER_VARIABLES
+from megarl.runtime.standby import take_standby
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
@@ -50,11 +51,17 @@ def start_child(
     connected.setblocking(True)
     if log:
         log.parent.mkdir(parents=True, exist_ok=True)
+    environment = inherited | python_path() | variables
     with connected, open(log or os.devnull, "a") as printed:
+        if standby := take_standby(module):
+            with open(os.devnull) as nothing:
+                files = [file.fileno() for file in (nothing, printed, printed, connected)]
+                standby.start(python_command(module, *arguments), environment, files)
+            return standby
         return subprocess.Popen(
             python_command(module, *arguments, str(connected.fileno())),
             pass_fds=[connected.fileno()],
-            env=inherited | python_path() | variables,
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=printed,
             stderr=printed,

@@ -5,6 +5,7 @@ import time
 
 import psutil
 import pytest
+import torch
 from small_runs import gone, processes_of, start, write_config
 
 pytestmark = pytest.mark.processes
@@ -58,6 +59,10 @@ def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     while steps() < 3 and run.poll() is None:
         time.sleep(0.5)
     assert len(processes_of(tmp_path / "run")) >= 4, "command, ranks, engine"
+    if torch.__version__.endswith("+cpu"):  # a fork's /proc keeps the environment of the command
+        assert not [one for one in processes_of(tmp_path / "run") if "RANK" in one.environ()], "ranks are forks"
+        (engine,) = [one for one in processes_of(tmp_path / "run") if "megarl.rollout.engines.worker" in one.cmdline()]
+        assert "MEGARL_PROCESS" not in engine.environ(), "the engine is a fork"
     run.send_signal(signal.SIGHUP)
     done = steps()
     while steps() < done + 3 and run.poll() is None:
