@@ -35,8 +35,8 @@ FACTORIES = (
     "zeros_like",
     "ones_like",
 )
-# Megatron takes optimizer and norms from whichever of these can be imported.
-GPU_PACKAGES = ("transformer_engine", "transformer_engine_torch", "apex", "amp_C")
+# Megatron takes optimizer, norms and kernels from whichever of these can be imported.
+GPU_PACKAGES = ("transformer_engine", "transformer_engine_torch", "apex", "amp_C", "fla")
 _installed = False
 
 

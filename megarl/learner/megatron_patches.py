@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import logging
 import queue
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from multiprocessing import dummy
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
 from megatron.core.transformer.moe import moe_utils
 from torch import Tensor
+
+from megarl.ops import delta_rule
 
 
 @cache
@@ -36,6 +39,20 @@ def apply() -> None:
         random._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
         random._get_cuda_rng_state = lambda device="cuda", clone=False, graph_safe=False: torch.get_rng_state()
         logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
+
+
+@cache
+def choose_delta_rule_by_tensor() -> None:
+    """Let Megatron's gated delta net run without flash-linear-attention: on CPUs, and in fp32, which those kernels
+    would multiply in TF32. Megatron's own fallback refuses packed sequences."""
+    for module, name in ((common, "l2norm"), (gdn, "causal_conv1d"), (gdn, "chunk_gated_delta_rule")):
+        setattr(module, name, partial(_kernel_or_torch, getattr(module, name), getattr(delta_rule, name)))
+    common.HAVE_FLA = True
+
+
+def _kernel_or_torch(kernel: Any, in_torch: Callable[..., Any], x: Tensor, *args: Any, **kwargs: Any) -> Any:
+    fits = kernel is not None and x.is_cuda and x.dtype is not torch.float32
+    return (kernel if fits else in_torch)(x, *args, **kwargs)
 
 
 def has_apex() -> bool:

@@ -21,6 +21,7 @@ from megarl.learner.pass_through import megatron_config
 from megarl.learner.update_configs import ddp_config, optimizer_config
 from megarl.models.family import Architecture, architecture, layers_of_stages
 from megarl.models.keys import Experts
+from megarl.models.weights import FLOAT32
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.types import UserError
 
@@ -279,6 +280,9 @@ def _build_chunk(
         model.output_layer.forward = lambda hidden, **_: (_of_all_tokens(hidden, config), None)
     builder.finish(model, mesh.device)
     model.to(device=mesh.device, dtype=config.params_dtype)
+    for name, param in model.named_parameters():
+        if name.endswith(FLOAT32):
+            param.data = param.data.float()
     for module in model.modules():
         if hasattr(module, "token_dispatcher"):
             forget_routing(module.token_dispatcher)

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
 from megarl.models.keys import Experts, Family, check_rope, check_sizes
 from megarl.models.layouts import Layout, Shape, Weight
 from megarl.types import UserError
+
+if TYPE_CHECKING:
+    from megarl.config import Config
 
 
 @dataclass(frozen=True)
@@ -42,6 +45,7 @@ class Architecture:
 
     fits_transformer_engine: ClassVar[bool] = True  # False: megarl's own layers on GPUs too
     shares_prompts: ClassVar[bool] = True  # several responses can continue one pass over their prompt
+    recurrent: ClassVar[bool] = False  # some layers keep a state in place of keys and values
     stacks_experts: ClassVar[bool] = False  # exports hold a layer's experts as gate_up_proj and down_proj, [E, O, I]
 
     def __new__(cls, *_: Any, **fields: Any) -> Architecture:
@@ -64,10 +68,11 @@ class Architecture:
                 f"config.json: this {hf_config.model_type} model's head_dim={head_dim} is not supported; only "
                 f"hidden_size / num_attention_heads ({hf_config.hidden_size // heads})"
             )
+        experts = family.experts(hf_config) if family.experts else None
         return dict(
             num_layers=hf_config.num_hidden_layers,
             hidden_size=hf_config.hidden_size,
-            ffn_hidden_size=hf_config.intermediate_size,
+            ffn_hidden_size=getattr(hf_config, "intermediate_size", experts and experts.ffn_hidden_size),
             num_attention_heads=heads,
             num_query_groups=groups,
             head_dim=head_dim,
@@ -77,7 +82,7 @@ class Architecture:
             qkv_bias=_says(hf_config, family.qkv_bias),
             qk_norm=_says(hf_config, family.qk_norm),
             tied_embeddings=bool(hf_config.tie_word_embeddings),
-            experts=family.experts(hf_config) if family.experts else None,
+            experts=experts,
             draft_layers=getattr(hf_config, "num_nextn_predict_layers", 0),
             window=hf_config.sliding_window if family.windows else None,
             windowed=tuple(kind == "sliding_attention" for kind in hf_config.layer_types) if family.windows else (),
@@ -197,6 +202,16 @@ class Architecture:
                 else f"learner.expert_model_parallel_size={ep}, but this model has no experts; use 1"
             )
 
+    # Options. These checks don't import Megatron; those that need it are the `Builder`'s.
+
+    def check_training(self, config: Config) -> None:
+        """Raises UserError for options with which this model can't be trained on any machine."""
+        if config.learner.share_prompts is True and not self.shares_prompts:
+            raise UserError("learner.share_prompts=true, but this model's layers can't share a prompt; use auto")
+
+    def check_generation(self, config: Config, on_gpu: bool) -> None:
+        """Raises UserError for options with which vLLM can't serve this model, on GPUs or on CPUs."""
+
     # The planner's estimates. Where layers differ, those of one layer are the mean.
 
     @property
@@ -219,6 +234,10 @@ class Architecture:
     def cached_numbers(self, tensor_parallel_size: int) -> float:
         """Return the values per token in the KV cache of one of an engine's workers, without layers with a window."""
         return 2 * self.global_layers * max(self.num_query_groups / tensor_parallel_size, 1) * self.head_dim
+
+    def state_bytes(self, width: int) -> int:
+        """Return the bytes that an engine keeps for a sequence of any length; `width`: those of an activation."""
+        return 0
 
     def activation_numbers(self, local: bool = False) -> tuple[int, int]:
         """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).

@@ -195,9 +195,9 @@ def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
             raise UserError(f"config.json: {key}={_shown(value)} is an unknown key for rope_type {kind}; {instead}")
 
 
-def check_sizes(hf_config: Any) -> None:
+def check_sizes(hf_config: Any, keys: Collection[str] = SIZES) -> None:
     """Raises UserError for sizes that no model has. Those that are null follow from others."""
-    for key in SIZES:
+    for key in keys:
         value = getattr(hf_config, key, None)
         if value is not None and not 0 < value < float("inf"):
             raise UserError(f"config.json: {key}={_shown(value)} is not a number above 0")

@@ -22,6 +22,15 @@ from megarl.models.layouts import Weight as Weight
 
 STACKED = re.compile(r"(?<=\.experts)\.(\d+)(\.(?:gate_up|down)_proj(?:_bias)?)$")
 OF_EXPERT = re.compile(r"(.+\.experts\.\d+)\.(gate|up|down)_proj\.weight")
+# The ends of the names, Megatron's and Hugging Face's, of the tensors that are float32 in every precision.
+FLOAT32 = ("expert_bias", "e_score_correction_bias", ".A_log", ".out_norm.weight", ".linear_attn.norm.weight")
+IN_PLACE_OF = {"in_proj": "linear_qkv", "out_proj": "linear_proj"}  # a delta net's linear layers
+
+
+def lora_target(layer: str) -> str:
+    """Return the entry of learner.lora.targets that gives the Megatron module of this name an adapter."""
+    own = layer.rpartition(".")[2]
+    return IN_PLACE_OF.get(own, own)
 
 
 def weight_table(arch: Architecture, fused_norms: bool = False) -> list[Weight]:

@@ -12,7 +12,7 @@ from functools import cache
 
 from megarl.config import Config
 from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
-from megarl.models.weights import hf_names, hf_shape, weight_table
+from megarl.models.weights import hf_names, hf_shape, lora_target, weight_table
 from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
 from megarl.planner.activations import activations as activations
@@ -146,7 +146,7 @@ def _stage_budgets(
             engine=config.engine_share * total,
             engine_weights=count.all * width / rollout.tensor_parallel_size / GIB,
             engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
-            longest=cached_per_token(config, arch) * config.max_sequence_tokens / GIB,
+            longest=cached_per_sequence(config, arch, config.max_sequence_tokens) / GIB,
             activations=activations(config, arch, own_layers=own_layers, stage=stage) / GIB,
             fp8=2 * models * cast,  # a reference's copies are freed before the update, and have no transposes
             workspace=workspace,
@@ -205,13 +205,19 @@ def cached_per_token(config: Config, arch: Architecture) -> float:
     return arch.cached_numbers(config.rollout.tensor_parallel_size) * width
 
 
+def cached_per_sequence(config: Config, arch: Architecture, tokens: float) -> float:
+    """Bytes on each GPU of an engine for a sequence of so many tokens, with the state of its recurrent layers."""
+    state = arch.state_bytes(4 if config.model.precision == "fp32" else 2) / config.rollout.tensor_parallel_size
+    return cached_per_token(config, arch) * tokens + state
+
+
 @cache
 def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) -> int:
     """Count the parameters of the adapters (A and B) of all layers that have them."""
     weights = [
         row for row in weight_table(arch) if row.megatron.endswith(".weight") and ".experts." not in row.megatron
     ]
-    layers = [row for row in weights if row.megatron.split(".")[-2] in targets]
+    layers = [row for row in weights if lora_target(row.megatron.removesuffix(".weight")) in targets]
     shapes = [[hf_shape(name, arch) for name in layer.hf] for layer in layers]
     return sum(rank * (shape[0][1] + sum(rows for rows, _ in shape)) for shape in shapes)
 

@@ -183,9 +183,9 @@ def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator
         }
         try:
             learner = type(config.learner).model_validate(config.learner.model_dump() | changes)
-        except ValidationError:
+            arch.check_training(changed := config.model_copy(update={"learner": learner}))
+        except (ValidationError, UserError):
             continue
-        changed = config.model_copy(update={"learner": learner})
         if not any(contradictions(changed)):
             yield from _with_engines(changed, arch, gpus, gpu)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from megarl.config import Config
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import Gpu
-from megarl.planner.memory import NODE, Budget, cached_per_token, parameters
+from megarl.planner.memory import NODE, Budget, cached_per_sequence, parameters
 from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
@@ -58,7 +58,7 @@ def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: 
     head = arch.vocab_size * hidden
     projections = 2 * arch.num_layers * hidden * (arch.num_attention_heads + arch.num_query_groups) * arch.head_dim
     mlps = count.active - experts - head - projections
-    attention = arch.num_layers * arch.num_attention_heads * arch.head_dim * lengths.sequence  # causal: half, twice
+    attention = (arch.global_layers + sum(arch.windowed)) * arch.pair_products * lengths.sequence / 2  # causal
     logits = head * lengths.response / lengths.sequence
     if not update:
         return Flop(2 * (projections + mlps + attention + logits), 2 * experts)
@@ -129,7 +129,7 @@ def _link(ranks: int, gpu: Gpu) -> float:
 def _generation_seconds(config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths) -> float:
     """Engines decode as many responses at once as their KV cache holds, and then wait for one of full length."""
     per_engine, schedule = config.rollout.tensor_parallel_size, config.schedule
-    cache = cached_per_token(config, arch) * (lengths.prompt + lengths.response / 2)
+    cache = cached_per_sequence(config, arch, lengths.prompt + lengths.response / 2)
     room = max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB
     responses = schedule.prompts_per_step * schedule.samples_per_prompt / (gpus / per_engine)
     at_once = max(min(responses, config.rollout.max_sequences, room / cache), 1)

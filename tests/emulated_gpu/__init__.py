@@ -5,6 +5,7 @@ unchanged on it. docs/emulation.md says what it can and can't tell.
     runtime.py              torch.cuda
     nccl.py, replay.py      NCCL's process groups; the check that all ranks' collectives match
     te/                     Transformer Engine's compiled kernels
+    fla.py                  flash-linear-attention's kernels
     triton_kernels.py       megarl's own kernels
 
 `python -m emulated_gpu` runs any program on it. In Python, call `install` before megarl.learner is imported.
@@ -41,10 +42,11 @@ def install(values: bool = True, alone: bool = False) -> None:
     sys.path.append(str(SITE))
     import torch._dynamo  # noqa: F401  must see the real torch.cuda
 
-    from emulated_gpu import device, nccl, runtime, te, triton_kernels
+    from emulated_gpu import device, fla, nccl, runtime, te, triton_kernels
 
     device.install(values)
     runtime.install()
     nccl.install(alone)
     te.install()
+    fla.install()
     triton_kernels.install()

@@ -1,0 +1,56 @@
+"""Megatron's gated delta net as Qwen3.5 has it, on flash-linear-attention's kernels or on their torch versions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.jit import jit_fuser
+from megatron.core.ssm.gated_delta_net import GatedDeltaNet
+from megatron.core.tensor_parallel.mappings import copy_to_tensor_model_parallel_region
+from megatron.core.transformer.transformer_config import TransformerConfig
+from torch import Tensor
+
+from megarl.learner.megatron_patches import choose_delta_rule_by_tensor
+
+
+class DeltaNet(GatedDeltaNet):
+    """in_proj.sections names the rows of a rank's shard, for an adapter's checkpoint."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        choose_delta_rule_by_tensor()
+        super().__init__(*args, **kwargs)
+        self.in_proj.sections = dict(zip(self.in_proj_split_names, self.in_proj_split_sections, strict=True))
+
+    def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, None]:
+        # Megatron never calls conv1d, in whose hooks DDP waits for an overlapped parameter gather.
+        for hook in self.conv1d._forward_pre_hooks.values():
+            hook(self.conv1d, (hidden_states,))
+        return super().forward(hidden_states, *args, **kwargs)
+
+    def _resolve_cu_seqlens(self, padded: Tensor | None, cu_seqlens: Tensor, *_: Any, **__: Any) -> Tensor:
+        """Megatron's checks wait for the device four times a layer. data/packing.py lays out what they ask for."""
+        return cu_seqlens
+
+    def _apply_gated_norm(self, x: Tensor, gate: Tensor) -> Tensor:
+        return self.out_norm(x, gate)
+
+
+class GatedNorm(torch.nn.Module):
+    """The RMSNorm of each value head, times the SiLU of a gate. Unlike the other norms, it isn't zero-centred."""
+
+    def __init__(self, config: TransformerConfig, hidden_size: int, eps: float) -> None:
+        super().__init__()
+        self.eps, self.weight = eps, torch.nn.Parameter(torch.ones(hidden_size))
+
+    def forward(self, x: Tensor, gate: Tensor) -> Tensor:
+        # Each tensor-parallel rank has the gradient of its own heads. Megatron sums those only with sequence
+        # parallelism. The weight is float32, as published, but engines round it to the activations' dtype.
+        weight = copy_to_tensor_model_parallel_region(self.weight).to(x.dtype)
+        return gated_rms_norm(x, gate, weight, self.eps)
+
+
+@jit_fuser
+def gated_rms_norm(x: Tensor, gate: Tensor, weight: Tensor, eps: float) -> Tensor:
+    return (F.rms_norm(x.float(), weight.shape, weight.float(), eps) * F.silu(gate.float())).to(x.dtype)
