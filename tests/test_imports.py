@@ -47,7 +47,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
     "transformer_engine": ["learner/"],
     "vllm": [
-        "rollout/engines/worker.py",
+        "rollout/engines/vllm_engine.py",
         "rollout/parser_worker.py",
         "rollout/weight_sync/vllm_",
     ],

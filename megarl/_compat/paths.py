@@ -107,6 +107,9 @@ RESTORED = {
     "megarl.published": {"SETTINGS": "megarl.config.published", "published_values": ADAPTERS},
     "megarl.rewards": {"check_name": ADAPTERS},
     "megarl.rewards.user": {"NAME": ADAPTERS, "verdict": ADAPTERS},
+    "megarl.rollout.engines.fleet": dict.fromkeys(
+        ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS", "START_SECONDS"), "megarl.rollout.engines.supervisor"
+    ),
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.rank"),
     "megarl.sft": {"load_demonstrations": ADAPTERS},

@@ -43,10 +43,10 @@ class TimedPool(RolloutPool):
     def balance(self, queued: bool) -> None:
         self._queue, self.arrivals = RequestQueue(self.members, SLOTS if queued else None), defaultdict(list)
 
-    def _hear(self, member: Member, message: Any) -> None:
+    def on_message(self, member: Member, message: Any) -> None:
         if isinstance(message, Finished):
             self.arrivals[member.index] += [(time.monotonic(), len(one.token_ids)) for _, one in message.responses]
-        super()._hear(member, message)
+        super().on_message(member, message)
 
 
 def rollout(pool: TimedPool, groups: int, slowdown: float) -> float:

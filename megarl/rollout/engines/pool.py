@@ -43,7 +43,7 @@ class RolloutPool(Fleet):
         self.own_sync = WeightSync(Alone(), manifest, self.clock)  # of `update_weights`
         self._updates = itertools.count()
         self._to_verify: Receivers = {}
-        self._started = self.background.start(self._start_all())
+        self._started = self.background.start(self._supervisor.start())
 
     def wait_ready(self) -> None:
         """Block until every engine is up. Raises RolloutError if one doesn't start."""
@@ -141,7 +141,7 @@ class RolloutPool(Fleet):
         return [member.busy for member in self.members]
 
     def close(self) -> None:
-        self.background.close(last=self._kill_all)
+        self.background.close(last=self._supervisor.kill_all)
         self.own_sync.close()
 
     def __enter__(self) -> RolloutPool:

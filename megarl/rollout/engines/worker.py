@@ -12,20 +12,12 @@ import socket
 import sys
 import time
 import traceback
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
-from heapq import heappop, heappush
 from multiprocessing.connection import Connection
 from typing import Any
 
-import numpy as np
-import psutil
-
-from megarl.models.weights import Manifest
 from megarl.rollout.engines.messages import (
-    FIRST,
     Abort,
     Broken,
     CallWorkers,
@@ -35,10 +27,6 @@ from megarl.rollout.engines.messages import (
     FinishUpdate,
     Profile,
     Progress,
-    Refused,
-    Request,
-    Response,
-    Sampling,
     Sleep,
     Start,
     StartUpdate,
@@ -46,252 +34,12 @@ from megarl.rollout.engines.messages import (
     VerifyWeights,
     Wake,
 )
-from megarl.rollout.engines.usage import Usage
-from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, listed
+from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
+from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.memory import give_back
-from megarl.runtime.phases import phase
 from megarl.runtime.rank import end_with_parent
 
 PROGRESS_SECONDS = 1.0
-FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
-Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
-
-
-class Engine:
-    """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
-
-    def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
-        from vllm import LLM, EngineArgs
-
-        EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
-        self.llm = LLM(**options)
-        self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
-        self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
-        self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
-        self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
-        self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
-        self._captures_routes = options.get("enable_return_routed_experts", False)
-        self.slots, self.ends = options["max_num_seqs"], ends
-        self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
-        self.update: StartUpdate | None = None  # requested and not finished yet
-        self._received = False  # whether all workers have all slices of that update
-        self.busy = 0.0
-        self._asleep: set[str] = set()  # vLLM's tags of the memory that it has freed
-        self._waiting: list[Waiting] = []
-        # For each response in progress: (first token, version) at every change of the weights.
-        self._running: dict[int, list[tuple[int, int]]] = {}
-
-    @property
-    def can_step(self) -> bool:
-        serves = self.version is not None and not self._asleep
-        return serves and bool(self._running or self._waiting and not self.update)
-
-    @property
-    def can_update(self) -> bool:
-        """Whether an update is requested and no response keeps it waiting."""
-        return self.update is not None and self.version is not None and not any(map(self._holds, self._running))
-
-    def start_update(self) -> None:
-        assert self.update
-        self.version = None
-        self.settle()
-        self._received = False
-
-    def call_workers(self, method: str, arguments: list[Any] | None = None) -> list[Any]:
-        """Return each worker's result of a step of the weight sync. Raises WeightTransferError if one fails."""
-        results: list[Any] = self.llm.collective_rpc("call_sync", args=(method, arguments))
-        for worker, result in enumerate(results):
-            if isinstance(result, WeightTransferError):
-                raise WeightTransferError(f"worker {worker}: {result}")
-        self._received |= method == "receive"
-        return results
-
-    def finish_update(self, update: int, version: int) -> None:
-        if not (self.update and self.update.update == update and self._received):
-            raise WeightTransferError(f"it has not received the weights of sync {update}")
-        self._switch_to(version)
-
-    def settle(self) -> None:
-        """Finish the batch that vLLM's async scheduling runs ahead, before weights or caches change under it.
-
-        Responses in progress are never interrupted under async scheduling, so that batch has finished ones only.
-        """
-        while self._core.batch_queue and not self._running:
-            self.llm.llm_engine.step()
-
-    def _switch_to(self, version: int) -> None:
-        """Serve the weights that have just arrived."""
-        self._interruptions.update(request.request_id for request in self._core.scheduler.running)
-        # Recompute running responses; else their next tokens would come from keys and values of the old weights.
-        self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
-        for number, changes in self._running.items():
-            if (tokens := self._tokens(number)) > changes[-1][0]:
-                changes.append((tokens, version))
-            else:
-                changes[-1] = (tokens, version)
-        self.version, self.update = version, None
-
-    def verify_weights(self) -> None:
-        """Raise DamagedWeights if the weights have changed since the workers remembered them."""
-        damaged = [f"{name} (worker {i})" for i, names in enumerate(self.call_workers("damaged")) for name in names]
-        if damaged:
-            self.version = None
-            raise DamagedWeights(f"weights have changed since they were synced: {listed(damaged)}")
-
-    def sleep(self) -> None:
-        if self._running or self._waiting:
-            raise RuntimeError("it can't sleep: responses are being generated")
-        if "weights" not in self._asleep:
-            self.version = None
-            self.settle()
-            self.llm.collective_rpc("discard_weights_on_cpu")
-            self.llm.sleep(level=2)
-            self._asleep = {"weights", "kv_cache"}
-
-    def wake(self, for_weights: bool) -> None:
-        if wanted := self._asleep & ({"weights"} if for_weights else self._asleep):
-            self.llm.wake_up(tags=sorted(wanted))
-            self._asleep -= wanted
-
-    def profile(self, on: bool) -> None:
-        if on:
-            self.llm.start_profile()
-        else:
-            self.llm.stop_profile()
-
-    def submit(self, requests: list[tuple[int, Request]], sampling: Sampling, fresh: bool = True) -> None:
-        if fresh and not self._running and not self._waiting and self.version is not None:
-            self.settle()
-            self.llm.reset_prefix_cache()
-        for number, request in requests:
-            heappush(self._waiting, (request.due, number, request, sampling))
-
-    def abort(self, numbers: set[int]) -> None:
-        running = numbers & self._running.keys()
-        self.llm.llm_engine.abort_request([str(number) for number in running])
-        for number in running:
-            del self._running[number]
-            del self._interruptions[self._scheduled.pop(number)[0].request_id]
-        self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
-
-    def begin(self) -> list[Refused]:
-        """Pass waiting requests to vLLM as far as it has room; return those that it refuses."""
-        refused = []
-        while self._waiting and not self.update and len(self._running) < self.slots:
-            _, number, request, sampling = heappop(self._waiting)
-            try:
-                self._add(number, request, sampling)
-            except Exception as error:  # concerns only this request, and says what is wrong with it
-                refused.append(Refused(number, told(error)))
-        return refused
-
-    def step(self) -> list[tuple[int, Response]]:
-        """Run one step of generation; return the responses that it finishes, with their numbers."""
-        with phase("generation") as generation:
-            outputs: list[Any] = [output for output in self.llm.llm_engine.step() if output.finished]
-            finished = [(int(output.request_id), self._response(output)) for output in outputs]
-        self.busy += generation.seconds
-        usage, scheduler = self._usage, self._core.scheduler
-        filled = scheduler.kv_cache_manager.usage
-        usage.seconds += generation.seconds
-        usage.filled_seconds += filled * generation.seconds
-        usage.peak = max(usage.peak, filled)
-        usage.is_full = filled >= FULL_CACHE and scheduler.get_request_counts()[1] > 0
-        return finished
-
-    def take_usage(self) -> Usage:
-        """Return the usage since the last call."""
-        usage, self._usage = self._usage, self._usage.continued()
-        return usage
-
-    def tokens(self) -> int:
-        """Return the number of tokens of all responses in progress."""
-        return sum(map(self._tokens, self._running))
-
-    def _add(self, number: int, request: Request, sampling: Sampling) -> None:
-        from vllm import SamplingParams
-        from vllm.inputs import tokens_input
-        from vllm.sampling_params import RequestOutputKind
-
-        params = SamplingParams(
-            temperature=sampling.temperature,
-            top_p=sampling.top_p,
-            top_k=sampling.top_k,
-            max_tokens=sampling.max_tokens,
-            seed=request.seed,
-            logprobs=0,
-            flat_logprobs=True,
-            stop=list(sampling.stop),
-            stop_token_ids=list(self.ends),
-            include_stop_str_in_output=True,
-            detokenize=bool(sampling.stop),
-            skip_special_tokens=not sampling.stop,  # the stop texts may include special tokens
-            output_kind=RequestOutputKind.FINAL_ONLY,
-            routed_experts_prompt_start=request.routes_from,
-            skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
-        )
-        internal = self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
-        self._scheduled[number] = self._core.scheduler.requests[internal], request
-        assert self.version is not None
-        self._running[number] = [(0, self.version)]
-
-    def _holds(self, number: int) -> bool:
-        """Whether this response keeps an update waiting."""
-        assert self.update
-        patience = self.update.patience
-        return patience is None or self._tokens(number) - self._running[number][-1][0] < patience
-
-    def _tokens(self, number: int) -> int:
-        """Return the number of tokens so far of a response in progress."""
-        processor: Any = self.llm.llm_engine.output_processor
-        (internal,) = processor.external_req_ids[str(number)]
-        return processor.request_states[internal].detokenizer.num_output_tokens()
-
-    def _response(self, output: Any) -> Response:
-        completion = output.outputs[0]
-        flat, count = completion.logprobs, len(completion.token_ids)
-        logprobs = np.array([flat.logprobs[start] for start in flat.start_indices], dtype=np.float32)
-        versions = np.empty(count, np.int32)
-        for first, version in self._running.pop(int(output.request_id)):
-            versions[first:] = version
-        scheduled, request = self._scheduled.pop(int(output.request_id))
-        self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
-        self._usage.prompt_tokens += len(request.prompt_ids)
-        self._usage.cached_tokens += output.num_cached_tokens or 0
-        return Response(
-            token_ids=np.array(completion.token_ids, dtype=np.int32),
-            logprobs=logprobs,
-            finish_reason=completion.finish_reason,
-            weight_versions=versions,
-            routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
-        )
-
-
-def routes_of(request: Request, completion: Any) -> np.ndarray:
-    """Return the experts of each token that the engine has run. Raises RuntimeError if they don't match the tokens."""
-    routes, tokens = completion.routed_experts, len(request.prompt_ids) + len(completion.token_ids) - 1
-    if (found := 0 if routes is None else len(routes)) != tokens - request.routes_from:
-        raise RuntimeError(f"vLLM returned the routed experts of {found} tokens, not {tokens - request.routes_from}")
-    return routes
-
-
-def follow(options: dict[str, Any]) -> None:
-    """Run this node's workers of a multi-node engine, which its leader commands. Raises RuntimeError when one ends."""
-    from vllm import EngineArgs
-    from vllm.usage.usage_lib import UsageContext
-    from vllm.v1.executor.multiproc_executor import MultiprocExecutor
-
-    config = EngineArgs(**options).create_engine_config(UsageContext.LLM_CLASS, headless=True)
-    MultiprocExecutor(config, monitor_workers=False).start_worker_monitor(inline=True)
-    raise RuntimeError("a vLLM worker has ended")
-
-
-def listen_at(address: str) -> None:
-    """Have vLLM and gloo use this address of the node; by themselves they may pick one that other nodes can't reach."""
-    os.environ["VLLM_HOST_IP"] = address
-    for interface, addresses in psutil.net_if_addrs().items():
-        if any(one.address == address for one in addresses):
-            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
 
 
 class Worker:
@@ -381,10 +129,6 @@ class Worker:
     def _send(self, message: Any) -> None:
         self._connection.send(message)
         self._said = time.monotonic()
-
-
-def told(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ from megarl.preflight import check_machine
 from megarl.rollout.engines.engine import engine_environment, engine_options, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.engines.worker import routes_of
+from megarl.rollout.engines.vllm_engine import routes_of
 from megarl.types import UserError
 
 CORRECTED = "recipe.mismatch=token_tis"

@@ -395,7 +395,7 @@ def test_an_engine_that_dies_asleep_is_started_again_when_the_others_wake(pool, 
 
 
 def test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes(config, learner, tmp_path, monkeypatch):
-    monkeypatch.setattr("megarl.rollout.engines.fleet.RESTARTS", 1)
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.RESTARTS", 1)
     ends = range(learner.arch.vocab_size)
     with RolloutPool(config, tmp_path, manifest(learner.arch), ends=ends) as pool:  # its own: it does not come back
         pool.update_weights(learner.hf_weights(), 0)

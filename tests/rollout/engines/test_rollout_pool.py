@@ -261,7 +261,7 @@ def test_engines_sleep_once_the_one_that_is_started_again_is_there(answering, mo
         return engine
 
     monkeypatch.setattr(Answering, "start", late)
-    monkeypatch.setattr("megarl.rollout.engines.fleet.BACK_OFF_SECONDS", 0)
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.BACK_OFF_SECONDS", 0)
     pool.background.loop.call_soon_threadsafe(pool.members[1].engine.die)
     while not pool.members[1].begins:
         time.sleep(0.01)

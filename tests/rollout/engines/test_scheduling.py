@@ -81,12 +81,12 @@ async def settled():
 
 @pytest.fixture
 def started(tmp_path, monkeypatch):
-    monkeypatch.setattr("megarl.rollout.engines.fleet.BACK_OFF_SECONDS", 0)
-    monkeypatch.setattr("megarl.rollout.engines.fleet.POLL_SECONDS", 0)
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.BACK_OFF_SECONDS", 0)
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.POLL_SECONDS", 0)
 
     async def start(config, cluster=None, say=print):
         fleet = Fleet(config, tmp_path, Manifest({}, {}), say, cluster or Cluster())
-        await fleet._start_all()
+        await fleet._supervisor.start()
         for member in fleet.members:
             member.state = State.HEALTHY
         return fleet, [member.engine for member in fleet.members]
@@ -275,7 +275,7 @@ def test_a_restart_makes_the_learner_wait_only_after_it_was_put_off_once(started
         await asyncio.wait_for(fleet._sleep(), 60)
         await settled()
         assert fleet.members[0].engine is None and fleet.members[0].deaths == 1
-        fleet._awake.set()
+        fleet._supervisor.resume_restarts()
         await until(lambda: len(cluster.engines) == 4)
         sleeping = asyncio.create_task(fleet._sleep())
         await settled()
