@@ -207,7 +207,7 @@ class Fleet:
     def _receivers(self, *states: State) -> Receivers:
         """Return the engines in these states; without any, all that live."""
         states = states or (State.STALE, State.HEALTHY, State.SUSPECT)
-        return {m: m.engine for m in self.members if m.state in states and m.engine}
+        return {m: engine for m in self.members if m.state in states and (engine := m.engine)}
 
     async def _serve(self, receivers: Receivers) -> None:
         """Let these engines serve the current weights; send them the requests that waited."""

@@ -13,7 +13,7 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import EngineDied, Here, Place, engine_options, start_waves
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State
-from megarl.rollout.engines.messages import Done, Start
+from megarl.rollout.engines.messages import Done, Progress, Start
 from megarl.runtime.phases import get_on
 
 START_SECONDS = 1800  # for an engine to load its model, from a disk whose files aren't cached yet
@@ -120,9 +120,10 @@ class Supervisor:
         member.lives, member.state, member.begins = member.lives + 1, State.STARTING, True
         place = self._places[member.index % len(self._places)]
         try:
-            engine = member.engine = await place.start(member.index, member.lives, member.log_path)
-            engine.send(Start(self._options(member), self._ends, self._manifest))
-            reply = await asyncio.wait_for(engine.receive(), START_SECONDS)
+            async with asyncio.timeout(START_SECONDS):
+                engine = member.engine = await place.start(member.index, member.lives, member.log_path)
+                engine.send(Start(self._options(member), self._ends, self._manifest))
+                reply = await engine.receive()
             assert isinstance(reply, Done), f"{reply} before the engine has started"
         except (EngineDied, TimeoutError) as died:
             if member.engine:
@@ -169,10 +170,12 @@ class Supervisor:
             self._client.on_restart()
 
     def _hear(self, member: Member, message: Any) -> None:
-        member.heard = time.monotonic()
-        get_on()
-        if member.state is State.SUSPECT:
-            member.state = State.HEALTHY
+        """Pass a message on. An engine whose steps yield no token still reports, but counts as silent."""
+        if not (isinstance(message, Progress) and message.tokens == member.tokens):
+            member.heard = time.monotonic()
+            get_on()
+            if member.state is State.SUSPECT:
+                member.state = State.HEALTHY
         self._client.on_message(member, message)
 
     def _give_up(self, member: Member, cause: str) -> None:
@@ -187,7 +190,7 @@ class Supervisor:
             self._client.on_error(error)
 
     async def _watch(self) -> None:
-        """Kill engines that have unfinished work and send nothing."""
+        """Kill engines that have unfinished work and make no progress."""
         while True:
             limit, slept = self._client.config.rollout.stall_seconds, time.monotonic()
             await asyncio.sleep(tick := min(limit / 10, 1.0))
@@ -210,6 +213,7 @@ class Supervisor:
                 else:
                     self._client.say(f"rollout engine {member.index} has been silent for {silent:.0f} s and is killed")
                     member.engine.kill()
+                    member.heard = time.monotonic()  # if a driver holds the process, each kill blocks this loop
 
 
 async def _all(tasks: Iterable[Awaitable[None]]) -> None:

@@ -12,7 +12,19 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import EngineDied
 from megarl.rollout.engines.fleet import Fleet, RolloutError
 from megarl.rollout.engines.member import State
-from megarl.rollout.engines.messages import Abort, Done, Finished, Progress, Request, Response, Sampling, Start, Submit
+from megarl.rollout.engines.messages import (
+    Abort,
+    Done,
+    FindPort,
+    Finished,
+    Progress,
+    Request,
+    Response,
+    Sampling,
+    Start,
+    Submit,
+)
+from megarl.rollout.engines.multi_node import NodeGroup
 from megarl.rollout.engines.scheduling import Affinity, uses_queue
 from megarl.rollout.engines.usage import Usage
 
@@ -33,7 +45,7 @@ class Simulated:
                 self.left |= {number: request.seed for number, request in requests}
             case Abort(numbers):
                 self.left = {number: left for number, left in self.left.items() if number not in numbers}
-            case Start():
+            case Start() | FindPort():
                 if self._start != "hangs":
                     self.said.put_nowait(self._start)
             case _:
@@ -296,3 +308,30 @@ def test_an_engine_that_restarts_beside_a_working_learner_gets_the_cache_size_th
         return [one.told[0].options.get("kv_cache_memory_bytes") for one in cluster.engines]
 
     assert asyncio.run(run()) == [None, None, 12345]
+
+
+def test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports(started):
+    async def run():
+        said = []
+        fleet, (engine,) = await started(config_of(engines=1, stall_seconds=0.3), say=said.append)
+        await ask(fleet, [9])
+        before = time.monotonic()
+        engine.said.put_nowait(Progress(3, 0.0))
+        await settled()
+        assert fleet.members[0].heard >= before
+        while not fleet.restarts:
+            assert time.monotonic() < before + 60
+            engine.said.put_nowait(Progress(3, 0.0))
+            await asyncio.sleep(0.01)
+        assert "has been silent" in "".join(said) and "1 unfinished responses are generated again" in said[-1]
+
+    asyncio.run(run())
+
+
+def test_a_multi_node_engine_whose_leader_never_answers_fails_to_start(started, monkeypatch):
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.START_SECONDS", 0.05)
+    cluster = Cluster("hangs")
+    cluster.places = [NodeGroup([cluster, cluster], lambda: ["a", "b"])]
+    with pytest.raises(RolloutError, match="rollout engine 0: not ready within"):
+        asyncio.run(asyncio.wait_for(started(config_of(engines=1), cluster), 60))
+    assert [str(engine.said.get_nowait()) for engine in cluster.engines] == ["killed"] * 2
