@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import select
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -68,13 +69,14 @@ class Inbox:
             os.close(self._far_ends.pop())
 
     def free(self, number: int, seconds: float) -> Tensor:
-        """Return the buffer of a round, once its previous content has been read."""
-        readers = self._readers[number % 2]
+        """Return the buffer of a round, once its previous content has been read. All readers together get `seconds`:
+        engines that wait for this rank meanwhile must not reach their own limit."""
+        readers, deadline = self._readers[number % 2], time.monotonic() + seconds
         while readers:
             if (worker := readers.pop()) in self._pipes:
                 poll, read = select.poll(), self._pipes[worker][1]
                 poll.register(read, select.POLLIN)
-                if not (poll.poll(1000 * seconds) and os.read(read, 1)):
+                if not (poll.poll(1000 * max(deadline - time.monotonic(), 0)) and os.read(read, 1)):
                     self._drop(worker)
         return self.buffers[number % 2]
 

@@ -44,8 +44,10 @@ class Extension:
         try:
             with set_current_vllm_config(self.vllm_config):
                 return getattr(self, f"sync_{method}")(*([] if arguments is None else [arguments[self.rank]]))
-        except WeightTransferError as error:
+        except Exception as error:
             self._disconnect_sync()
+            if not isinstance(error, WeightTransferError):
+                raise
             return WeightTransferError(str(error))
 
     def sync_describe(self) -> WorkerLayout:
