@@ -24,7 +24,7 @@ class LiveShards:
         self._arch = arch
         self.boxes: Shards = {}
         self._parameters: dict[str, dict[int, tuple[Weight, Tensor, int]]] = defaultdict(dict)  # by expert
-        self._last: tuple[str, list[Tensor]] | None = None
+        self._last: tuple[Weight, dict[int, list[Tensor]]] | None = None  # a row, and each expert's unpacked tensors
         for weight, param in own_weights(model, arch, mesh):
             for index, (name, expert) in enumerate(map(stacked, weight.hf)):
                 self._parameters[name][expert] = weight, param, index
@@ -36,17 +36,18 @@ class LiveShards:
                     self.boxes[name] = box
 
     def read(self, name: str, box: Box) -> Tensor:
-        held = self.boxes[name]
-        if not self._last or self._last[0] != name:
+        """Tensors that are fused in one parameter are unpacked only once if they are read one after another."""
+        held, (tensor, section) = self.boxes[name], section_of(name)
+        experts = self._parameters[tensor]
+        weight = experts[held.experts.start][0]
+        if not self._last or self._last[0] is not weight:
             self.forget()
-            tensor, section = section_of(name)
-            self._last = name, [self._matrix(*self._parameters[tensor][expert], section) for expert in held.experts]
-        return read_box(self._last[1], held, box)
+            self._last = weight, {i: weight.layout.unpack(self._value(experts[i][1]), self._arch) for i in held.experts}
+        parts = [self._last[1][expert][experts[expert][2]] for expert in box.experts]
+        if section is not None:
+            parts = [weight.layout.sections_of(part)[section] for part in parts]
+        return read_box([*map(as_matrix, parts)], held.along(EXPERTS, box.experts), box)
 
     def forget(self) -> None:
-        """Drop the tensor that was read last: it may be a copy, which an update would outdate."""
+        """Drop the parameter that was read last: it may be a copy, which an update would outdate."""
         self._last = None
-
-    def _matrix(self, weight: Weight, param: Tensor, index: int, section: int | None) -> Tensor:
-        part = weight.layout.unpack(self._value(param), self._arch)[index]
-        return as_matrix(part if section is None else weight.layout.sections_of(part)[section])

@@ -60,7 +60,8 @@ class Sender:
         return checksums.take()
 
     def _pack(self, source: Source, slices: list[Slice], buffer: Tensor, clock: Clock) -> None:
-        for where in sorted(slices, key=lambda where: where.tensor):  # a source caches the tensor that it read last
+        order = {name: i for i, name in enumerate(dict.fromkeys(where.tensor for where in slices))}
+        for where in sorted(slices, key=lambda where: order[where.tensor]):  # a source caches what it read last
             with clock.during("gather"):
                 values = source.read(where.tensor, where.box)
             with clock.during("pack"):
