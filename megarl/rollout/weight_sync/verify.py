@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from megarl.resharding.boxes import Box
 from megarl.resharding.checksum import Checksums
 
-PROBES = 8  # vectors that a layer of hidden weights multiplies
+PROBES = 32  # vectors that a layer of hidden weights multiplies; each rounds differently, so more find smaller changes
 ROTARY = "cos_sin_cache"
 
 
@@ -48,7 +48,7 @@ class WeightVerifier:
                 yield f"{name}.weight (packed)", self._product(layer)
 
     def _product(self, layer: Any) -> Tensor:
-        """A CPU's kernels keep weights where they can't be read. Products show all changes but the very smallest."""
+        """A CPU's kernels keep weights where they can't be read. Products show all changes above their rounding."""
         width = getattr(layer, "embedding_dim", None) or getattr(layer, "input_size_per_partition", layer.input_size)
         probes = torch.randn(PROBES, width, generator=torch.Generator().manual_seed(0), dtype=layer.weight.dtype)
         return layer.quant_method.apply(layer, probes, None)
