@@ -152,7 +152,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     arch, files = architecture(hf_config), HuggingFaceFiles(path) if weights else None
     if files is not None:
         files.check_names(arch, path)
-    if "tie_word_embeddings" in config_corrections(path):
+    if config_corrections(path).get("tie_word_embeddings") is False:
         print(
             f"megarl: model.path={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
             "values; like transformers, megarl does not tie them",

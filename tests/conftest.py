@@ -58,6 +58,11 @@ def gemma3_text(tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def gemma3(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "gemma3", "gemma3")
+
+
+@pytest.fixture(scope="session")
 def deep(tmp_path_factory) -> Path:
     """Enough layers for virtual pipeline stages, which they don't divide; experts; tied."""
     folder = tmp_path_factory.mktemp("models") / "deep"

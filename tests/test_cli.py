@@ -127,8 +127,8 @@ MISTAKES = {
     "quantised model": (
         lambda folder: edit_model_config(folder, quantization_config={"quant_method": "gptq"}),
         [],
-        "quantization_config=",
-        "only null",
+        "is quantised with gptq",
+        "use the unquantised model",
     ),
     "remote code": (
         lambda folder: edit_model_config(folder, auto_map={"AutoModelForCausalLM": "modeling.Mine"}),

@@ -4,7 +4,8 @@
     megarl train CONFIG model.path=OUT run.steps=2 learner.world_size=RANKS ...
 
 MODEL is a Hugging Face folder, of which config.json is enough. The numbers of heads, key-value heads and experts and
-the vocabulary stay; all other sizes shrink. OUT gets MODEL's tokenizer, if it has one.
+the vocabulary stay; all other sizes shrink. OUT gets MODEL's tokenizer, if it has one. Of a multimodal MODEL, it is the
+text model alone.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from megarl.models.family import FAMILIES, read_hf_config
+from megarl.models.family import FAMILIES, config_corrections, read_hf_config
 from megarl.models.hugging_face import copy_model_files
+from megarl.models.wrappers import wrapper_of
 from megarl.types import UserError
 
 HEAD = 32  # the smallest head size that vLLM serves on a CPU
@@ -39,8 +41,11 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
 def write(model: Path, out: Path, layers: int) -> None:
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    read_hf_config(model)  # refuses what megarl can't train
-    small = shrunken(json.loads((model / "config.json").read_text()), layers)
+    heads = read_hf_config(model).num_attention_heads  # refuses what megarl can't train
+    keys = json.loads((model / "config.json").read_text())
+    if wrapper := wrapper_of(model):
+        keys = wrapper.text_keys(keys | config_corrections(model))
+    small = shrunken(keys | {"num_attention_heads": heads}, layers)
     copy_model_files(model, out)
     kind = small.pop("model_type")
     made = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **small))

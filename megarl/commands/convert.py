@@ -1,4 +1,4 @@
-"""Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, in one process."""
+"""Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, or dequantise it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from megarl.commands.help import HelpFormatter
 from megarl.config import LearnerConfig
 from megarl.learner.convert import PRECISIONS, certificate_of, convert
 from megarl.learner.mesh import Mesh
+from megarl.models.dequantize import dequantize
 from megarl.models.hub import download, is_hub_id
 from megarl.runtime.files import NotWritten, path
+from megarl.runtime.outputs import check_new_folder
 from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
 
@@ -28,6 +30,13 @@ and the log-probs of a probe must be those of transformers. OUT.certificate.json
 examples:
   megarl convert to-megatron models/qwen2.5-0.5b checkpoints/qwen2.5-0.5b
   megarl convert to-hf runs/x exported         # the run's latest checkpoint
+"""
+DEQUANTIZE = """\
+It reads FP8 with scales per block, tensor or channel (quant_method fp8 or compressed-tensors), and gpt-oss's MXFP4.
+Memory holds one output file of up to 5 GB and one tensor. Tensors that aren't quantised are copied unchanged.
+
+example:
+  megarl convert dequantize openai/gpt-oss-20b models/gpt-oss-20b-bf16
 """
 
 
@@ -57,14 +66,24 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
         if direction == "to-hf":
             text = "the model that a LoRA checkpoint's adapters are merged into (default: the run's model.path)"
             command.add_argument("--base-model", type=path, metavar="FOLDER", help=text)
+    text = "write HF_FOLDER, a Hugging Face model in FP8 or MXFP4, in bf16"
+    command = commands.add_parser(
+        "dequantize", help=text, description=text, epilog=DEQUANTIZE, formatter_class=HelpFormatter
+    )
+    command.add_argument("source", type=path, metavar="HF_FOLDER")
+    command.add_argument("out", type=path, metavar="OUT", help="output folder, written atomically")
     parser.set_defaults(base_model=None)
     options = parser.parse_args(arguments)
     if torch.cuda.is_available():  # the model may be larger than a GPU
         again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
         os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
     try:
-        if options.command == "to-megatron" and is_hub_id(str(options.source)):
+        if options.command != "to-hf" and is_hub_id(str(options.source)):
+            check_new_folder(options.out)
             options.source = download(str(options.source), "")
+        if options.command == "dequantize":
+            print(dequantize(options.source, options.out))
+            return
         mesh = Mesh(LearnerConfig(world_size=1))
         print(convert(options.command, options.source, options.out, options.dtype, mesh, True, options.base_model))
         print(f"read back and compared with the original: {certificate_of(options.out)}")

@@ -34,12 +34,13 @@ def certificate(
     written: Path,
     mesh: Mesh,
     of_checkpoint: dict[str, str] | None = None,
+    carried: int = 0,
 ) -> str:
     """Return the certificate, as JSON, of a conversion to `precision` whose output lies in the folder `written`.
 
     Either `hf_folder` is the source, and the model was read back from the output. Or `hf_folder` is the output, the
     model holds a checkpoint's unrounded values, and `of_checkpoint` describes that checkpoint. Raises UserError if a
-    tensor, or a log-prob of a probe, differs by more than rounding.
+    tensor, or a log-prob of a probe, differs by more than rounding. `carried` is the count of `compare_carried`.
     """
     files, equal, recast, rounded, largest = HuggingFaceFiles(hf_folder), 0, 0, 0, 0.0
     for name, tensor in WeightStream(model, arch, mesh, merged(model)).tensors():
@@ -60,6 +61,7 @@ def certificate(
         "tensors_equal_in_another_dtype": recast,
         "tensors_rounded": rounded,
         "largest_rounding_error": largest,
+        **({"untrained_tensors_equal_bit_for_bit": carried} if carried else {}),
         "logprobs_against_transformers": _compare(model, arch, precision, hf_folder, mesh, bool(of_checkpoint)),
         "sha256": {str(f.relative_to(written)): sha256(f) for f in sorted(written.rglob("*")) if f.is_file()},
         "versions": package_versions(),

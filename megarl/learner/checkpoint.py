@@ -1,6 +1,7 @@
 """Checkpoints: Megatron distributed checkpoints, committed atomically, resumed exactly.
 
-    checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer);
+    checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer; a
+                               multimodal model's untrained tensors);
                                critic/ (the critic's shards, if the recipe has one); reference/ (the reference's, if it
                                moves); files.json (size and hash of each file, checked before anything is read)
     checkpoints/LATEST         name of the newest complete checkpoint
@@ -35,6 +36,7 @@ from megarl.learner.optimizer_checkpoint import INDEX, OtherLayout
 from megarl.learner.saving import METADATA, Saving
 from megarl.learner.shards import Shards, Unreadable, pieces, tensors_of
 from megarl.learner.trainable import Trainable
+from megarl.models.carried import CARRIED, save_carried
 from megarl.models.find_checkpoint import (
     OWN_FILES,
     candidates,
@@ -98,7 +100,7 @@ class CheckpointStore:
         self.commit(wait=True)
         if self.mesh.rank == 0:
             names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
-            self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json")]
+            self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
             for left in self.folder.glob("step_*.partial"):  # of a run that ended while it was writing
                 if PARTIAL.fullmatch(left.name):
                     self._remove(left)
@@ -115,8 +117,13 @@ class CheckpointStore:
         folders = {_folder_of(name, partial): model for name, model in models.items()}
         states = {folder: self._sharded_state(model, folder, format) for folder, model in folders.items()}
         shards = f"__{self.mesh.rank}_*"  # torch's names for this rank's files
-        saving = Saving(states, lambda: {file: digest(file) for file in partial.rglob(shards)}, format=format)
-        self._writing = step, partial, saving
+        needs_base = any(not isinstance(model, Stage) and model.frozen for model in models.values())  # adapters
+
+        def complete() -> dict[Path, list[Any]]:
+            carried = save_carried(hf_folder, partial / "hf") if self.mesh.rank == 0 and not needs_base else []
+            return {file: digest(file) for file in (*partial.rglob(shards), *carried)}
+
+        self._writing = step, partial, Saving(states, complete, format=format)
 
     def _new_partial(self, step: int) -> Path:
         paths = (self.folder / f"step_{step:06d}{f'.{i}' if i else ''}.partial" for i in count())
@@ -247,6 +254,7 @@ def save_model(model: Any, mesh: Mesh, folder: Path, hf_folder: str | Path) -> N
     mesh.barrier()
     Saving({folder: {"model": model.sharded_state_dict(metadata=dict(METADATA))}}, copies=False).finish()
     if mesh.rank == 0:
+        save_carried(hf_folder, folder / "hf")
         record(folder, {})
         copy_model_files(hf_folder, folder / "hf")
     mesh.barrier()

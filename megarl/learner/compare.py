@@ -15,7 +15,7 @@ from megarl.learner.families import builder_of
 from megarl.learner.layers import PackedSequences
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
-from megarl.models.family import Architecture, architecture
+from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.ops.linear import linear_logprob
 
 PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
@@ -53,9 +53,9 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
 
     disable_progress_bar()
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
-    builder = builder_of(architecture(model.config))
-    parts = {"embedding": model.model.embed_tokens}
-    for i, layer in enumerate(model.model.layers):
+    builder, decoder = builder_of(architecture(read_hf_config(folder))), model.get_decoder()
+    parts = {"embedding": decoder.embed_tokens}
+    for i, layer in enumerate(decoder.layers):
         added = builder.compared_parts(layer)
         parts |= {f"attention of layer {i}": added[0], f"MLP of layer {i}": added[1]}
 

@@ -22,6 +22,7 @@ from megarl.learner.lora import add_adapters, merged
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, build_model, params_dtype, transformer_config
 from megarl.learner.weights import WeightStream, load_hf_weights
+from megarl.models.carried import carried_tensors, compare_carried
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.find_checkpoint import find_checkpoint
 from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
@@ -58,15 +59,16 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     with new_folder(out) as partial, _on_disk(model, partial.parent):
         load_hf_weights(model, arch, mesh, source)
         save_model(model, mesh, partial, source)
+        carried = compare_carried(source, partial / "hf")
         if certify:
             for param in model.parameters():
                 param.data.fill_(torch.nan)
             load_model(model, mesh, partial)
-            proof = certificate(model, arch, precision, source, partial, mesh)
+            proof = certificate(model, arch, precision, source, partial, mesh, carried=carried)
     if certify:
         write_whole(certificate_of(out), proof)
     not_read = f"; not read: {', '.join(files.unread)}" if files.unread else ""
-    return _summary(out, len(hf_names(arch)), model, precision, dtypes) + not_read
+    return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried) + not_read
 
 
 def to_hf(
@@ -89,6 +91,7 @@ def to_hf(
     if base_model and not has_adapters(shards):
         raise UserError(f"{checkpoint} holds a whole model, not adapters; leave out --base-model")
     base, lora = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None)
+    carried = len(carried_tensors(base or hf_folder))
     model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
     with new_folder(out) as partial, _on_disk(model, partial.parent):
         if base and lora:
@@ -97,12 +100,13 @@ def to_hf(
             about["adapters_merged_into"] = str(base)
         fill_model(model, mesh, shards)
         tensors = _in_precision(WeightStream(model, arch, mesh, merged(model)).tensors(), precision)
-        save_hf_model(partial, hf_folder, to_store(tensors, arch))
+        save_hf_model(partial, hf_folder, to_store(tensors, arch), carried_from=base)
+        compare_carried(base or hf_folder, partial)
         if certify:
-            proof = certificate(model, arch, precision, partial, partial, mesh, of_checkpoint=about)
+            proof = certificate(model, arch, precision, partial, partial, mesh, of_checkpoint=about, carried=carried)
     if certify:
         write_whole(certificate_of(out), proof)
-    return _summary(out, len(hf_names(arch)), model, precision, dtypes)
+    return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried)
 
 
 def _in_precision(tensors: Iterator[tuple[str, Tensor]], precision: Precision) -> Iterator[tuple[str, Tensor]]:
@@ -164,7 +168,7 @@ def _precision_of(source: Path, dtypes: set[torch.dtype]) -> Precision:
     raise UserError(f"{source} holds {stored}; choose what to write with --dtype fp32 or bf16")
 
 
-def _summary(out: Path, tensors: int, model: Any, precision: Precision, stored: set[torch.dtype]) -> str:
+def _summary(out: Path, tensors: int, model: Any, precision: Precision, stored: set[torch.dtype], carried: int) -> str:
     parameters = sum(param.numel() for name, param in model.named_parameters() if ".adapters." not in name)
     size = sum(file.stat().st_size for file in out.rglob("*") if file.is_file())
     dtype = params_dtype(precision)
@@ -172,7 +176,7 @@ def _summary(out: Path, tensors: int, model: Any, precision: Precision, stored: 
     rounded = f"; rounded from {', '.join(wider)}" if wider else ""
     return (
         f"{out}: {tensors} Hugging Face tensors, {parameters:,} parameters in {precision}, {size:,} bytes on disk"
-        f"{rounded}"
+        f"{rounded}{f'; {carried} untrained tensors carried over' if carried else ''}"
     )
 
 

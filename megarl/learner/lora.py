@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from megarl.learner.weights import global_name
 from megarl.models.export import exporting, save_tensors
 from megarl.models.family import Architecture
 from megarl.models.weights import Layout, join, weight_table
+from megarl.models.wrappers import IN_MEMORY, wrapper_of
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
 
@@ -151,13 +153,13 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
     if everyone is None:
         return
     rows = {weight.megatron.removesuffix(".weight"): weight for weight in weight_table(arch)}
-    tensors, targets = {}, set()
+    tensors, targets, decoder = {}, set(), IN_MEMORY if (wrapper := wrapper_of(base)) else "model."
     for name in dict.fromkeys(name for shards in everyone for name in shards):
         a, b = zip(*(shards[name] for shards in everyone if name in shards), strict=True)  # in the order of the ranks
         of_rows = rows[name].layout is not Layout.ROW
         whole_a = a[0] if of_rows else torch.cat(a, dim=1)
         for hf, part in zip(rows[name].hf, join(rows[name].layout, list(b), arch) if of_rows else b[:1], strict=True):
-            module = hf.removesuffix(".weight")
+            module = decoder + hf.removeprefix("model.").removesuffix(".weight")
             targets.add(module.rpartition(".")[2])
             tensors[f"base_model.model.{module}.lora_A.weight"] = whole_a.clone()
             tensors[f"base_model.model.{module}.lora_B.weight"] = part.contiguous().clone()
@@ -169,7 +171,8 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
         "lora_alpha": lora.alpha,
         "lora_dropout": 0.0,
         "bias": "none",
-        "target_modules": sorted(targets),
+        # A vision tower has modules of the same names; PEFT takes a string for a pattern of whole names.
+        "target_modules": rf"{re.escape(decoder)}.+\.({'|'.join(sorted(targets))})" if wrapper else sorted(targets),
     }
     with exporting(folder, "adapter_model") as new:
         save_tensors(tensors, new / "adapter_model.safetensors")

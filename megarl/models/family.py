@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +13,9 @@ from torch import Tensor
 from megarl.models import gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
 from megarl.models.architecture import Architecture as Architecture
 from megarl.models.keys import check_keys, check_values
+from megarl.models.quantization import refuse_quantized
 from megarl.models.weight_files import has_own_head
+from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError
 
@@ -29,7 +34,7 @@ def layers_of_stages(layers: int, stages: int) -> list[int]:
 
 
 def read_hf_config(path: str | Path) -> Any:
-    """Return the transformers configuration of a Hugging Face folder.
+    """Return the transformers configuration of a Hugging Face folder; of a multimodal one, its text model's.
 
     Raises UserError if there is none, or if it has a key that would be ignored.
     """
@@ -45,23 +50,38 @@ def read_hf_config(path: str | Path) -> Any:
     refuse_broken_links(folder)
     if not (folder / "config.json").is_file():
         raise UserError(f"model.path={path} has no config.json; expected a Hugging Face model folder")
-    try:
-        keys = read_json(folder / "config.json")
+    with _unusable_config(path):
+        keys, wrapper = read_json(folder / "config.json"), wrapper_of(folder)
+    refuse_quantized(folder)
+    with _unusable_config(path):
         if keys.get("auto_map"):
             raise UserError(
                 "auto_map asks for remote code, which is never run; remove it where transformers' own class fits"
             )
         corrections = config_corrections(folder)
         keys |= corrections
-        hf_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False, **corrections)
-    except Exception as error:  # transformers raises a different type for each kind of bad value
-        raise UserError(f"model.path={path}: config.json is not usable ({' '.join(str(error).split())})") from None
+        if wrapper:
+            hf_config = AutoConfig.for_model(**deepcopy(wrapper.text_keys(keys)))  # which edits the RoPE's keys
+        else:
+            hf_config = AutoConfig.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False, **corrections
+            )
     if family := FAMILIES.get(hf_config.model_type):
         try:
-            check_keys(keys, family)
+            if wrapper:
+                wrapper.check_outer_keys(keys, hf_config, family)
+            check_keys(wrapper.text_keys(keys) if wrapper else keys, family)
         except UserError as error:
             raise UserError(f"model.path={path}: {error}") from None
     return hf_config
+
+
+@contextmanager
+def _unusable_config(path: str | Path) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # transformers raises a different type for each kind of bad value
+        raise UserError(f"model.path={path}: config.json is not usable ({' '.join(str(error).split())})") from None
 
 
 def config_corrections(path: str | Path) -> dict[str, Any]:
@@ -73,11 +93,14 @@ def config_corrections(path: str | Path) -> dict[str, Any]:
     from transformers import CONFIG_MAPPING
 
     keys, corrections = read_json(Path(path) / "config.json"), dict[str, Any]()
-    if (family := FAMILIES.get(str(keys.get("model_type")))) is None:
+    wrapper = wrapper_of(path)
+    if (family := wrapper or FAMILIES.get(str(keys.get("model_type")))) is None:
         return corrections
     defaults = CONFIG_MAPPING[family.model_type]
     if keys.get("architectures") in (None, [], [defaults.__name__.removesuffix("Config") + "Model"]):
         corrections["architectures"] = [family.architecture]
+    if wrapper:
+        return corrections | wrapper.tie_corrections(keys, lambda: has_own_head(Path(path)))
     if keys.get("tie_word_embeddings", defaults().tie_word_embeddings) and has_own_head(Path(path)):
         corrections["tie_word_embeddings"] = False
     return corrections
@@ -87,8 +110,9 @@ def architecture(hf_config: Any) -> Architecture:
     """Return what megarl needs to know of a model. Raises UserError if no family here can represent it."""
     family = FAMILIES.get(hf_config.model_type)
     if family is None:
+        known = [*FAMILIES, *(name for name, wrapper in WRAPPERS.items() if wrapper.text_type in FAMILIES)]
         raise UserError(
-            f"config.json: model_type '{hf_config.model_type}' is not supported; supported: {', '.join(FAMILIES)}"
+            f"config.json: model_type '{hf_config.model_type}' is not supported; supported: {', '.join(known)}"
         )
     check_values(hf_config.to_diff_dict(), family)
     decoder = family.decoder or Architecture

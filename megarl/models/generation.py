@@ -17,7 +17,8 @@ def generation_settings(folder: str | Path) -> dict[str, Any]:
     from transformers import GenerationConfig
 
     keys, values = GenerationConfig().to_dict(), read_json(config) if config.is_file() else {}
-    return {key: value for key, value in values.items() if key in keys and value is not None}
+    levels = [level for level in (values.get("text_config"), values) if isinstance(level, dict)]  # the outer one wins
+    return {key: value for level in levels for key, value in level.items() if key in keys and value is not None}
 
 
 def stop_tokens(settings: Mapping[str, Any]) -> list[int]:

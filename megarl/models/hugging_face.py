@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor
 
 from megarl.models.buckets import bucketfuls
+from megarl.models.carried import carried_tensors
 from megarl.models.export import exporting, remove_weights, save_tensors
 from megarl.models.family import Architecture, config_corrections
 from megarl.models.generation import generation_settings, stop_tokens
@@ -29,6 +31,7 @@ from megarl.models.weight_files import (
     weight_files,
 )
 from megarl.models.weights import hf_names, stored_as, stored_shapes
+from megarl.models.wrappers import TEXT, wrapper_of
 from megarl.runtime.files import read_json
 from megarl.runtime.phases import get_on
 from megarl.types import UserError
@@ -44,10 +47,12 @@ class HuggingFaceFiles:
     """The tensors that transformers would load from a folder, read one at a time under the weight table's names.
 
     `unread` names the folder's other safetensors files, and tensors beside the language model, such as a value head.
+    The tensors that a multimodal model carries over are not among them.
     """
 
     def __init__(self, folder: str | Path) -> None:
-        self._stored = stored_tensors(Path(folder))
+        stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
+        self._stored = {name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))}
         index, files = weight_files(Path(folder))
         present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
         beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
@@ -154,18 +159,42 @@ def _write_json(file: Path, values: dict[str, Any]) -> None:
     file.write_text(json.dumps(values, indent=2) + "\n")
 
 
+def edit_config(folder: Path, edit: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Apply `edit` to the keys of config.json, and to those of its text_config. Unchanged, the file keeps its bytes."""
+    old = read_json(folder / "config.json")
+    new = edit(old) | ({TEXT: edit(old[TEXT])} if isinstance(old.get(TEXT), dict) else {})
+    if new != old:
+        _write_json(folder / "config.json", new)
+
+
+def name_dtype(folder: Path, dtype: torch.dtype | None) -> None:
+    """Write the type of the weights into config.json, under each key that it has for it."""
+    name, known = str(dtype).removeprefix("torch."), {"dtype", "torch_dtype"}  # the latter: before transformers 4.56
+    if not known & read_json(folder / "config.json").keys():
+        _change(folder / "config.json", {"dtype": name})
+    edit_config(folder, lambda keys: keys | dict.fromkeys(known & keys.keys(), name))
+
+
 def save_hf_model(
-    target: Path, source: str | Path, tensors: Iterable[tuple[str, Tensor]], ends: Iterable[int] = ()
+    target: Path,
+    source: str | Path,
+    tensors: Iterable[tuple[str, Tensor]],
+    ends: Iterable[int] = (),
+    carried_from: Path | None = None,
 ) -> None:
     """Write a Hugging Face folder with these weights, and everything else as `copy_model_files` does.
 
     It replaces a model in `target`, as `exporting` describes. Memory holds the weights of one file at a time.
+    If `source` is multimodal, these are its text model's, and the others come from `carried_from` or else `source`.
     """
+    if wrapper := wrapper_of(source):
+        carried = carried_tensors(carried_from or source)
+        renamed = ((wrapper.stored_name(name), tensor) for name, tensor in tensors)
+        tensors = chain(renamed, ((name, stored.read()) for name, stored in carried.items()))
+    copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
     with exporting(target) as new:
         copy_model_files(source, new, ends)
-        dtype = str(_save_weights(new, tensors)).removeprefix("torch.")
-        keys = {"dtype", "torch_dtype"} & read_json(new / "config.json").keys()  # the latter: before transformers 4.56
-        _change(new / "config.json", dict.fromkeys(keys or ["dtype"], dtype))
+        name_dtype(new, save_weights(new, copies))
 
 
 def export_model(
@@ -176,11 +205,13 @@ def export_model(
     save_hf_model(target, source, tensors, ends)
 
 
-def _save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.dtype | None:
-    """Write the tensors into a new folder, with an index if they take several files; return the first one's dtype."""
-    copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
+def save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.dtype | None:
+    """Write the tensors into a new folder, with an index if they take several files; return the first one's dtype.
+
+    They are on the CPU, contiguous, and don't change meanwhile.
+    """
     dtype, shards = None, []
-    for number, shard in enumerate(bucketfuls(copies, SHARD_BYTES), start=1):
+    for number, shard in enumerate(bucketfuls(tensors, SHARD_BYTES), start=1):
         dtype = dtype or shard[0][1].dtype
         shards.append({name: tensor.nbytes for name, tensor in shard})
         save_tensors(dict(shard), folder / f"{number}.safetensors")

@@ -18,7 +18,8 @@ EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
 NAMED_FILE = "transformers_weights"  # a key of config.json: the file or index to load instead of these
 OTHER_WEIGHTS = (".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".ot", ".onnx", ".onnx_data", ".npz", ".ckpt")
 ROWS = 8192  # compared at a time
-_DECODER = re.compile(r"(?:model\.){0,2}((?:embed_tokens|layers|norm|rotary_emb)\..+)")
+_DECODER = re.compile(r"(?:model\.){0,2}(?:language_model\.(?:model\.)?)?((?:embed_tokens|layers|norm|rotary_emb)\..+)")
+_HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
 
 
 class Stored(NamedTuple):
@@ -42,10 +43,13 @@ class Stored(NamedTuple):
         return all(torch.equal(self.view[part].double(), other.view[part].double()) for part in rows)
 
 
-def stored_tensors(folder: Path) -> dict[str, Stored]:
-    """Return the folder's tensors by their names in a causal LM. Raises UserError if they can't be read."""
+def stored_tensors(folder: Path, files: Iterable[str] = ()) -> dict[str, Stored]:
+    """Return the tensors of the folder's model, or of these files in it, by their names in a causal LM.
+
+    Raises UserError if they can't be read.
+    """
     tensors: dict[str, Stored] = {}
-    for file in weight_files(folder)[1]:
+    for file in files or weight_files(folder)[1]:
         refuse_pointer(folder / file)
         try:
             handle = safe_open(folder / file, framework="pt")
@@ -60,10 +64,11 @@ def stored_tensors(folder: Path) -> dict[str, Stored]:
 
 
 def _with_prefix(name: str) -> str:
-    """transformers adds or removes one "model.", so that it loads what a bare decoder or a wrapper has saved."""
+    """transformers adds or removes one "model.", so that it loads what a bare decoder or a wrapper has saved. A
+    multimodal model has its causal LM under "language_model."."""
     if found := _DECODER.fullmatch(name):
         return f"model.{found[1]}"
-    return HEAD if name == f"model.{HEAD}" else name
+    return HEAD if _HEAD.fullmatch(name) else name
 
 
 def weight_files(folder: Path) -> tuple[str | None, list[str]]:

@@ -99,7 +99,7 @@ def mistakes(megatron, qwen2, tmp_path_factory):
     return {
         ("to-megatron", with_tensors(qwen2, folder / "missing", missing)): "lacks: model.layers.2.mlp.up_proj.weight",
         ("to-megatron", with_tensors(qwen2, folder / "mixed", mixed)): "holds float16, float32; choose what to write",
-        ("to-megatron", quantised): 'quantization_config={"bits": 4} is not supported',
+        ("to-megatron", quantised): 'quantization_config={"bits": 4}, which is not supported',
         ("to-megatron", folder / "nowhere"): "nowhere is not a folder",
         ("to-megatron", empty): "empty has no config.json",
         ("to-hf", folder / "nowhere"): "nowhere is not a folder",

@@ -5,6 +5,7 @@ import torch
 from dealing import collected, learn, only_update, score
 from experts import as_saved
 from layout_ranks import config_for, gradients_of, make_batch, unsettle
+from multimodal import unwrapped
 from tiny_models import TIED, make_model
 from transformers import AutoModelForCausalLM
 from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss_func
@@ -30,7 +31,7 @@ def by_transformers(folder, batch):
         log_p = (model(ids).logits[0, :-1] / TEMPERATURE).log_softmax(-1)
         logprobs = log_p.gather(-1, ids[0, 1:, None])[:, 0]
         (-(logprobs * scale[start + 1 : end]).sum()).backward()
-    return as_saved({name: param.grad for name, param in model.named_parameters()})
+    return as_saved({unwrapped(name): param.grad for name, param in model.named_parameters() if param.grad is not None})
 
 
 def test_logits_are_rounded_only_where_the_config_says_so(mesh, qwen2, monkeypatch):

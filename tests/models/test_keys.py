@@ -213,10 +213,6 @@ REFUSED = {
     "some layers without experts": ({**QWEN3_MOE, "mlp_only_layers": [0]}, "mlp_only_layers=[0]"),
     "Mistral 7B, version 0.1": ({**MISTRAL, "sliding_window": 4096}, "sliding_window=4096"),
     "rotary part": ({**LLAMA, "partial_rotary_factor": 0.5}, "partial_rotary_factor=0.5"),
-    "quantisation": (
-        {**QWEN2, "quantization_config": {"quant_method": "awq", "bits": 4}},
-        'quantization_config={"quant_method": "awq", "bits": 4}',
-    ),
     "sequence classification": ({**LLAMA, "architectures": ["LlamaForSequenceClassification"]}, "architectures"),
     "a reward model": ({**QWEN2, "architectures": ["Qwen2ForRewardModel"]}, "architectures"),
     "another family's head": ({**LLAMA, "architectures": ["MistralForCausalLM"]}, "architectures"),
@@ -252,10 +248,6 @@ REFUSED = {
         'write "attention_factor": 1 in its place',
     ),
     "Gemma with yarn": ({**GEMMA3, "rope_scaling": YARN}, 'rope_type="yarn"'),
-    "gpt-oss as published": (
-        {**GPT_OSS, "quantization_config": {"quant_method": "mxfp4"}},
-        'quantization_config={"quant_method": "mxfp4"}',
-    ),
     "Gemma with soft caps": ({**GEMMA3, "final_logit_softcapping": 30.0}, "final_logit_softcapping=30.0"),
     "Gemma that sees ahead": ({**GEMMA3, "use_bidirectional_attention": True}, "use_bidirectional_attention=true"),
     "gpt-oss with windows everywhere": ({**GPT_OSS, "layer_types": ["sliding_attention"] * 2}, "layer_types"),

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import torch
+from multimodal import as_gemma_is_published, wrap
 
 VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
 
@@ -21,6 +22,9 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
 
     from megarl.data import arithmetic
 
+    if family == "gemma3":  # from 4B up: beside a vision tower; one layer of six sees all tokens, with scaled RoPE
+        text = {"num_hidden_layers": 6, "sliding_window_pattern": 6} | changes
+        return as_gemma_is_published(wrap(make_model(folder, "gemma3_text", seed, **text), family))
     shape = {
         "hidden_size": 128,  # heads of 32: the smallest that vLLM serves on a CPU
         "intermediate_size": 96,

@@ -19,6 +19,7 @@ import torch
 from megarl.config import Config
 from megarl.config.vllm_arguments import check_known
 from megarl.models.family import config_corrections
+from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.messages import Broken
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
@@ -256,8 +257,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         "worker_extension_cls": WORKER_EXTENSION,
         "enforce_eager": config.rollout.enforce_eager or not on_gpu,
         "disable_log_stats": True,
-        "hf_overrides": config_corrections(model) if (model / "config.json").is_file() else {},
     }
+    changes = config_corrections(model) if (model / "config.json").is_file() else {}
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
     if rollout.quantization != "none":
@@ -283,12 +284,12 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["gpu_memory_utilization"] = config.engine_share
         options["enable_sleep_mode"] = config.engines_sleep
         if config.learner.fp32_logits:  # else both sides' log-probs would differ by the rounding of bf16 logits
-            options["hf_overrides"] |= {"head_dtype": "float32"}
+            changes |= {"head_dtype": "float32"}
     else:
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False
         options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
-    return options | rollout.vllm
+    return options | {"hf_overrides": engine_overrides(model, changes)} | rollout.vllm
 
 
 def check_engine_options(config: Config, on_gpu: bool) -> None:

@@ -1,0 +1,123 @@
+"""Multimodal checkpoints, of which megarl trains the text model.
+
+A wrapper exists only in folders. It is taken off when a folder is read and put on again when one is written, so that
+learner, planner, engines and weight sync see a causal LM of the text model's family, under its usual tensor names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from megarl.models.keys import READ, Family, check_keys
+from megarl.runtime.files import read_json
+from megarl.types import UserError
+
+TEXT, TIE = "text_config", "tie_word_embeddings"
+IN_MEMORY = "model.language_model."  # the decoder in transformers' multimodal classes, as adapters must name it
+_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")  # the outer values overrule the text model's
+
+
+@dataclass(frozen=True)
+class Wrapper:
+    """How the folders of a model_type hold their text model."""
+
+    model_type: str
+    architecture: str  # its class in transformers
+    text_type: str  # the model_type of the text model's family
+    text_architecture: str
+    decoder: str  # in published files, what stands for the causal LM's "model."
+    head: str  # likewise for "lm_head."
+    carried: tuple[str, ...]  # the modules that aren't trained, and go into every export as they are
+
+    def stored_name(self, name: str) -> str:
+        """Return the published name of a tensor of the text model."""
+        module, _, rest = name.partition(".")
+        return {"model": self.decoder, "lm_head": self.head}[module] + rest
+
+    def carries(self, name: str) -> bool:
+        return name.removeprefix("model.").partition(".")[0] in self.carried
+
+    def text_keys(self, keys: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the config.json that the text model would have by itself, from the wrapper's corrected one."""
+        outer = {key: keys[key] for key in _TOKENS if keys.get(key) is not None}
+        return _text(keys) | outer | {"model_type": self.text_type, "architectures": [self.text_architecture]}
+
+    def tie_corrections(self, keys: Mapping[str, Any], has_own_head: Callable[[], bool]) -> dict[str, Any]:
+        """Return the changes that make both levels of config.json agree on tied embeddings.
+
+        The multimodal class reads the outer key, the causal LM the inner one. The outer one decides, if it is there.
+        """
+        from transformers import CONFIG_MAPPING
+
+        text = _text(keys)
+        outer, inner = (CONFIG_MAPPING[kind]().tie_word_embeddings for kind in (self.model_type, self.text_type))
+        tied = bool(keys.get(TIE, text.get(TIE, outer))) and not has_own_head()
+        changes: dict[str, Any] = {} if keys.get(TIE, outer) == tied else {TIE: tied}
+        return changes if text.get(TIE, inner) == tied else changes | {TEXT: text | {TIE: tied}}
+
+    def check_outer_keys(self, keys: Mapping[str, Any], text_config: Any, family: Family) -> None:
+        """Raises UserError for a key beside text_config that is unknown, or that the text model would never see."""
+        from transformers import CONFIG_MAPPING, PreTrainedConfig
+
+        kind = CONFIG_MAPPING[self.model_type]
+        own = {*kind().to_dict().keys() - PreTrainedConfig().to_dict().keys(), *kind.attribute_map}
+        inner = {*READ, *family.read} - {"architectures", "model_type", "transformers_weights", TIE}
+        for key in sorted(inner & keys.keys()):
+            if keys[key] != _text(keys).get(key, getattr(text_config, key, None)):
+                raise UserError(f"config.json: {key} has no effect outside {TEXT}; move it there, or remove it")
+        check_keys(keys, Family(self.model_type, self.architecture, silent=(*own, *inner)))
+
+
+_QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp")
+WRAPPERS = {
+    wrapper.model_type: wrapper
+    for wrapper in (
+        Wrapper(
+            "gemma3",
+            "Gemma3ForConditionalGeneration",
+            "gemma3_text",
+            "Gemma3ForCausalLM",
+            decoder="language_model.model.",
+            head="language_model.lm_head.",
+            carried=("vision_tower", "multi_modal_projector"),
+        ),
+        Wrapper("qwen3_5", "Qwen3_5ForConditionalGeneration", "qwen3_5_text", "Qwen3_5ForCausalLM", *_QWEN3_5),
+        Wrapper(
+            "qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration", "qwen3_5_moe_text", "Qwen3_5MoeForCausalLM", *_QWEN3_5
+        ),
+    )
+}
+
+
+def wrapper_of(folder: str | Path) -> Wrapper | None:
+    """Return the wrapper of a Hugging Face folder; None for a text model, or without a config.json."""
+    config = Path(folder) / "config.json"
+    return WRAPPERS.get(str(read_json(config).get("model_type"))) if config.is_file() else None
+
+
+def engine_overrides(folder: str | Path, changes: dict[str, Any]) -> dict[str, Any] | Callable[[Any], Any]:
+    """Return vLLM's hf_overrides for these changes to config.json.
+
+    Of a wrapper, vLLM gets only the text model's configuration: it builds no vision tower and loads no processor.
+    """
+    if (wrapper := wrapper_of(folder)) is None:
+        return changes
+    keys = wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
+    further = {key: value for key, value in changes.items() if key != TEXT}
+    return partial(_unwrap, further | {key: keys[key] for key in ("architectures", TIE, *_TOKENS) if key in keys})
+
+
+def _unwrap(changes: dict[str, Any], hf_config: Any) -> Any:
+    text_config = hf_config.get_text_config()
+    text_config.update(changes)
+    return text_config
+
+
+def _text(keys: Mapping[str, Any]) -> dict[str, Any]:
+    if not isinstance(text := keys.get(TEXT), dict):
+        raise UserError(f"a {keys.get('model_type')} model needs {TEXT}, an object with the text model's keys")
+    return text

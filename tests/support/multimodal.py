@@ -1,0 +1,74 @@
+"""Put a tiny text model into a multimodal checkpoint, as transformers writes one."""
+
+import json
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file, save_file
+
+_QWEN_VISION = {"depth": 1, "hidden_size": 16, "intermediate_size": 24, "num_heads": 2, "patch_size": 4}
+_QWEN = {"vision_config": _QWEN_VISION | {"num_position_embeddings": 16, "out_hidden_size": 128}}
+_SIGLIP = {"hidden_size": 16, "intermediate_size": 24, "num_attention_heads": 2, "num_hidden_layers": 1}
+OUTER = {
+    "gemma3": {
+        "vision_config": _SIGLIP | {"image_size": 16, "patch_size": 4, "vision_use_head": False},
+        "mm_tokens_per_image": 4,
+    },
+    "qwen3_5": _QWEN,
+    "qwen3_5_moe": _QWEN,
+}
+PROCESSOR = "preprocessor_config.json"
+
+
+def wrap(folder: Path, model_type: str) -> Path:
+    """Replace the text model in `folder`. Qwen3.5 also gets MTP tensors, which transformers doesn't know."""
+
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+
+    text = AutoModelForCausalLM.from_pretrained(folder)
+    keys = {key: value for key, value in text.config.to_diff_dict().items() if key != "architectures"}
+    tied = text.config.tie_word_embeddings
+    config = AutoConfig.for_model(model_type, text_config=keys, tie_word_embeddings=tied, **OUTER[model_type])
+    model = AutoModelForImageTextToText.from_config(config)
+    with torch.no_grad():
+        for param in model.parameters():
+            param.normal_(0, 0.1)
+    model.get_decoder().load_state_dict(text.model.state_dict())
+    model.lm_head.load_state_dict(text.lm_head.state_dict())
+    (file := folder / "model.safetensors").unlink()
+    model.save_pretrained(folder)
+    if model_type != "gemma3":
+        mtp = {"mtp.fc.weight": torch.randn(8, 16), "mtp.layers.0.input_layernorm.weight": torch.randn(8)}
+        tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
+        save_file(tensors | mtp, file, metadata={"format": "pt"})
+    (folder / PROCESSOR).write_text('{"do_resize": true}')
+    return folder
+
+
+def as_gemma_is_published(folder: Path) -> Path:
+    """Keep only the keys of text_config that differ from their defaults; scale RoPE in the spelling of 2025."""
+    from transformers import Gemma3TextConfig
+
+    keys, defaults = json.loads((folder / "config.json").read_text()), Gemma3TextConfig().to_dict()
+    text = {key: value for key, value in keys["text_config"].items() if value != defaults.get(key)}
+    text = {key: value for key, value in text.items() if key not in ("layer_types", "sliding_window_pattern")}
+    text |= {"model_type": "gemma3_text", "rope_scaling": {"factor": 8.0, "rope_type": "linear"}}
+    keys = {key: value for key, value in keys.items() if (key, value) != ("tie_word_embeddings", True)}
+    (folder / "config.json").write_text(json.dumps(keys | {"text_config": text, "eos_token_id": [1]}, indent=2))
+    return folder
+
+
+def unwrapped(name: str) -> str:
+    """A tensor's name in the text model by itself."""
+    return name.replace("model.language_model.", "model.").removeprefix("language_model.")
+
+
+def is_untrained(name: str) -> bool:
+    return name.removeprefix("model.").startswith(("vision_tower.", "multi_modal_projector.", "visual.", "mtp."))
+
+
+def keep_text_weights(folder: Path) -> None:
+    """Rewrite a folder's weights as those of its text model alone."""
+
+    tensors = load_file(file := folder / "model.safetensors")
+    save_file({unwrapped(name): tensors[name].clone() for name in tensors if not is_untrained(name)}, file)
