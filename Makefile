@@ -10,7 +10,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base docs clean
+.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -55,7 +55,7 @@ test-fast: env
 test: env
 	@$(PYTEST) -m "not full" $(ARGS)
 
-test-full: env programs
+test-full: env programs trl
 	@CI=true $(PYTEST) --require-programs $(ARGS)
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.
@@ -64,6 +64,12 @@ programs:
 	@missing=$$(for one in $(PROGRAMS); do command -v $${one%:*} >/dev/null || echo $${one#*:}; done); \
 		[ -z "$$missing" ] || { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y $$missing >/dev/null; } \
 		|| { echo "The tests need these packages; install them as root:" $$missing; exit 1; }
+
+# TRL, which test-full compares gradients with; apart from the environment, whose torch and transformers it uses.
+trl: $(VENV)/trl/.ready
+$(VENV)/trl/.ready: requirements-trl.lock | env
+	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/trl -r requirements-trl.lock
+	@touch $@
 
 test-faults: env
 	@$(VENV)/bin/python tests/fault_table.py
