@@ -69,6 +69,7 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
         "fp8: bf16 packed: gradient, median of 4 recipes",
         "engine: engine against learner, mean, after an update",
         "engine: weights after an update: load",
+        "engine: engine against learner, mean, disaggregated: after an update",
         "quickstart: bf16: engine against learner",
         "train: 2 ranks: engine against learner",
         "nccl: 2 ranks: all-to-all is right",
@@ -94,6 +95,14 @@ def test_kernels_and_updates_hold_their_bars_on_a_cpu(tmp_path):
     parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]
     assert status == 0 and {part["status"] for part in parts.values()} == {"passed"}, shown
     assert any(result["name"] == "toy bf16: MFU" for result in parts["te"]["results"])
+
+
+@pytest.mark.full
+def test_both_ways_of_weight_sync_hold_their_bars_on_a_cpu(tmp_path):
+    status, shown = check("--dry-run", "--only", "engine", "--out", tmp_path)
+    held = {result["name"] for result in parts_of(tmp_path)["engine"]["results"] if result["holds"]}
+    expected = {f"engine against learner, mean, {prefix}after an update" for prefix in ("", "disaggregated: ")}
+    assert status == 0 and expected <= held, shown
 
 
 @pytest.mark.full

@@ -13,7 +13,6 @@ from gpu.models import GPU, make_config, make_learner, only_update, random_model
 from gpu.report import Report
 from megarl.batch import build_demonstration_batch
 from megarl.learner.agreement import LIMITS
-from megarl.learner.learner import Learner
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
@@ -21,15 +20,18 @@ from megarl.rollout.engines.pool import RolloutPool
 
 
 def run(report: Report) -> None:
-    learner = _check(report, "colocated", "", None)
-    if torch.cuda.device_count() > 1:
-        _check(report, "disaggregated", "disaggregated: ", learner)
-    else:
+    with report.attempt("colocated"):
+        _check(report, "colocated", "")
+    if GPU and torch.cuda.device_count() < 2:
         report.skipped("weight sync over NCCL", "needs two GPUs")
+        return
+    with report.attempt("disaggregated"):
+        _check(report, "disaggregated", "disaggregated: ")
 
 
-def _check(report: Report, placement: str, prefix: str, learner: Learner | None) -> Learner:
-    """Colocated weights go by CUDA IPC to an engine that has slept at level 2; disaggregated ones over NCCL."""
+def _check(report: Report, placement: str, prefix: str) -> None:
+    """Colocated weights go by CUDA IPC to an engine that has slept at level 2; disaggregated ones over NCCL. A dry run
+    has shared memory and gloo instead."""
     precision = "bf16" if GPU else "fp32"
     size, count, prompt, response = ("toy", 8, 12, 8) if report.toy else ("0.5B", 256, 64, 256)
     rollout = {"max_response_tokens": response, "bucket_mib": 1 if report.toy else 256, "enforce_eager": True}
@@ -40,9 +42,8 @@ def _check(report: Report, placement: str, prefix: str, learner: Learner | None)
     with RolloutPool(config, report.folder / f"engine_{placement}", names, said.append) as pool:
         pool.wait_ready()
         report.timing(f"{prefix}engine ready", time.monotonic() - began, "s")
-        learner = learner or make_learner(config)
+        learner = make_learner(config)
         for version, when in enumerate((f"{prefix}before an update", f"{prefix}after an update")):
-            pool.verify()
             if config.engines_sleep:
                 pool.sleep()
             started = time.monotonic()
@@ -54,6 +55,7 @@ def _check(report: Report, placement: str, prefix: str, learner: Learner | None)
             report.holds(f"weights {when}: no fallback or repeat", not said, "; ".join(said))
             pool.wake()
             batch, by_engine, rate = _sample(pool, learner.arch.vocab_size, count, prompt, response)
+            pool.verify()
             by_learner = score(learner, batch)[batch.mask > 0]
             report.timing(f"generation {when}", rate, "tokens/s")
             difference = (by_learner - by_engine).abs()
@@ -68,7 +70,6 @@ def _check(report: Report, placement: str, prefix: str, learner: Learner | None)
                     moved > 5 * float(difference.mean()),
                     f"{moved:.2g} nats",
                 )
-    return learner
 
 
 def _sample(pool: RolloutPool, vocabulary: int, count: int, prompt: int, response: int) -> tuple[Any, Tensor, float]:

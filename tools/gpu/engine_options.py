@@ -1,7 +1,11 @@
-"""Engines with FP8, expert parallelism and route capture, against the learner before and after an update."""
+"""Engines with FP8, expert parallelism and route capture, against the learner before and after an update.
+
+Each sync follows a sleep, as in a run: it finds nothing of the engine's earlier weights.
+"""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
@@ -22,7 +26,8 @@ from megarl.types import Prompt, Sample, SampleGroup, UserError
 
 CASES: dict[str, dict[str, Any]] = {
     "route capture": {"routing_replay": True},
-    "FP8 weights": {"quantization": "fp8_per_block"},
+    "FP8 weights": {"quantization": "fp8_per_block", "enforce_eager": False},  # graphs must read the new scales
+    "FP8 weights, TP=2": {"quantization": "fp8_per_tensor", "tensor_parallel_size": 2},  # scales are all-reduced
     "FP8 KV cache": {"kv_cache_dtype": "fp8"},
     "EP=2": {"expert_parallel": True, "tensor_parallel_size": 2},
 }
@@ -32,7 +37,7 @@ PROMPTS, GROUP, PROMPT, RESPONSE = 4, 4, 40, 8  # a prompt fills blocks of the p
 def run(report: Report) -> None:
     precision, model = "bf16" if GPU else "fp32", random_model("toy, experts", report.folder)
     for name, settings in CASES.items():
-        rollout = settings | {"enforce_eager": True, "max_sequences": PROMPTS * GROUP}
+        rollout = {"enforce_eager": True, "max_sequences": PROMPTS * GROUP} | settings
         sections = {"rollout": rollout, "recipe": {"name": "grpo", "mismatch": "token_tis"}, "optim": {"lr": 3e-2}}
         config = make_config(model, precision, PROMPT, RESPONSE, **sections)
         try:
@@ -48,10 +53,13 @@ def run(report: Report) -> None:
 
 
 def _check(report: Report, name: str, config: Any, limit: float) -> None:
-    learner = make_learner(config)
-    with RolloutPool(config, report.folder / "engine_options" / name.replace(" ", "_"), manifest(learner.arch)) as pool:
+    learner, logs = make_learner(config), report.folder / "engine_options" / re.sub(r"\W+", "_", name)
+    with RolloutPool(config, logs, manifest(learner.arch)) as pool:
+        pool.wait_ready()
         for version, when in enumerate(("before an update", "after an update")):
+            pool.sleep()
             pool.update_weights(learner.hf_weights(), version)
+            pool.wake()
             deal = learner.deal(_sample(pool, learner.arch.vocab_size))
             assert deal.batch.rollout_logprobs is not None
             scored, response = learner.score(deal.whole())[0], deal.batch.mask > 0
