@@ -151,6 +151,21 @@ FAULTS = [
         "tests/rollout/engines/test_engines.py::test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers",
     ),
     Fault(
+        "an engine's steps yield no tokens",
+        "it restarts after `rollout.stall_seconds`",
+        "tests/rollout/engines/test_scheduling.py::test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports",
+    ),
+    Fault(
+        "part of a multi-node engine dies",
+        "it restarts on all its nodes",
+        "tests/rollout/engines/test_multi_node.py::test_it_is_restarted_on_both_nodes_when_the_follower_dies",
+    ),
+    Fault(
+        "Ray loses a node",
+        "its engines restart on another",
+        "tests/rollout/engines/test_ray.py::test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours",
+    ),
+    Fault(
         "no engine can restart",
         "the run ends with the causes",
         "tests/rollout/engines/test_engines.py::test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes",
