@@ -12,7 +12,7 @@ from megarl.data.batching import Update
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
-from megarl.learner.agreement import probe_agreement, probe_policy, step_agreement
+from megarl.learner.agreement import Probe, probe_policy, step_agreement
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job, checked
 from megarl.loop.state import TrainState
@@ -119,13 +119,14 @@ class Trainer:
         with self.log.phase("scatter"):
             scattered = learner.deal(batch, to_learn=True)
         with self.log.phase("annotate"):
-            metrics = probe_agreement(config, learner, rollout)
+            probe = Probe(config, learner, rollout, batch, scattered.plan)
             annotated = learner.annotate(scattered, defer_first=True)
         if step == self.job.start and scattered.plan.tokens:
             self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
         with self.log.phase("update"):
-            updates = [learner.update(share, step, alarms.max_norm) for share in learner.updates(annotated)]
-        metrics |= update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
+            shares = learner.updates(annotated)
+            updates = [probe.complete(learner.update(share, step, alarms.max_norm)) for share in shares]
+        metrics = probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
         metrics |= step_agreement(config, mesh, step, scattered, annotated, updates)
         metrics |= alarms.look(metrics, updates)
         record_tokens(learner, self._tokenizer, batch, updates)

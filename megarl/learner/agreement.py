@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import torch
+from torch import Tensor
 
 from megarl.algorithms.loss import kl_estimate
 from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.reductions import Ranks, Sums
-from megarl.batch import Credit, Kept
+from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
-from megarl.data.batching import Deal, Update
+from megarl.data.batching import Deal, Plan, Update
 from megarl.learner.learner import Learner
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
 
@@ -72,25 +74,72 @@ def step_agreement(
     return metrics | {f"mismatch/lag_{k}": mean for k, mean in by_lag.items()}
 
 
-def probe_agreement(config: Config, learner: Learner, rollout: Rollout | None) -> Metrics:
-    """Return mismatch/probe: `check_agreement` on responses of every engine by the current weights.
+class Probe:
+    """Measures mismatch/probe: `check_agreement` on responses of every engine by the current weights.
 
     It covers responses that the recipe may not learn from: an engine that serves nonsense answers everything wrongly,
     and most recipes skip such groups. The responses are the rollout's probe if its samples may be older, else its first
-    groups, which go to the engines in turn. Collective; only rank 0 has the rollout.
+    groups, which go to the engines in turn. Those that the first update of `plan` runs aren't scored a second time; the
+    check then follows that update. Collective; only rank 0 has the rollout and the step's `batch`.
     """
-    groups = None
-    if rollout:
-        engines = config.rollout.engines
-        sampled = [*rollout.groups[:engines], *rollout.replaced[:engines]]
-        groups = rollout.probe if config.schedule.max_staleness else sampled
-    deal = learner.deal(None if groups is None else _all_of(groups))
-    logprobs, _ = learner.score(deal.whole())
-    sums = Sums(learner.mesh)
-    assert deal.batch.rollout_logprobs is not None
-    add_mismatch(sums, logprobs, deal.batch.rollout_logprobs, deal.batch.mask)
-    metrics = check_agreement(config, mismatch_metrics(sums.reduce()))
-    return {"mismatch/probe": metrics["mismatch/mean"]} if metrics else {}
+
+    def __init__(
+        self,
+        config: Config,
+        learner: Learner,
+        rollout: Rollout | None,
+        batch: Kept | None = None,
+        plan: Plan | None = None,
+    ) -> None:
+        self._config, self._sums = config, Sums(learner.mesh)
+        rest, left = None, dict[int, int]()
+        if rollout:
+            engines = config.rollout.engines
+            sampled = [*rollout.groups[:engines], *rollout.replaced[:engines]]
+            groups = rollout.probe if config.schedule.max_staleness else sampled
+            samples = [sample for group in groups for sample in group.samples]
+            # An update doesn't run the responses that it rejects for their mismatch, and must never get a NaN.
+            is_finite = all(np.isfinite(sample.rollout_logprobs).all() for sample in samples)
+            if batch and plan and learner.recipe.rejection == "none" and is_finite:
+                probed = set(map(id, samples))
+                left = {id(batch.sample(i)): i for i in _run_first(plan) if id(batch.sample(i)) in probed}
+            keep = torch.tensor([id(sample) not in left for sample in samples], dtype=torch.bool)
+            rest = Kept(groups, Credit(keep, torch.zeros(len(samples))))
+        self._left: list[int] = learner.mesh.broadcast(list(left.values()))  # the step's numbers of those sequences
+        deal = learner.deal(rest)
+        if len(deal.plan):
+            self._add(learner.score(deal.whole())[0], deal.batch, deal.batch.mask)
+        self.metrics = {} if self._left else self._check()
+
+    def complete(self, update: Update) -> Update:
+        """Finish the check with the log-probs of the step's first update; later ones pass. Returns the update."""
+        if self._left:
+            batch, numbers = update.share.batch, update.share.numbers
+            assert numbers is not None
+            probed = torch.isin(numbers, torch.tensor(self._left))[batch.sequence_of_token]
+            self._add(update.logprobs, batch, batch.mask * probed)
+            self._left, self.metrics = [], self._check()
+        return update
+
+    def _add(self, logprobs: Tensor, batch: Batch, mask: Tensor) -> None:
+        assert batch.rollout_logprobs is not None
+        add_mismatch(self._sums, logprobs, batch.rollout_logprobs, mask)
+
+    def _check(self) -> Metrics:
+        metrics = check_agreement(self._config, mismatch_metrics(self._sums.reduce()))
+        return {"mismatch/probe": metrics["mismatch/mean"]} if metrics else {}
+
+
+def probe_agreement(config: Config, learner: Learner, rollout: Rollout | None) -> Metrics:
+    """Return the metrics of a `Probe` that scores all of its responses itself."""
+    return Probe(config, learner, rollout).metrics
+
+
+def _run_first(plan: Plan) -> list[int]:
+    """Return the sequences that the step's first update runs."""
+    first = next((update for i, update in enumerate(plan.updates) if plan.of_update(i).any()), [])
+    responses = plan.responses.tolist()
+    return [i for cuts in first for cut in cuts for i in cut if responses[i]]
 
 
 def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | None) -> Metrics:

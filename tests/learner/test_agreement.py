@@ -1,6 +1,7 @@
 """The engine serves the learner's weights; the policy on evaluation samples; the learning-rate schedule."""
 
 import math
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from megarl.learner.agreement import (
     LIMITS,
     PROBE_GROUPS,
     MismatchError,
+    Probe,
     check_agreement,
     probe_agreement,
     probe_policy,
@@ -275,3 +277,58 @@ def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_fro
     for rollout in (Rollout(groups), Rollout([], replaced=groups)):
         with pytest.raises(MismatchError):
             probe_agreement(config, learner, rollout)
+
+
+def probe_with_updates(learner, groups, advantages, engines=2):
+    """Return the probe of a step before its update, how many sequences it scored itself, and what completes it."""
+    config = learner.config.model_copy(
+        update={"rollout": learner.config.rollout.model_copy(update={"engines": engines})}
+    )
+    batch = Kept(groups, Credit(torch.ones(len(advantages), dtype=torch.bool), torch.tensor(advantages)))
+    deal = learner.deal(batch, to_learn=True)
+    with mock.patch.object(learner, "score", wraps=learner.score) as scoring:
+        probe = Probe(config, learner, Rollout(groups), batch, deal.plan)
+
+    def complete():
+        for share in learner.updates(learner.annotate(deal, defer_first=True)):
+            probe.complete(learner.update(share, 0))
+        return probe.metrics
+
+    return config, sum(len(call.args[0].batch) for call in scoring.call_args_list), complete
+
+
+@pytest.fixture
+def in_minibatches(qwen2, mesh):
+    """A learner whose every update takes one prompt and moves the weights far, and its own samples of three prompts."""
+    config = config_with("fp32", path=qwen2, optim={"lr": 1e-2}, schedule={"minibatch_prompts": 1})
+    learner = Learner(config, RECIPES["reinforce"], read_hf_config(qwen2), mesh)
+    return learner, scored(learner, make_groups(3))
+
+
+@pytest.mark.parametrize(
+    ("advantages", "engines", "itself"),
+    [([1.0] * 6, 1, 0), ([1.0] * 6, 2, 2), ([0.0] + [1.0] * 5, 2, 3), ([0.0] * 2 + [1.0] * 4, 2, 4)],
+)
+def test_the_probe_takes_from_the_first_update_what_that_computes(in_minibatches, advantages, engines, itself):
+    learner, groups = in_minibatches
+    for i, sample in enumerate(sample for group in groups for sample in group.samples):
+        sample.rollout_logprobs = sample.rollout_logprobs + np.float32(1e-4 * (i + 1))
+    config, scored_itself, complete = probe_with_updates(learner, groups, advantages, engines)
+    alone = probe_agreement(config, learner, Rollout(groups))
+    assert scored_itself == itself and complete() == pytest.approx(alone, abs=2e-6)
+
+
+@pytest.mark.parametrize("wrong", range(4))
+def test_any_wrong_response_of_the_probe_is_refused_whoever_scores_it(in_minibatches, wrong):
+    learner, groups = in_minibatches
+    sample = groups[wrong // 2].samples[wrong % 2]
+    sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.1)
+    with pytest.raises(MismatchError):
+        probe_with_updates(learner, groups, [0.0] + [1.0] * 5)[2]()
+
+
+def test_a_nan_of_the_engine_is_refused_before_any_update(in_minibatches):
+    learner, groups = in_minibatches
+    groups[0].samples[0].rollout_logprobs[0] = np.nan
+    with pytest.raises(MismatchError, match="NaN"):
+        probe_with_updates(learner, groups, [1.0] * 6)
