@@ -15,7 +15,7 @@ from megarl.config import Config
 from megarl.rollout.engines.engine import engine_environment
 from megarl.run.launcher import rank_count
 from megarl.runtime import startup
-from megarl.runtime.imports import importing
+from megarl.runtime.imports import hidden, importing
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.standby import fork_standby, set_title
 
@@ -59,9 +59,8 @@ def _import_shared() -> None:
 def _prepare_rank(config: Config, command: str, rank: int) -> None:
     if rank == 0 and command == "train":
         _fork_engines(config)
-    sys.modules["wandb"] = None  # type: ignore[assignment]  # Megatron would import it for timers that nothing logs
-    importlib.import_module(f"megarl.{command}")
-    del sys.modules["wandb"]
+    with hidden("wandb"):  # Megatron would import it for timers that nothing logs
+        importlib.import_module(f"megarl.{command}")
 
 
 def _fork_engines(config: Config) -> None:
@@ -73,7 +72,8 @@ def _fork_engines(config: Config) -> None:
 def _prepare_engine() -> None:
     from huggingface_hub import constants
 
+    from megarl.rollout.engines.vllm_engine import import_vllm
+
     set_title(ENGINE)  # by which memory/engines finds it
     constants.HF_HUB_OFFLINE = True  # the variable was read before the fork
-    for module in (ENGINE, "vllm.entrypoints.llm"):
-        importlib.import_module(module)
+    import_vllm()

@@ -1,8 +1,9 @@
-"""Imports without the garbage collector, for megarl's own processes. This file imports nothing heavy."""
+"""Faster imports for megarl's own processes. This file imports nothing heavy."""
 
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -22,3 +23,15 @@ def importing() -> Iterator[None]:
         gc.freeze()
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def hidden(*modules: str) -> Iterator[None]:
+    """Let imports of these modules fail in the block: libraries import optional ones whether they use them or not."""
+    absent = [module for module in modules if module not in sys.modules]
+    sys.modules.update(dict.fromkeys(absent))  # type: ignore[arg-type]
+    try:
+        yield
+    finally:
+        for module in absent:
+            del sys.modules[module]

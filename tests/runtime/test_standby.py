@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from megarl.runtime import startup
-from megarl.runtime.imports import importing
+from megarl.runtime.imports import hidden, importing
 from megarl.runtime.processes import python_path
 
 CHILD = """
@@ -134,3 +134,11 @@ def test_the_collector_runs_again_after_an_import_that_fails(monkeypatch):
         assert not gc.isenabled()
         raise ImportError
     assert gc.isenabled()
+
+
+def test_a_hidden_module_is_back_after_the_block_and_a_loaded_one_stays(monkeypatch):
+    monkeypatch.delitem(sys.modules, "colorsys", raising=False)
+    with hidden("colorsys", "json"), pytest.raises(ImportError, match="colorsys"):
+        assert __import__("json") is json
+        __import__("colorsys")
+    assert __import__("colorsys") and sys.modules["json"] is json

@@ -16,16 +16,27 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, listed
+from megarl.runtime.imports import hidden, importing
 from megarl.runtime.phases import phase
 
 FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
 Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
 
 
+def import_vllm() -> None:
+    """Import what an engine needs. Where nothing is compiled, vLLM needn't load Inductor's lowerings to patch them."""
+    unused = ["torch._inductor.lowering"] if os.environ.get("TORCH_COMPILE_DISABLE") == "1" else []
+    with importing():
+        with hidden(*unused):
+            import vllm
+        import vllm.entrypoints.llm  # noqa: F401
+
+
 class Engine:
     """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
 
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
+        import_vllm()
         from vllm import LLM, EngineArgs
 
         EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
@@ -185,7 +196,6 @@ class Engine:
             max_tokens=sampling.max_tokens,
             seed=request.seed,
             logprobs=0,
-            flat_logprobs=True,
             stop=list(sampling.stop),
             stop_token_ids=list(self.ends),
             include_stop_str_in_output=True,
@@ -196,6 +206,7 @@ class Engine:
             skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
         )
         internal = self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
+        _keep_bare_logprobs(self.llm.llm_engine.output_processor.request_states[internal].logprobs_processor)
         self._scheduled[number] = self._core.scheduler.requests[internal], request
         assert self.version is not None
         self._running[number] = [(0, self.version)]
@@ -214,8 +225,7 @@ class Engine:
 
     def _response(self, output: Any) -> Response:
         completion = output.outputs[0]
-        flat, count = completion.logprobs, len(completion.token_ids)
-        logprobs = np.array([flat.logprobs[start] for start in flat.start_indices], dtype=np.float32)
+        logprobs, count = np.array(completion.logprobs, dtype=np.float32), len(completion.token_ids)
         versions = np.empty(count, np.int32)
         for first, version in self._running.pop(int(output.request_id)):
             versions[first:] = version
@@ -230,6 +240,13 @@ class Engine:
             weight_versions=versions,
             routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
         )
+
+
+def _keep_bare_logprobs(processor: Any) -> None:
+    """Have vLLM's LogprobsProcessor of a request list one float per token. By itself it also records each token's id
+    and rank, and with stop strings it decodes each token a second time."""
+    values = processor.logprobs = list[float]()
+    processor._update_sample_logprobs = lambda new: values.extend(new.logprobs[:, 0].tolist())  # 0: the sampled token
 
 
 def routes_of(request: Request, completion: Any) -> np.ndarray:
