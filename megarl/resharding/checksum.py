@@ -18,7 +18,7 @@ from torch import Tensor
 
 from megarl.resharding.boxes import Box
 
-CHUNK = {"cpu": 2**17, "cuda": 2**24}  # elements at a time, each widened to 8 bytes; a CPU's chunk stays in its cache
+CHUNK = {"cpu": 2**20, "cuda": 2**24}  # elements at a time; a GPU widens each to 8 bytes
 BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -45,7 +45,7 @@ class Checksums:
         for chunk in box.chunks(CHUNK[device.type]):
             experts, rows, columns = (keys[axis, span.start : span.stop] for axis, span in enumerate(chunk))
             values = read(chunk)
-            of_rows = (values.view(BITS[values.element_size()]) * columns).sum(2)
+            of_rows = _row_sums(values.view(BITS[values.element_size()]), columns)
             total += ((of_rows * rows).sum(1) * experts).sum()
         self._shards.append((tensor, box))
         self._sums.append(total)
@@ -66,6 +66,13 @@ def totals(checksums: Iterable[Checksum]) -> dict[str, int | None]:
         tensor: sum(map(sum, boxes.values())) % 2**64 if all(len(one) == 1 for one in boxes.values()) else None
         for tensor, boxes in shards.items()
     }
+
+
+def _row_sums(bits: Tensor, keys: Tensor) -> Tensor:
+    """Return the product of each row with the columns' keys, modulo 2^64."""
+    if bits.is_cpu:  # numpy does it without temporaries, which takes half the time
+        return torch.from_numpy(np.einsum("erc,c->er", bits.numpy(), keys.numpy()))
+    return (bits * keys).sum(2)
 
 
 @lru_cache(maxsize=32)

@@ -36,6 +36,12 @@ def test_any_cut_and_any_chunk_size_give_the_same_total(values, monkeypatch):
     assert total(values.transpose(1, 2).contiguous().transpose(1, 2)) == expected
 
 
+def test_a_cpu_computes_what_a_gpu_does(values, monkeypatch):
+    expected = total(values)
+    monkeypatch.setattr(torch.Tensor, "is_cpu", False, raising=False)
+    assert total(values) == expected
+
+
 def test_every_bit_counts(values):
     expected, bits = total(values), values.view(BITS[values.element_size()])
     for bit in range(8 * values.element_size()):
