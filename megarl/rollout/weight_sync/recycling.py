@@ -9,7 +9,7 @@ import weakref
 from collections import defaultdict
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 
 class RecycledMemory:
@@ -25,6 +25,15 @@ class RecycledMemory:
         lease = block.numpy()  # lives as long as the storage that is made from it
         weakref.finalize(lease, free.append, block)
         return torch.from_numpy(lease).view(tensor.dtype).as_strided(tensor.shape, tensor.stride())
+
+    def materialize(self, layer: nn.Module) -> None:
+        """Give a layer's own meta parameters memory. They keep their class and attributes, which loaders need."""
+        with torch._C.DisableTorchFunctionSubclass():
+            for name, meta in list(layer.named_parameters(recurse=False)):
+                if meta.is_meta and meta.numel():
+                    param = nn.Parameter(self.empty_like(meta), requires_grad=False)
+                    param.__class__, param.__dict__ = type(meta), vars(meta).copy()
+                    layer.register_parameter(name, param)
 
     def clear(self) -> None:
         """Free the blocks that are not in use."""

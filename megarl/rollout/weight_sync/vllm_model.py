@@ -44,6 +44,7 @@ class EngineModel:
         self.model, self.device, self._dtype, self._manifest = model, device, dtype, manifest
         self.checksums, self.clock = Checksums(), Clock()
         layers: dict[str, Any] = {name: layer for name, layer in model.named_modules() if _is_processed(layer)}
+        self._modules = dict(model.named_modules(remove_duplicate=False))
         live = dict(model.named_parameters(remove_duplicate=False))
         try:
             for layer in layers.values():
@@ -167,7 +168,9 @@ class EngineModel:
         return dict(padded)
 
     def _view(self, target: Target, box: Box) -> Tensor:
-        return self.model.get_parameter(target.parameter).data.as_strided(box.shape, target.strides, target.offset)
+        layer, _, name = target.parameter.rpartition(".")
+        with torch._C.DisableTorchFunctionSubclass():  # a plain tensor: vLLM's class adds Python to every operation
+            return getattr(self._modules[layer], name).data.as_strided(box.shape, target.strides, target.offset)
 
     def _clear_padding(self, layer: str) -> None:
         for name in self._padded.get(layer, []):
@@ -177,11 +180,9 @@ class EngineModel:
         layer = self.staged[name]
         self._open.add(name)
         _to_meta(layer)
-        temporary = [key for key, param in layer.named_parameters(recurse=False) if param.is_meta and param.numel()]
-        materialize_layer(layer, layerwise.get_layerwise_info(layer))
         if self.device.type == "cpu":
-            for param in map(layer.get_parameter, temporary):
-                param.data = self._memory.empty_like(param)
+            self._memory.materialize(layer)
+        materialize_layer(layer, layerwise.get_layerwise_info(layer))
         self._clear_padding(name)
 
     def _run_loader(self, name: str, whole: Tensor) -> None:
