@@ -163,7 +163,7 @@ def _replayed(config: Sections) -> Iterator[str]:
 
 
 def _engines(config: Sections) -> Iterator[str]:
-    """Engine settings with which the learner would misread the samples."""
+    """Engine settings that vLLM refuses, or with which the learner would misread the samples."""
     recipe, rollout = config.recipe, config.rollout
     corrected = recipe.mismatch != "none" or recipe.old_policy == "rollout" and recipe.off_policy_fields
     if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
@@ -171,6 +171,8 @@ def _engines(config: Sections) -> Iterator[str]:
             f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would take "
             "for the learner's; set recipe.mismatch=token_tis, or another correction"
         )
+    if rollout.quantization != "none" and config.model.precision == "fp32":
+        yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
     interrupts = rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None
     if interrupts and rollout.vllm.get("async_scheduling", False) is not False:
         yield (

@@ -39,7 +39,8 @@ def run(report: Report) -> None:
     for name, settings in CASES.items():
         rollout = {"enforce_eager": True, "max_sequences": PROMPTS * GROUP} | settings
         sections = {"rollout": rollout, "recipe": {"name": "grpo", "mismatch": "token_tis"}, "optim": {"lr": 3e-2}}
-        config = make_config(model, precision, PROMPT, RESPONSE, **sections)
+        own = "bf16" if "quantization" in settings else precision
+        config = make_config(model, own, PROMPT, RESPONSE, **sections)
         try:
             check_engine_options(config, GPU)
         except UserError as refusal:

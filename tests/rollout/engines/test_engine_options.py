@@ -51,9 +51,10 @@ def test_arguments_reach_vllm_with_their_types_and_replace_defaults():
         (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
         (["rollout.vllm.max-num-batched-token=1"], "did you mean max_num_batched_tokens?"),
         (["rollout.vllm.enable_chunked_prefill=true"], "on CPUs"),
-        (["rollout.quantization=fp8_per_block"], "set recipe.mismatch=token_tis"),
+        (["rollout.quantization=fp8_per_block", CORRECTED], "can't quantize fp32 weights; set model.precision=bf16"),
+        (["rollout.quantization=fp8_per_block", "model.precision=bf16"], "set recipe.mismatch=token_tis"),
         (["rollout.kv_cache_dtype=fp8"], "set recipe.mismatch=token_tis"),
-        (["rollout.quantization=fp8_per_block", CORRECTED], "needs FP8 kernels"),
+        (["rollout.quantization=fp8_per_block", "model.precision=bf16", CORRECTED], "needs FP8 kernels"),
         (["rollout.routing_replay=true"], "only in its V2 model runner"),
         (["rollout.routing_replay=true", "learner.packing=false"], "incompatible with learner.packing=false"),
         (["rollout.routing_replay=true", "learner.replay_routes=true"], "set learner.replay_routes=false"),
@@ -72,7 +73,7 @@ def test_what_would_not_work_is_refused_in_one_line_before_anything_starts(overr
 
 def every_option():
     rollout = ("quantization=fp8_per_block", "kv_cache_dtype=fp8", "routing_replay=true", "expert_parallel=true")
-    more = ("rollout.tensor_parallel_size=2", "run.profile_steps=[1, 1]", *IN_FLIGHT)
+    more = ("model.precision=bf16", "rollout.tensor_parallel_size=2", "run.profile_steps=[1, 1]", *IN_FLIGHT)
     return engine_options(config_of(*(f"rollout.{one}" for one in rollout), *more), on_gpu=True)
 
 
