@@ -10,6 +10,7 @@ import torch
 
 from megarl.commands.help import HelpFormatter
 from megarl.config import LearnerConfig
+from megarl.data.tiktoken_model import convert_tokenizer
 from megarl.learner.convert import PRECISIONS, certificate_of, convert
 from megarl.learner.mesh import Mesh
 from megarl.models.dequantize import dequantize
@@ -72,12 +73,18 @@ def main(arguments: list[str] | None = None, name: str = "convert_checkpoint") -
     )
     command.add_argument("source", type=path, metavar="HF_FOLDER")
     command.add_argument("out", type=path, metavar="OUT", help="output folder, written atomically")
+    text = "add tokenizer.json to HF_FOLDER, whose tokenizer is remote code around tiktoken (Moonlight, Kimi K2)"
+    command = commands.add_parser("tokenizer", help=text, description=text, formatter_class=HelpFormatter)
+    command.add_argument("source", type=path, metavar="HF_FOLDER", help="changed in place; its code is not run")
     parser.set_defaults(base_model=None)
     options = parser.parse_args(arguments)
     if torch.cuda.is_available():  # the model may be larger than a GPU
         again = python_command("megarl.cli", "convert", *(sys.argv[1:] if arguments is None else arguments))
         os.execve(again[0], again, os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""})  # signals reach it
     try:
+        if options.command == "tokenizer":
+            print(convert_tokenizer(options.source))
+            return
         if options.command != "to-hf" and is_hub_id(str(options.source)):
             check_new_folder(options.out)
             options.source = download(str(options.source), "")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import importlib.util
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from megarl.data.tiktoken_model import needs_conversion
+from megarl.models.hub import pinned_name
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 
@@ -83,6 +86,11 @@ def check_stop_tokens(tokenizer: Any, hf_config: Any, path: str | Path) -> None:
 
 def _check_files(folder: Path, setting: str) -> None:
     refuse_broken_links(folder)
+    if needs_conversion(folder):
+        steps = f"`megarl convert tokenizer {shlex.quote(str(folder))}` once"
+        if (name := pinned_name(str(folder))) != str(folder):  # the hub's cache is shared, and lacks the code
+            steps = f"`hf download {name.partition('@')[0]} --local-dir DIR`, `megarl convert tokenizer DIR`; use DIR"
+        raise UserError(f"{setting}{folder}: its tokenizer is remote code, which is never run; run {steps}")
     if not any(all((folder / name).is_file() for name in names) for names in VOCABULARIES):
         raise UserError(f"{setting}{folder} has no tokenizer (tokenizer.json); save one with the model")
     for name in FILES:
