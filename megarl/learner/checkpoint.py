@@ -1,7 +1,7 @@
 """Checkpoints: Megatron distributed checkpoints, committed atomically, resumed exactly.
 
-    checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer; a
-                               multimodal model's untrained tensors);
+    checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer; the
+                               model's untrained tensors);
                                critic/ (the critic's shards, if the recipe has one); reference/ (the reference's, if it
                                moves); files.json (size and hash of each file, checked before anything is read)
     checkpoints/LATEST         name of the newest complete checkpoint

@@ -185,12 +185,12 @@ def save_hf_model(
     """Write a Hugging Face folder with these weights, and everything else as `copy_model_files` does.
 
     It replaces a model in `target`, as `exporting` describes. Memory holds the weights of one file at a time.
-    If `source` is multimodal, these are its text model's, and the others come from `carried_from` or else `source`.
+    The untrained tensors (a vision tower, MTP layers) come from `carried_from` or else `source`.
     """
     if wrapper := wrapper_of(source):
-        carried = carried_tensors(carried_from or source)
-        renamed = ((wrapper.stored_name(name), tensor) for name, tensor in tensors)
-        tensors = chain(renamed, ((name, stored.read()) for name, stored in carried.items()))
+        tensors = ((wrapper.stored_name(name), tensor) for name, tensor in tensors)
+    carried = carried_tensors(carried_from or source)
+    tensors = chain(tensors, ((name, stored.read()) for name, stored in carried.items()))
     copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
     with exporting(target) as new:
         copy_model_files(source, new, ends)
