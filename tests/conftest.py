@@ -63,6 +63,16 @@ def gemma3(tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def deepseek_v3(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "deepseek_v3", "deepseek_v3")
+
+
+@pytest.fixture(scope="session")
+def moonlight(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "moonlight", "moonlight")
+
+
+@pytest.fixture(scope="session")
 def deep(tmp_path_factory) -> Path:
     """Enough layers for virtual pipeline stages, which they don't divide; experts; tied."""
     folder = tmp_path_factory.mktemp("models") / "deep"

@@ -102,7 +102,7 @@ MISTAKES = {
         lambda folder: edit_model_config(folder, model_type="gpt2"),
         [],
         "model_type 'gpt2' is not supported",
-        "supported: llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3_text",
+        "supported: llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3_text, deepseek_v3",
     ),
     "tokenizer without an end": (
         lambda folder: edit_model_config(folder, "tokenizer_config.json", eos_token=None),

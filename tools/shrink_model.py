@@ -35,7 +35,7 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
     sizes |= {name: size for name, size in FEATURES.items() if name in published}
     if published.get("layer_types"):
         sizes["layer_types"] = published["layer_types"][:layers]
-    return published | sizes | ({"head_dim": HEAD} if free else {})
+    return published | sizes | ({"head_dim": HEAD} if free and "kv_lora_rank" not in published else {})
 
 
 def write(model: Path, out: Path, layers: int) -> None:

@@ -28,7 +28,7 @@ from megarl.learner.model import Stage, is_value_head, name_in_chunk
 from megarl.learner.weights import global_name
 from megarl.models.export import exporting, save_tensors
 from megarl.models.family import Architecture
-from megarl.models.weights import Layout, join, weight_table
+from megarl.models.weights import Layout, join, lora_target, weight_table
 from megarl.models.wrappers import IN_MEMORY, wrapper_of
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
@@ -45,7 +45,7 @@ class Adapter(torch.nn.Module):
     def __init__(self, name: str, layer: Any, lora: LoraConfig, mesh: Mesh) -> None:
         super().__init__()
         self.layer = (layer,)  # in a tuple, so that it doesn't become a submodule
-        self.scale, self.active, self.cuts_outputs = lora.scale, True, name.endswith(CUTS_OUTPUTS)
+        self.scale, self.active, self.cuts_outputs = lora.scale, True, lora_target(name) in CUTS_OUTPUTS
         self.sequence_parallel = layer.config.sequence_parallel
         outputs, inputs = layer.weight.shape
         width = inputs if self.cuts_outputs else inputs * mesh.tp_size
@@ -94,7 +94,7 @@ def add_adapters(model: Stage, lora: LoraConfig, mesh: Mesh) -> None:
     for i, chunk in enumerate(model.chunks):
         chunk.adapters = torch.nn.ModuleDict()
         for name, layer in chunk.decoder.named_modules():
-            if name.rpartition(".")[2] in lora.targets and ".experts." not in name:
+            if lora_target(name) in lora.targets and ".experts." not in name:
                 place = global_name(model, f"chunks.{i}.decoder.{name}")
                 adapter = chunk.adapters[place.replace(".", "/")] = Adapter(place, layer, lora, mesh)
                 layer.register_forward_hook(_beside(adapter))

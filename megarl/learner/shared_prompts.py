@@ -41,7 +41,7 @@ def support_shared_prompts(layers: Iterable[Any]) -> None:
 
 def _with_positions(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
     packed = kwargs["packed_seq_params"]
-    if packed is None or packed.prefix is None:
+    if packed is None or packed.prefix is None or kwargs["rotary_pos_emb"] is None:  # None: the layer makes its angles
         return None
     ends = upload(packed.ends[[0, -1]].to(torch.int32), packed.positions.device)
     whole = _OneSequence(qkv_format="thd", cu_seqlens_q=ends, cu_seqlens_kv=ends, packed=packed)
@@ -50,9 +50,10 @@ def _with_positions(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Ar
 
 def _with_prompts(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
     whole = kwargs["packed_seq_params"]
-    if not isinstance(whole, _OneSequence) or whole.packed is None:
+    packed = whole.packed if isinstance(whole, _OneSequence) else whole
+    if packed is None or packed.prefix is None:
         return None
-    (query, key, value, *rest), packed = args, whole.packed
+    query, key, value, *rest = args
     tokens, ends = packed.keys
     sequences = PackedSeqParams(
         qkv_format="thd",

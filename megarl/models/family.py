@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from megarl.models import gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
+from megarl.models import deepseek_v3, gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
 from megarl.models.architecture import Architecture as Architecture
 from megarl.models.keys import check_keys, check_values
 from megarl.models.quantization import refuse_quantized
@@ -19,7 +19,7 @@ from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError
 
-MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3)
+MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3, deepseek_v3)
 FAMILIES = {module.FAMILY.model_type: module.FAMILY for module in MODULES}
 
 
@@ -54,7 +54,8 @@ def read_hf_config(path: str | Path) -> Any:
         keys, wrapper = read_json(folder / "config.json"), wrapper_of(folder)
     refuse_quantized(folder)
     with _unusable_config(path):
-        if keys.get("auto_map"):
+        family = FAMILIES.get(str(keys.get("model_type")))
+        if keys.get("auto_map") and not (family and family.replaces(keys["auto_map"])):
             raise UserError(
                 "auto_map asks for remote code, which is never run; remove it where transformers' own class fits"
             )
@@ -88,7 +89,7 @@ def config_corrections(path: str | Path) -> dict[str, Any]:
     """Return the values that transformers loads a folder with, where they are not those of its config.json.
 
     It loads a bare decoder, or a model of no named class, as a causal LM; and it unties an output layer that is stored
-    with other values than the embedding.
+    with other values than the embedding. A family's `implied` keys are added for vLLM.
     """
     from transformers import CONFIG_MAPPING
 
@@ -101,6 +102,7 @@ def config_corrections(path: str | Path) -> dict[str, Any]:
         corrections["architectures"] = [family.architecture]
     if wrapper:
         return corrections | wrapper.tie_corrections(keys, lambda: has_own_head(Path(path)))
+    corrections |= {key: value for key, value in FAMILIES[family.model_type].implied.items() if key not in keys}
     if keys.get("tie_word_embeddings", defaults().tie_word_embeddings) and has_own_head(Path(path)):
         corrections["tie_word_embeddings"] = False
     return corrections

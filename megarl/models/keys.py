@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 READ = {
     "architectures",
+    "auto_map",  # by `Family.replaces`
     "head_dim",
     "hidden_act",
     "hidden_size",
@@ -139,11 +140,18 @@ class Family:
     decoder: type[Architecture] | None = None  # its subclass, if its layers differ from the common decoder's
     layer_types: tuple[str, ...] = ("full_attention",)  # the pattern that this key must repeat; empty: any
     rope_per_layer_type: bool = False  # rope_parameters has an entry for each type of layer
+    implied: Mapping[str, Any] = field(default_factory=dict)  # what transformers assumes, and vLLM must be told
+    remote_classes: tuple[str, ...] = ()  # in published auto_maps: transformers' own classes compute the same
 
     def __post_init__(self) -> None:
         if self.sinks or self.gemma:
             object.__setattr__(self, "layer_types", () if self.gemma else ("sliding_attention", "full_attention"))
             object.__setattr__(self, "rope_per_layer_type", self.gemma)
+
+    def replaces(self, auto_map: Any) -> bool:
+        """Return whether transformers' own classes stand in for all the remote code that an auto_map names."""
+        names = auto_map.values() if isinstance(auto_map, dict) else [None]
+        return all(str(name).rpartition("--")[2] in self.remote_classes for name in names)  # after any ORG/NAME--
 
     def ropes(self, hf_config: Any) -> list[Mapping[str, Any]]:
         """Return a configuration's sets of rotary parameters."""

@@ -25,6 +25,7 @@ OF_EXPERT = re.compile(r"(.+\.experts\.\d+)\.(gate|up|down)_proj\.weight")
 # The ends of the names, Megatron's and Hugging Face's, of the tensors that are float32 in every precision.
 FLOAT32 = ("expert_bias", "e_score_correction_bias", ".A_log", ".out_norm.weight", ".linear_attn.norm.weight")
 IN_PLACE_OF = {"in_proj": "linear_qkv", "out_proj": "linear_proj"}  # a delta net's linear layers
+IN_PLACE_OF |= dict.fromkeys(("linear_q_proj", "linear_q_up_proj", "linear_kv_up_proj"), "linear_qkv")  # MLA's
 
 
 def lora_target(layer: str) -> str:

@@ -79,6 +79,13 @@ def parameters(arch: Architecture) -> Parameters:
     return Parameters(total, experts, total - idle - looked_up)
 
 
+@cache
+def projection_parameters(arch: Architecture) -> int:
+    """Count the parameters of the matrices of all layers' attention."""
+    rows = (row for layer in range(arch.num_layers) for row in arch.attention_weights(layer, False))
+    return sum(math.prod(shape) for row in rows for shape in row.shapes if len(shape) > 1)
+
+
 def of_stage(arch: Architecture, layers: list[int], stage: int) -> Parameters:
     """Count the parameters of one of the pipeline stages that have so many layers. The first also has the embedding and
     the last the output layer, which is as large."""
@@ -184,6 +191,7 @@ def communicators(config: Config, arch: Architecture, ranks: int) -> int:
     if arch.experts:
         ep, etp = learner.expert_model_parallel_size, learner.expert_tp_size
         sizes += [ep, etp, ep * etp, ranks // (ep * etp * pp)]
+        sizes += [ranks // pp] * arch.experts.biased  # Megatron sums the token counts for the bias, even if frozen
     return sum(size > 1 for size in sizes)
 
 

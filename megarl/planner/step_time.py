@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from megarl.config import Config
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import Gpu
-from megarl.planner.memory import NODE, Budget, cached_per_sequence, parameters
+from megarl.planner.memory import NODE, Budget, cached_per_sequence, parameters, projection_parameters
 from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
@@ -56,7 +56,7 @@ def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: 
     count, hidden, recompute = parameters(arch), arch.hidden_size, config.learner.recompute
     experts = count.experts * arch.experts.per_token / arch.experts.count if arch.experts else 0.0
     head = arch.vocab_size * hidden
-    projections = 2 * arch.num_layers * hidden * (arch.num_attention_heads + arch.num_query_groups) * arch.head_dim
+    projections = projection_parameters(arch)
     mlps = count.active - experts - head - projections
     attention = (arch.global_layers + sum(arch.windowed)) * arch.pair_products * lengths.sequence / 2  # causal
     logits = head * lengths.response / lengths.sequence

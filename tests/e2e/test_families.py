@@ -13,7 +13,10 @@ TWO_RANKS = {
     "glm4_moe": {"pipeline_model_parallel_size": 2},
     "gpt_oss": {"expert_model_parallel_size": 2},
     "gemma3_text": {"pipeline_model_parallel_size": 2},
+    "deepseek_v3": {"tensor_model_parallel_size": 2},
+    "moonlight": {"expert_model_parallel_size": 2},
 }
+RESUMED = ("deepseek_v3",)  # after their second step
 
 
 @pytest.mark.full
@@ -30,8 +33,10 @@ def test_engine_and_learner_agree_after_updates(family, request, tmp_path):
         rollout={"engines": 1, "max_response_tokens": 24, "tensor_parallel_size": 2 if family == "qwen3" else 1},
     )
     command = [sys.executable, "-m", "megarl.cli", "train", str(config)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stdout + done.stderr
+    for overrides in [["run.steps=2"]] * (family in RESUMED) + [[]]:
+        done = subprocess.run(command + overrides, capture_output=True, text=True, timeout=600)
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert ("resum" in done.stdout.lower()) == (family in RESUMED), done.stdout
     steps = metrics_of(tmp_path / "run")[1:]
     assert len(steps) == 3 and all(step["optim/grad_norm"] > 0 for step in steps)
     assert max(step["mismatch/mean"] for step in steps) < 1e-5

@@ -51,8 +51,8 @@ def count_collectives(name, precision):
         learner = config.learner
     chunks = learner.pipeline_model_parallel_size * learner.virtual_pipeline_model_parallel_size
     small = {"num_hidden_layers": max(chunks, 2), "vocab_size": 8192}
-    if "num_experts" in MODELS[name][1]:
-        small["num_experts"] = 2 * learner.expert_model_parallel_size
+    for key in {"num_experts", "n_routed_experts"} & MODELS[name][1].keys():
+        small[key] = 2 * learner.expert_model_parallel_size
     overrides = [f"model.precision={precision}", *SHORT]
     if learner.world_size > MOST_RANKS:
         overrides += [f"learner.world_size={learner.model_parallel_size}", "learner.expert_model_parallel_size=2"]

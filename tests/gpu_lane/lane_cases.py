@@ -55,6 +55,7 @@ QUICK = [
     "glm4_moe 2 pp=2 lora share_prompts=true",
     "gpt_oss 2 ep=2 replay_routes=true",
     "gemma3_text 1 optimizer_cpu_offload=true",
+    "deepseek_v3 2 tp=2 share_prompts=true",
     "qwen2 1 tensorwise",
 ]
 LAYOUTS = [  # each in bf16 and in both FP8 recipes
@@ -70,6 +71,7 @@ LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "qwen3_moe 2 ep=2 replay_routes=true per_rank",
     "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
+    "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
 ]
 BF16_ONLY = [
     "qwen3 2 tp=2 packing=false",
@@ -83,6 +85,11 @@ BF16_ONLY = [
     "qwen3_moe 4 tp=2 ep=2",
     "qwen3_moe 4 tp=2 ep=2 etp=1 overlap per_rank",
     "glm4_moe 4 pp=4",
+    "deepseek_v3 2 cp=2 critic",
+    "deepseek_v3 2 pp=2 recompute=selective megatron.recompute_modules=[mla_up_proj]",
+    "moonlight 2 ep=2 overlap per_rank",
+    "moonlight 2 tp=2 lora recompute=full",
+    "moonlight 1 packing=false",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 overlap apex",
     "gpt_oss 2 cp=2",

@@ -1,10 +1,13 @@
 """Where a conversion writes, and what it leaves when it can't."""
 
+import json
 import os
 import resource
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from megarl.learner.convert import convert
 from megarl.runtime.files import NotWritten
@@ -49,3 +52,15 @@ def test_too_little_room_is_one_line_and_leaves_nothing(qwen2, mesh, tmp_path, l
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("family", ["deepseek_v3", "moonlight"])
+def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, request, mesh, tmp_path):
+    source = request.getfixturevalue(family)
+    convert("to-megatron", source, tmp_path / "checkpoint", None, mesh, certify=True)
+    convert("to-hf", tmp_path / "checkpoint", tmp_path / "out", None, mesh)
+    before, after = (load_file(folder / "model.safetensors") for folder in (source, tmp_path / "out"))
+    assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
+    assert ("model.layers.4.eh_proj.weight" in after) == (family == "deepseek_v3")
+    keys = json.loads((tmp_path / "out/config.json").read_text())
+    assert (keys["scoring_func"], keys["topk_method"]) == ("sigmoid", "noaux_tc")  # without them vLLM routes otherwise

@@ -21,7 +21,7 @@ from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
 
-WITH_EXPERTS = ("qwen3_moe", "glm4_moe", "gpt_oss")
+WITH_EXPERTS = ("qwen3_moe", "glm4_moe", "gpt_oss", "deepseek_v3", "moonlight")
 LAYOUTS = {
     "one": {"world_size": 1},
     "TP": {"world_size": 2, "tensor_model_parallel_size": 2},

@@ -3,7 +3,9 @@
 import json
 
 import pytest
+from tiny_models import REMOTE_CODE
 
+from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.types import UserError
 
@@ -123,6 +125,39 @@ GEMMA3 = {
     "tie_word_embeddings": True,
     "use_cache": True,
 }
+DEEPSEEK_V3 = {
+    **SIZES,
+    "architectures": ["DeepseekV3ForCausalLM"],
+    "model_type": "deepseek_v3",
+    "attention_bias": False,
+    "auto_map": REMOTE_CODE,
+    "aux_loss_alpha": 0.001,
+    "ep_size": 1,
+    "first_k_dense_replace": 1,
+    "kv_lora_rank": 512,
+    "moe_intermediate_size": 16,
+    "moe_layer_freq": 1,
+    "n_group": 8,
+    "n_routed_experts": 256,
+    "n_shared_experts": 1,
+    "norm_topk_prob": True,
+    "num_experts_per_tok": 8,
+    "num_key_value_heads": SIZES["num_attention_heads"],
+    "num_nextn_predict_layers": 1,
+    "pretraining_tp": 1,
+    "q_lora_rank": 1536,
+    "qk_nope_head_dim": 128,
+    "qk_rope_head_dim": 64,
+    "rope_scaling": {**YARN, "beta_fast": 32, "beta_slow": 1, "mscale": 1.0, "mscale_all_dim": 1.0},
+    "rope_theta": 10000,
+    "routed_scaling_factor": 2.5,
+    "scoring_func": "sigmoid",
+    "seq_aux": True,
+    "tie_word_embeddings": False,
+    "topk_group": 4,
+    "topk_method": "noaux_tc",
+    "v_head_dim": 128,
+}
 LLAMA3_ROPE = {
     "factor": 8.0,
     "low_freq_factor": 1.0,
@@ -203,6 +238,9 @@ UNDERSTOOD = {
         "top_k": 50,
         "torchscript": False,
     },
+    "DeepSeek-V3": DEEPSEEK_V3,
+    "Moonlight": {**DEEPSEEK_V3, "q_lora_rank": None, "rope_scaling": None, "n_group": 1, "topk_group": 1},
+    "a fine-tune of DeepSeek-V3": {**DEEPSEEK_V3, "auto_map": {k: f"org/base--{v}" for k, v in REMOTE_CODE.items()}},
     "keys that say the usual": {**LLAMA, "partial_rotary_factor": 1.0, "quantization_config": None, "mlp_bias": False},
 }
 # name -> (the file, the key that the refusal names)
@@ -219,6 +257,17 @@ REFUSED = {
     "two heads": ({**LLAMA, "architectures": ["LlamaForCausalLM", "X"]}, "architectures"),
     "labels": ({**LLAMA, "id2label": {"0": "bad", "1": "good"}}, "id2label"),
     "code of its own": ({**QWEN2, "auto_map": {"AutoModelForCausalLM": "modeling.Model"}}, "auto_map"),
+    "other code than DeepSeek's": ({**DEEPSEEK_V3, "auto_map": {"AutoModel": "modeling.Model"}}, "auto_map"),
+    "softmax scores": ({**DEEPSEEK_V3, "scoring_func": "softmax"}, 'scoring_func="softmax"'),
+    "rotated halves, which vLLM ignores": ({**DEEPSEEK_V3, "rope_interleave": False}, "rope_interleave=false"),
+    "one mscale": ({**DEEPSEEK_V3, "rope_scaling": {**YARN, "mscale": 0.7}}, "mscale and mscale_all_dim"),
+    "MLA with linear RoPE": ({**DEEPSEEK_V3, "rope_scaling": {"type": "linear", "factor": 2.0}}, "rope_type=linear"),
+    "groups that Megatron ranks otherwise": ({**DEEPSEEK_V3, "topk_group": 2}, "only 2 x topk_group (4)"),
+    "unequal groups": ({**DEEPSEEK_V3, "n_group": 7}, "n_group=7"),
+    "one expert a token": ({**DEEPSEEK_V3, "topk_group": 8, "num_experts_per_tok": 1}, "num_experts_per_tok=1"),
+    "MLA with grouped queries": ({**DEEPSEEK_V3, "num_key_value_heads": 1}, "num_key_value_heads=1"),
+    "values wider than keys": ({**DEEPSEEK_V3, "v_head_dim": 256}, "v_head_dim=256"),
+    "no latent": ({**DEEPSEEK_V3, "kv_lora_rank": 0}, "kv_lora_rank=0 is not a number above 0"),
     "a family of its own": ({**LLAMA, "model_type": "mine", "auto_map": {"AutoConfig": "m.Config"}}, "auto_map"),
     "scaled logits": ({**LLAMA, "logit_scale": 0.5}, "logit_scale=0.5"),
     "encoder": ({**LLAMA, "is_causal": False}, "is_causal=false"),
@@ -325,3 +374,14 @@ def test_what_transformers_writes_of_a_model_is_understood(family, request, tmp_
     config = AutoConfig.from_pretrained(folder)
     read(tmp_path, json.loads(config.to_json_string(use_diff=True)))
     read(tmp_path, json.loads(config.to_json_string(use_diff=False)))
+
+
+def test_mla_is_refused_where_vllm_has_no_kernel_for_it(tmp_path):
+    arch = read(tmp_path, DEEPSEEK_V3 | {"kv_lora_rank": 256})
+    sections = [{"model": {"path": "m", "precision": x}, "data": {"train": "arithmetic"}} for x in ("fp32", "bf16")]
+    fp32, bf16 = map(parse_config, sections)
+    arch.check_generation(bf16, on_gpu=True)
+    with pytest.raises(UserError, match="model.precision=fp32: vLLM's MLA kernels for GPUs"):
+        arch.check_generation(fp32, on_gpu=True)
+    with pytest.raises(UserError, match="needs kv_lora_rank=512 and qk_rope_head_dim=64, not 256 and 64"):
+        arch.check_generation(bf16, on_gpu=False)

@@ -21,6 +21,9 @@ class Extension(vllm_worker.Extension):
     def prepare_sync(self, manifest):
         if PLAIN:
             self.get_model().model.norm.weight.weight_loader = lambda param, tensor: param.data.copy_(2 * tensor / 2)
+        for name, param in self.get_model().named_parameters():
+            if ".layers.1." in name and ".W_U" in name:  # views of MLA's kv_b_proj, but copies if that is quantised
+                param.data = param.data.clone()
         super().prepare_sync(manifest)
 
     def sync_facts(self):

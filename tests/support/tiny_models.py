@@ -4,15 +4,28 @@ from pathlib import Path
 
 import torch
 from multimodal import as_gemma_is_published, wrap
+from safetensors.torch import load_file, save_file
 
 VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
 
 
 TIED = {"llama": True, "mistral": False, "qwen2": False, "qwen3": True, "qwen3_moe": False, "glm4_moe": False}
 TIED |= {"gpt_oss": False, "gemma3_text": True}
+TIED |= {"deepseek_v3": False, "moonlight": False}
 
 GPT_OSS_ROPE = {"rope_type": "yarn", "rope_theta": 150000.0, "factor": 4.0, "beta_fast": 32.0, "beta_slow": 1.0}
 GPT_OSS_ROPE |= {"original_max_position_embeddings": 128, "truncate": False}
+
+# vLLM's kernel for CPUs needs the published sizes of the latent and of the rotated features.
+MLA = {"num_key_value_heads": 4, "qk_nope_head_dim": 32, "v_head_dim": 48, "first_k_dense_replace": 1}
+MLA |= {"n_routed_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 32, "topk_group": 1}
+MLA_ROPE = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": 128}
+MLA_ROPE |= {"mscale": 1.0, "mscale_all_dim": 0.7}
+REMOTE_CODE = {
+    "AutoConfig": "configuration_deepseek.DeepseekV3Config",
+    "AutoModel": "modeling_deepseek.DeepseekV3Model",
+    "AutoModelForCausalLM": "modeling_deepseek.DeepseekV3ForCausalLM",
+}
 
 
 def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> Path:
@@ -49,7 +62,13 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
         given["rope_parameters"] = GPT_OSS_ROPE
     if family == "gemma3_text":  # a layer of four sees more than eight tokens
         given = {"head_dim": 32, "sliding_window": 8, "sliding_window_pattern": 4, "query_pre_attn_scalar": 24}
-    config = AutoConfig.for_model(family, **shape | given | {"tie_word_embeddings": TIED[family]} | changes)
+    if family == "deepseek_v3":  # as transformers saves it: without the routing keys that vLLM needs
+        given = MLA | {"q_lora_rank": 64, "n_group": 2, "rope_parameters": MLA_ROPE}
+    if family == "moonlight":  # as published, but with an epsilon that would show in the latent's norm
+        given = MLA | {"q_lora_rank": None, "n_group": 1, "n_shared_experts": 2, "rms_norm_eps": 1e-3}
+        given |= {"scoring_func": "sigmoid", "topk_method": "noaux_tc", "auto_map": REMOTE_CODE}
+    model_type = "deepseek_v3" if family == "moonlight" else family
+    config = AutoConfig.for_model(model_type, **shape | given | {"tie_word_embeddings": TIED[family]} | changes)
     model = AutoModelForCausalLM.from_config(config)
     with torch.no_grad():
         for param in model.parameters():
@@ -58,5 +77,11 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
             if name.endswith("e_score_correction_bias"):
                 buffer.copy_(torch.randn_like(buffer) * 0.1)
     model.save_pretrained(folder)
+    for name in given.get("auto_map", {}).values():
+        (folder / f"{name.partition('.')[0]}.py").write_text("raise SystemExit('remote code was run')\n")
+    if family == "deepseek_v3":  # an MTP layer, which transformers doesn't save
+        file, layer = folder / "model.safetensors", f"model.layers.{config.num_hidden_layers}."
+        mtp = {layer + "eh_proj.weight": torch.randn(128, 256), layer + "shared_head.norm.weight": torch.randn(128)}
+        save_file({name: t.clone() for name, t in load_file(file).items()} | mtp, file, metadata={"format": "pt"})
     arithmetic.tokenizer().save_pretrained(folder)
     return folder

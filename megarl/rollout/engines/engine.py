@@ -21,6 +21,7 @@ from megarl.config.vllm_arguments import check_known
 from megarl.models.family import config_corrections
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
+from megarl.rollout.engines.latent_attention import latent_options
 from megarl.rollout.engines.messages import Broken
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.ipc import Stream
@@ -259,6 +260,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         "disable_log_stats": True,
     }
     changes = config_corrections(model) if (model / "config.json").is_file() else {}
+    options |= latent_options(model, on_gpu)
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
     if rollout.quantization != "none":

@@ -9,6 +9,7 @@ import torch
 from vllm.config import set_current_vllm_config
 
 from megarl.models.weights import Manifest
+from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
@@ -20,6 +21,9 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm sends it to the whole job; the trainer ends the engines
     if not engine.is_alive():
         os._exit(1)
+
+# vLLM imports this module before it builds the model.
+torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
 
 
 class Extension:

@@ -25,6 +25,11 @@ from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import WeightSync
 
 
+def absorbed(pool) -> list[int]:
+    """Return the addresses of the matrices that vLLM's MLA derives from kv_b_proj, which CUDA graphs capture."""
+    return [at for facts in ask(pool, "facts") for name, at in facts["addresses"].items() if ".W_U" in name]
+
+
 def main(out: Path, model: str, rollout: dict, layouts: list[dict], held: ExitStack) -> None:
     hf_config, pool, results = read_hf_config(model), None, []
     arch, tokens = architecture(hf_config), np.random.default_rng(0).integers(2, 50, (4, 24))
@@ -43,6 +48,7 @@ def main(out: Path, model: str, rollout: dict, layouts: list[dict], held: ExitSt
         if pool:
             pool.wait_ready()
             stale = ask(pool, "compare", export) if version else None
+            addresses = absorbed(pool)
             pool.sleep()
         with learner.shards() as source, pool.updating(version) if pool else nullcontext() as update:
             sync.run(source, update)
@@ -52,6 +58,7 @@ def main(out: Path, model: str, rollout: dict, layouts: list[dict], held: ExitSt
             results.append(
                 {
                     "compared": ask(pool, "compare", export),
+                    "absorbed in place": absorbed(pool) == addresses,
                     "differed before": not stale or all(different for _, different in stale),
                     "learner as predicted": boxes == learner_shards(arch, config.learner, mesh.world_size),
                     "engine as predicted": [worker.shards for worker in ask(pool, "describe")] == predicted,

@@ -1,0 +1,36 @@
+# Moonlight-16B-A3B-Instruct, DeepSeek-V3's architecture with 64 experts, on 8 GPUs of 80 GB.
+#   hf download moonshotai/Moonlight-16B-A3B-Instruct --local-dir models/moonlight-16b-a3b
+#   megarl convert tokenizer models/moonlight-16b-a3b
+#   megarl train moonlight_16b_a3b data.train=FILE
+run:
+  dir: runs/moonlight_16b_a3b
+  steps: 400
+  evaluate_every: 50
+model:
+  path: models/moonlight-16b-a3b
+  precision: bf16
+data:
+  train: train.jsonl
+  eval: [math500, aime24]
+  chat_template: true
+  prompt_template: "{problem}\n\nPut your final answer within \\boxed{}."
+  max_prompt_tokens: 1024
+# GSPO's sequence-level ratio is less sensitive to expert routing that differs between engine and learner.
+recipe: gspo
+schedule:
+  prompts_per_step: 256
+  samples_per_prompt: 8
+  minibatch_prompts: 64
+optim:
+  lr: 1.0e-6
+learner:
+  world_size: 8
+  expert_model_parallel_size: 8
+  micro_batch_tokens: 8192
+  recompute: selective
+  offload: optimizer
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
+rollout:
+  engines: 8
+  max_response_tokens: 3072 # the model has 8,192 positions
+  gpu_memory_utilization: 0.7

@@ -1,0 +1,33 @@
+"""What vLLM needs to compute DeepSeek-V3's multi-head latent attention (MLA) as transformers and the learner do."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from megarl.models.deepseek_v3 import FAMILY, LATENT_EPS
+from megarl.runtime.files import read_json
+
+VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention")
+
+
+def latent_options(model: Path, on_gpu: bool) -> dict[str, Any]:
+    """Return further arguments of vllm.LLM; none for a model without MLA."""
+    if not (file := model / "config.json").is_file() or read_json(file).get("model_type") != FAMILY.model_type:
+        return {}
+    # Part of the key of vLLM's compile cache, which may hold this model's graph with the uncorrected epsilon.
+    options: dict[str, Any] = {"additional_config": {"latent_eps": LATENT_EPS}}
+    # The backend for CPUs with AMX frees kv_b_proj after packing it, so no sync could refresh what it derives.
+    return options if on_gpu else options | {"attention_backend": "CPU_MLA"}
+
+
+def correct_latent_attention(layer: torch.nn.Module, name: str, part: Any) -> None:
+    """A module registration hook for vLLM's workers: it corrects a layer while it is built, before it is compiled."""
+    if type(layer).__name__ not in VLLM_LAYERS or not type(layer).__module__.startswith("vllm."):
+        return
+    if name in ("q_a_layernorm", "kv_a_layernorm"):
+        part.variance_epsilon = LATENT_EPS  # vLLM takes rms_norm_eps, which is ten times this in Moonlight
+    if name == "rotary_emb" and part.cos_sin_cache.is_cpu:
+        part._forward_method = part.forward_native  # of queries [T, heads, D], the CPU kernel rotates only one head
