@@ -19,7 +19,7 @@ from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.monitoring.logger import RunLog, summary
-from megarl.monitoring.metrics import evaluation_metrics, sample_metrics, update_metrics
+from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
 from megarl.rollout.source import RolloutSource
 from megarl.run.models import with_models
@@ -130,8 +130,8 @@ class Trainer:
         metrics |= step_agreement(config, mesh, step, scattered, annotated, updates)
         metrics |= alarms.look(metrics, updates)
         record_tokens(learner, self._tokenizer, batch, updates)
-        if rollout:
-            metrics |= sample_metrics(rollout, annotated.plan, step)
+        if rollout and batch is not None:
+            metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
         return metrics, updates
 
     def sync_weights(self) -> None:

@@ -8,10 +8,11 @@ from collections import Counter, defaultdict
 import numpy as np
 import torch
 
-from megarl.algorithms.loss import clipped_tokens, kl_estimate
+from megarl.algorithms.loss import clipped_tokens, kl_estimate, needs_advantage
 from megarl.algorithms.mismatch import sequence_mean
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
+from megarl.batch import Kept
 from megarl.config.evaluation_sets import set_name
 from megarl.data.batching import Plan, Update
 from megarl.monitoring.pass_at_k import pass_at_k
@@ -75,6 +76,13 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         **rollout.engines,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
     }
+
+
+def gradient_metrics(recipe: Recipe, kept: Kept) -> Metrics:
+    """Return the tokens of the samples that have a gradient, each with its prompt. Unlike tokens/pass, they depend on
+    neither shared prompts nor samples that are computed only for a metric."""
+    lengths = kept.lengths[kept.teaches] if needs_advantage(recipe) else kept.lengths
+    return {"tokens/gradient": int((lengths - 1).sum())}
 
 
 def update_metrics(

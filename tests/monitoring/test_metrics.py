@@ -13,7 +13,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.algorithms.reductions import QUANTILE_ERROR, Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.data.batching import Rules, Share, Update, make_plan
-from megarl.monitoring.metrics import evaluation_metrics, sample_metrics, update_metrics
+from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 KIND = {"c": "correct", "w": "wrong", "n": "no_answer", "t": "truncated", "o": "timeout", "e": "error"}
@@ -45,6 +45,13 @@ GROUPS = [
 
 def plan_of(groups, credit):
     return make_plan(Kept(groups, credit), Rules(1, 1000))
+
+
+def test_tokens_with_a_gradient_are_those_of_an_advantage_unless_the_loss_has_another_term():
+    keep = torch.tensor([True, True, True, True, False, False, False, False])
+    kept = Kept(GROUPS, Credit(keep, torch.tensor([0.0, 0, 1, -1, 0, 0, 0, 0])))
+    assert gradient_metrics(Recipe.named("grpo"), kept) == {"tokens/gradient": 3 + 5}
+    assert gradient_metrics(Recipe.named("grpo", kl_coef=0.1), kept) == {"tokens/gradient": 2 + 4 + 3 + 5}
 
 
 def test_sample_metrics_count_groups_verdicts_and_lengths_and_what_was_kept():
