@@ -28,10 +28,18 @@ def with_models(config: Config, resume: bool = False, *, weights: bool = True) -
 def pinned_models(config: Config) -> ModelConfig:
     """Return the config's models; a hub id stands for the commit that the results in run.dir were begun with."""
     model, folder = config.model, Path(config.run.dir)
-    ids = {key: name for key in ("path", "reference") if (name := getattr(model, key)) and is_hub_id(name)}
-    if not ids or held_by(folder) is None:
+    if not _hub_ids(model) or held_by(folder) is None:
         return model
-    before = recorded_config(folder).model
+    return same_commits(model, recorded_config(folder).model)
+
+
+def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
+    """Return the models with the commits that `before` has of the same hub ids, unless they name their own."""
+    ids = _hub_ids(model)
     pins = {key: getattr(before, key) or "" for key in ids}
     same = {key: pin for key, pin in pins.items() if pin.partition("@")[0] == ids[key].partition("@")[0]}
     return model.model_copy(update={key: pin for key, pin in same.items() if not COMMIT.search(ids[key])})
+
+
+def _hub_ids(model: ModelConfig) -> dict[str, str]:
+    return {key: name for key in ("path", "reference") if (name := getattr(model, key)) and is_hub_id(name)}

@@ -226,7 +226,8 @@ def held_by(folder: Path) -> str | None:
             (folder / of).exists() for of in ("inputs.json", "config.yaml")
         ):
             return "eval"
-        if (folder / "results.json").exists() or any(folder.glob("*/seed_*/config.yaml")):
+        rows = (file for kind in ("seed", "lr") for file in folder.glob(f"*/{kind}_*/config.yaml"))
+        if (folder / "results.json").exists() or any(rows):
             return "study"
     results = [folder / "hf", *step_folders(folder / "checkpoints")]
     results += (file for file in (folder / "samples").glob("*.jsonl") if _RECORDED.fullmatch(file.name))

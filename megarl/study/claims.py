@@ -8,12 +8,13 @@ task, never about the paper's.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 from megarl.study.results import Results
 from megarl.study.statistics import Interval, difference, ratio
 
 Relation = Literal["greater", "less", "tie", "no_gain", "a_third"]
+Verdict = Literal["supports", "contradicts", "can't tell", "not measured"]
 TIE_MARGIN = 0.02  # in avg@k: less than this is no difference
 A_THIRD = (1 / 6, 2 / 3)  # "about a third": within a factor of two of it
 
@@ -37,7 +38,7 @@ class Judgement:
     """
 
     claim: Claim
-    verdict: Literal["supports", "contradicts", "can't tell", "not measured"]
+    verdict: Verdict
     observed: Interval | None
 
 
@@ -91,6 +92,13 @@ def judge(claim: Claim, results: Results) -> Judgement:
         return Judgement(claim, "can't tell", None)  # without any right answer, all recipes are equal
     several = min(len(left), len(right)) > 1  # one run says nothing about how much runs differ
     return Judgement(claim, verdict(claim.relation, found) if several else "can't tell", found)
+
+
+def tally(judgements: list[Judgement]) -> dict[str, int]:
+    """Count the claims: all, those that are decided, and those of each verdict."""
+    verdicts = [judgement.verdict for judgement in judgements]
+    counts = {name: verdicts.count(name) for name in get_args(Verdict)}
+    return {"claims": len(verdicts), "decided": counts["supports"] + counts["contradicts"], **counts}
 
 
 def verdict(relation: Relation, found: Interval) -> Literal["supports", "contradicts", "can't tell"]:

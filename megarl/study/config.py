@@ -2,28 +2,31 @@
 
 A row's config is made in this order, later settings winning: the file's training sections, the scale's `set`, the
 command line, `overrides` of the row's recipe, and what makes it this row: its recipe, seed and folder.
-The settings that decide how results are measured (`SAME`) are the same in all rows.
+The settings that decide how results are measured (`SAME`) are the same in all rows. With study.search, each recipe
+also has a trial for each learning rate: a row of its own, which is evaluated on the validation problems.
 """
 
 from __future__ import annotations
 
+import os
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field, field_validator
-
 from megarl.algorithms import RECIPES
 from megarl.algorithms.recipe import nearest
-from megarl.config import Config, Section
+from megarl.config import Config
 from megarl.config.load import parse_as_begun, read_yaml, validated
+from megarl.config.model import ModelConfig
 from megarl.config.overrides import apply_overrides
-from megarl.config.sections import PathText
-from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, recorded_config
+from megarl.run.models import same_commits
+from megarl.run.resume import CHANGEABLE, HELD, differing, held_by
+from megarl.study.published import SETS
+from megarl.study.records import begun_with
+from megarl.study.section import Settings, StudyFile, StudySection, flatten
 from megarl.types import UserError
 
-Settings = dict[str, Any]  # "section.key" -> value
 # Keys that a study sets for each run -> the keys of the study that they come from.
 OF_THE_ROW = {
     "recipe": "study.recipes",
@@ -41,52 +44,6 @@ SAME = (
 FREE = tuple(key for key in CHANGEABLE if key not in ("run.steps", "run.evaluate_every", "model.path"))
 
 
-class Scale(Section):
-    """A named size of the study."""
-
-    dir: PathText | None = Field(None, description="null: as the study")
-    recipes: list[str] | None = Field(None, description="null: as the study")
-    seeds: list[int] | None = Field(None, description="null: as the study")
-    set: Settings = Field({}, description="section.key: value, for every run")
-
-    @field_validator("set")
-    @classmethod
-    def _sections_become_keys(cls, settings: Settings) -> Settings:
-        return flatten(settings)
-
-
-class StudySection(Section):
-    """Which runs a study makes."""
-
-    dir: PathText = Field(description="study folder: a folder per recipe and seed, then the report")
-    recipes: list[str] = Field(min_length=1)
-    seeds: list[int] = Field(min_length=1, description="values of run.seed, the same for every recipe")
-    overrides: dict[str, Settings] = Field(
-        {}, description="recipe: {section.key: value}, for its runs; one of your own is what recipe.base and others say"
-    )
-    scale: str | None = Field(None, description="the scale used when --scale names none; null: none")
-    scales: dict[str, Scale] = {}
-
-    @field_validator("recipes", "seeds")
-    @classmethod
-    def _each_once(cls, values: list[Any]) -> list[Any]:
-        for value in values:
-            if values.count(value) > 1:
-                raise ValueError(f"{value} is given twice")
-        return values
-
-    @field_validator("overrides")
-    @classmethod
-    def _sections_become_keys(cls, overrides: dict[str, Settings]) -> dict[str, Settings]:
-        return {recipe: flatten(settings) for recipe, settings in overrides.items()}
-
-
-class StudyFile(Config):
-    """The config file of a study."""
-
-    study: StudySection
-
-
 @dataclass(frozen=True)
 class Row:
     """One run of a study."""
@@ -94,10 +51,17 @@ class Row:
     recipe: str
     seed: int
     config: Config
+    record: Path | None = None  # its file in study.results
+    is_trial: bool = False  # of the learning-rate search
 
     @property
     def name(self) -> str:
-        return f"{self.recipe} seed {self.seed}"
+        return f"{self.recipe} lr {self.config.optim.lr}" if self.is_trial else f"{self.recipe} seed {self.seed}"
+
+    def changed(self, section: str, **values: Any) -> Row:
+        """Return the row with other values of keys of one section."""
+        keys = getattr(self.config, section).model_copy(update=values)
+        return replace(self, config=self.config.model_copy(update={section: keys}))
 
     @property
     def folder(self) -> Path:
@@ -111,6 +75,18 @@ class Study:
     folder: Path
     scale: str | None
     rows: list[Row]
+    trials: list[Row] = field(default_factory=list)  # of the learning-rate search; they run first
+    searching: frozenset[str] = frozenset()  # recipes whose rows await their rate from `search.with_rates`
+    published: str | None = None
+
+    @property
+    def all_rows(self) -> list[Row]:
+        return [*self.trials, *self.rows]
+
+    def with_model(self, model: ModelConfig) -> Study:
+        """Return the study with this section in all its rows."""
+        trials, rows = ([row.changed("model", **dict(model)) for row in part] for part in (self.trials, self.rows))
+        return replace(self, trials=trials, rows=rows)
 
     @property
     def recipes(self) -> list[str]:
@@ -134,7 +110,9 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
             known = ", ".join(section.scales) or "none"
             raise UserError(f"study.scales has no {scale!r}{nearest(scale, section.scales)}; scales: {known}")
         sized = section.scales[scale]
-        values["study"] |= sized.model_dump(include={"dir", "recipes", "seeds"}, exclude_none=True)
+        values["study"] |= {"results": None} if sized.dir else {}
+        values["study"] |= sized.model_dump(include={"dir", "recipes", "seeds", "results"}, exclude_none=True)
+        values["study"] |= sized.model_dump(include={"search"}, exclude_unset=True)
         _check_settings(f"study.scales.{scale}.set", sized.set)
         _set(values, sized.set)
     for override in overrides or []:
@@ -155,11 +133,14 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
         _check_settings(f"study.overrides.{recipe}", settings, of=recipe)
     if (held := held_by(Path(section.dir))) not in (None, "study"):
         raise UserError(f"study.dir={section.dir} already holds {HELD[held]}; name another folder")
+    _check_results(section)
     rows = [_row(values, section, recipe, seed) for seed in section.seeds for recipe in section.recipes]
     _check_comparable(rows)
-    for row in rows:
-        _check_unchanged(row)
-    return Study(Path(section.dir), scale, rows)
+    if section.published and sorted(one.name for one in rows[0].config.data.eval_sets) != sorted(SETS):
+        raise UserError(f"study.published needs the sets of the paper in data.eval: {', '.join(SETS)}")
+    trials = _trials(values, section)
+    searching = frozenset(trial.recipe for trial in trials)
+    return _as_begun(Study(Path(section.dir), scale, rows, trials, searching, section.published))
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -177,9 +158,9 @@ def _section(values: Any) -> StudySection:
 def _check_settings(where: str, settings: Settings, of: str | None = None) -> None:
     """Raises UserError for settings that belong elsewhere in the file; `of`: the recipe they apply to, None: all."""
     for key in settings:
-        section, _, field = key.partition(".")
+        section, _, name = key.partition(".")
         if section == "study":
-            place = f"name study.{field}" if of else f"give {field} beside set"
+            place = f"name study.{name}" if of else f"give {name} beside set"
             raise UserError(f"{where}.{key}: it applies to the study, not to a run; {place}")
         if section == "recipe" and not of:
             place = OF_THE_ROW.get(key, f"study.overrides, as <recipe>: {{{key}: value}}")
@@ -188,11 +169,45 @@ def _check_settings(where: str, settings: Settings, of: str | None = None) -> No
             raise UserError(f"{where}.{key}: a study sets it for each run; name {OF_THE_ROW[key]}")
 
 
-def _row(values: dict[str, Any], section: StudySection, recipe: str, seed: int) -> Row:
+def _check_results(section: StudySection) -> None:
+    if section.results is None:
+        return
+    folder = Path(section.results)
+    for path in (*(folder / recipe for recipe in section.recipes), folder, *folder.parents):
+        if os.path.lexists(path) and not path.is_dir():
+            raise UserError(f"study.results={folder}: {path} is not a folder; name another")
+
+
+def _row(values: dict[str, Any], section: StudySection, recipe: str, seed: int, trial: Settings | None = None) -> Row:
+    """Return the row of a seed, or of the `trial` that has these settings."""
+    name = f"lr_{trial['optim.lr']}" if trial else f"seed_{seed}"
     own = deepcopy(values) | {"recipe": {"name": recipe}}
     _set(own, section.overrides.get(recipe, {}))
-    _set(own, {"run.dir": str(Path(section.dir) / recipe / f"seed_{seed}"), "run.seed": seed})
-    return Row(recipe, seed, parse_as_begun(own, sorted((Path(section.dir) / recipe).glob("seed_*"))))
+    _set(own, {**(trial or {}), "run.dir": str(Path(section.dir) / recipe / name), "run.seed": seed})
+    config = parse_as_begun(own, sorted((Path(section.dir) / recipe).glob("seed_*")))
+    record = Path(section.results, recipe, f"{name}.json") if section.results else None
+    return Row(recipe, seed, config, record, is_trial=bool(trial))
+
+
+def _trials(values: dict[str, Any], section: StudySection) -> list[Row]:
+    if (search := section.search) is None:
+        return []
+    if search.seed in section.seeds:
+        raise UserError(f"study.search.seed={search.seed} is one of study.seeds, which would favour it; name another")
+    places = {"": flatten(values)} | {f"study.overrides.{recipe}.": keys for recipe, keys in section.overrides.items()}
+    for place, settings in places.items():
+        if "optim.lr" in settings:
+            raise UserError(f"{place}optim.lr: study.search chooses it; take it out, or set study.search=null")
+    trial: Settings = {"data.eval": search.eval} | ({"run.steps": search.steps} if search.steps else {})
+    trial |= {"run.evaluate_every": 0, "run.export": False, "run.export_every": 0, "run.keep_best": None}
+    try:
+        return [
+            _row(values, section, recipe, search.seed, trial | {"optim.lr": float(lr)})
+            for recipe in section.recipes
+            for lr in search.lrs
+        ]
+    except UserError as error:
+        raise UserError(f"study.search: {error}") from None
 
 
 def _set(values: dict[str, Any], settings: Settings) -> None:
@@ -234,23 +249,22 @@ def _measured_by(row: Row) -> Settings:
     return settings | {"eval.max_response_tokens": limit}
 
 
-def _check_unchanged(row: Row) -> None:
-    """Raises UserError if a row was begun with another config: it can only be resumed, or read, with the same one."""
-    if not (row.folder / "config.yaml").exists():
-        return
-    for key, value, before in differing(row.config, recorded_config(row.folder), FREE):
-        raise UserError(
-            f"{key}={value!r}, but {row.folder} was run with {before!r}; keep it, or name another study.dir"
-        )
+def _as_begun(study: Study) -> Study:
+    """Return the study with what its begun rows have settled: a hub model's commit, and the rates of a search.
 
-
-MAPPINGS = ("data.train", "data.eval", "data.chat_template_kwargs")  # values with keys that the user chooses
-
-
-def flatten(values: dict[str, Any], prefix: str = "") -> Settings:
-    """Return nested sections as {"section.key": value}."""
-    flat: Settings = {}
-    for key, value in values.items():
-        name = f"{prefix}{key}"
-        flat |= flatten(value, f"{name}.") if isinstance(value, dict) and name not in MAPPINGS else {name: value}
-    return flat
+    Raises UserError if a row was begun with another config: it can only be resumed, or read, with the same one.
+    """
+    begun = {row.name: found for row in study.all_rows if (found := begun_with(row))}
+    if not begun:
+        return study
+    _, first = next(iter(begun.values()))
+    study = study.with_model(same_commits(study.rows[0].config.model, first.model))
+    rates = {row.recipe: begun[row.name][1].optim.lr for row in study.rows if study.trials and row.name in begun}
+    rows = [row.changed("optim", lr=rates.get(row.recipe, row.config.optim.lr)) for row in study.rows]
+    for row in (*study.trials, *rows):
+        if row.name in begun:
+            place, before = begun[row.name]
+            other = "study.dir and study.results" if row.record else "study.dir"
+            for key, value, old in differing(row.config, before, FREE):
+                raise UserError(f"{key}={value!r}, but {place} was run with {old!r}; keep it, or name another {other}")
+    return replace(study, rows=rows)

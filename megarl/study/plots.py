@@ -39,6 +39,7 @@ X_AXES = {
     "step": "steps",
     "total/samples/generated": "samples generated",
     "total/samples/kept": "samples learned from",
+    "flops/all": "training FLOPs, of generation and learner",
 }
 FAMILIES = {
     "algorithms": ("raft", "raft_pp", "reinforce", "reinforce_rej", "grpo", "ppo", "iterative_dpo"),
@@ -70,11 +71,13 @@ def _write(plot: Plot, results: Results, folder: Path) -> Path | None:
     families = _families(list(curves))
     palette = plt.get_cmap("tab10" if len(curves) <= 10 else "tab20")
     colors = {recipe: palette(i % palette.N) for i, recipe in enumerate(curves)}
+    x_axes = {name: label for name, label in X_AXES.items() if all(name in found for found in curves.values())}
+    size = 5 * len(x_axes), 3.6 * len(families)
     figure, axes = plt.subplots(
-        len(families), len(X_AXES), figsize=(15, 3.6 * len(families)), sharey="row", squeeze=False, layout="constrained"
+        len(families), len(x_axes), figsize=size, sharey="row", squeeze=False, layout="constrained"
     )
     for row, (family, recipes) in zip(axes, families.items(), strict=True):
-        for axis, (x_axis, label) in zip(row, X_AXES.items(), strict=True):
+        for axis, (x_axis, label) in zip(row, x_axes.items(), strict=True):
             for recipe in recipes:
                 x, y = curves[recipe][x_axis].mean(axis=0), curves[recipe]["y"]
                 axis.plot(x, y.mean(axis=0), color=colors[recipe], label=recipe, linewidth=1.5)
@@ -95,13 +98,14 @@ def _write(plot: Plot, results: Results, folder: Path) -> Path | None:
 
 
 def _curves(plot: Plot, metric: str, runs: list[Run]) -> dict[str, np.ndarray]:
-    """Return the metric as "y" and every x-axis, f64[runs, points]; nothing if a run lacks the metric."""
+    """Return the metric as "y" and the x-axes that all runs have, f64[runs, points]; nothing if a run lacks it."""
     rows = [run.evaluations if plot.held_out else run.steps for run in runs]
     if not all(metric in metrics for of_run in rows for metrics in of_run):
         return {}
     arrays = {
         name: np.array([[metrics[key] for metrics in of_run] for of_run in rows], dtype=float)
         for name, key in {"y": metric, **{x_axis: x_axis for x_axis in X_AXES}}.items()
+        if all(key in of_run[0] for of_run in rows)
     }
     if not plot.held_out and arrays["y"].shape[1] >= WINDOW:
         smooth = np.lib.stride_tricks.sliding_window_view(arrays["y"], WINDOW, axis=1).mean(axis=-1)

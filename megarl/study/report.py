@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from megarl.algorithms import RECIPES, Recipe
-from megarl.models.family import architecture, read_hf_config
-from megarl.planner.memory import parameters
 from megarl.plugins.loader import gives_scores
 from megarl.runtime.files import write_whole
 from megarl.runtime.records import check_records
-from megarl.runtime.versions import package_versions
-from megarl.study.claims import A_THIRD, CLAIMS, TIE_MARGIN, Claim, Judgement, judge
-from megarl.study.config import OF_THE_ROW, Settings, flatten
+from megarl.study.claims import A_THIRD, CLAIMS, TIE_MARGIN, Claim, Judgement, judge, tally
+from megarl.study.method import method, model_name, model_size
 from megarl.study.plots import PLOTS, write_plots
-from megarl.study.results import QUANTITIES, Results
+from megarl.study.published import SETS, SOURCE, START, TABLES
+from megarl.study.results import QUANTITIES, Answers, Results
+from megarl.study.search import trial_scores
 from megarl.study.statistics import Interval, difference, interval
-from megarl.types import UserError
 
 RELATIONS = {"greater": ">", "less": "<", "tie": "=", "no_gain": "≤"}
 
@@ -40,9 +38,10 @@ def write_report(results: Results) -> Path:
     judgements = [judge(claim, results) for claim in CLAIMS]
     write_whole(folder / "results.json", json.dumps(_numbers(results, found, judgements), indent=1) + "\n")
     plots = write_plots(results, folder / "plots")
-    parts = [_head(results), _table(results, found), _claims(judgements), _pictures(plots, folder), _method(results)]
+    parts = [_head(results), _published(results), _table(results, found), _claims(judgements), _search(results)]
+    parts += [_pictures(plots, folder), method(results)]
     report = folder / "report.md"
-    write_whole(report, "\n\n".join(parts) + "\n")
+    write_whole(report, "\n\n".join(filter(None, parts)) + "\n")
     return report
 
 
@@ -68,7 +67,20 @@ def _numbers(results: Results, found: dict[str, dict[str, Interval]], judgements
             recipe: {quantity: asdict(value) for quantity, value in values.items()} for recipe, values in found.items()
         },
         "claims": [asdict(judgement) for judgement in judgements],
-        "runs": {recipe: {str(run.row.seed): run.evaluations for run in runs} for recipe, runs in results.runs.items()},
+        "verdicts": tally(judgements),
+        "search": trial_scores(results.study.trials),
+        "runs": _evaluations(results, lambda name: not name.startswith("flops/")),
+        "accuracy_by_flops": _evaluations(results, lambda name: name.startswith(("flops/", "eval/avg@"))),
+    }
+
+
+def _evaluations(results: Results, shown: Callable[[str], bool]) -> dict[str, Any]:
+    return {
+        recipe: {
+            str(run.row.seed): [{name: of[name] for name in filter(shown, of)} for of in run.evaluations]
+            for run in runs
+        }
+        for recipe, runs in results.runs.items()
     }
 
 
@@ -77,13 +89,45 @@ def _head(results: Results) -> str:
     seeds = {recipe: len(runs) for recipe, runs in results.runs.items()}
     lines = [
         f"# {len(results.runs)} recipes, {max(seeds.values())} seeds, {config.run.steps} steps",
-        f"One small task (`{config.data.train}`) and one model ({_parameters(config.model.path)} parameters). What "
-        "holds here need not hold for a large model on real problems, and the other way round.",
+        f"One task (`{config.data.train}`) and one model ({model_size(results)} parameters). What holds here need not "
+        "hold for other models and problems.",
     ]
     if results.unfinished:
         names = ", ".join(row.name for row in results.unfinished)
         lines.append(f"**Incomplete:** {len(results.unfinished)} of {len(study.rows)} rows have not finished: {names}.")
     return "\n\n".join(lines)
+
+
+def _published(results: Results) -> str:
+    """Return the study's results on each set beside those of the paper, if it names a model of the paper's table."""
+    if results.study.published is None:
+        return ""
+    table, config, runs = TABLES[results.study.published], results.study.rows[0].config, results.all_runs
+
+    def percent(answers: list[Answers]) -> list[float]:
+        sets = [100 * float(np.mean([of.correct[of.sets == name] for of in answers])) for name in SETS]
+        return [*sets, float(np.mean(sets))]
+
+    here = {START: percent([run.start for run in runs])}
+    here |= {recipe: percent([run.final for run in of]) for recipe, of in results.runs.items()}
+    problems = " / ".join(str((runs[0].final.sets == name).sum()) for name in SETS)
+    limit = config.eval.max_response_tokens or config.rollout.max_response_tokens
+    lines = [
+        "## Beside the paper",
+        "",
+        f"Here: `{model_name(results)}` ({model_size(results)} parameters) after {config.run.steps} steps, "
+        f"avg@{results.k} in percent on {problems} problems, at temperature {config.eval.temperature:g} and with at "
+        f"most {limit} tokens. Paper ({SOURCE}): {table.model}, avg@16 at temperature 1 and with at most 4096 tokens.",
+        "",
+        "| | " + " | ".join(f"{title} | paper" for title in (*SETS.values(), "mean")) + " |",
+        "|---|" + "---:|" * 2 * (len(SETS) + 1),
+    ]
+    absent = [None] * (len(SETS) + 1)
+    for name in dict.fromkeys([*table.rows, *here]):
+        pairs = zip(here.get(name, absent), table.rows.get(name, absent), strict=True)
+        cells = ["–" if value is None else f"{value:.1f}" for pair in pairs for value in pair]
+        lines.append(f"| {name if name == START else f'`{name}`'} | " + " | ".join(cells) + " |")
+    return "\n".join(lines)
 
 
 def _table(results: Results, found: dict[str, dict[str, Interval]]) -> str:
@@ -99,10 +143,13 @@ def _table(results: Results, found: dict[str, dict[str, Interval]]) -> str:
         "KL per response": ("kl_sequence", "{:.2f}"),
         "entropy": ("entropy", "{:.3f}"),
         "response tokens": ("response_length", "{:.1f}"),
+        "tokens clipped": ("clipped", "{:.2%}"),
         "samples generated": ("samples_generated", "{:,.0f}"),
         "samples learned from": ("samples_kept", "{:,.0f}"),
         "tokens generated": ("tokens_generated", "{:,.0f}"),
         "tokens learned from": ("tokens_kept", "{:,.0f}"),
+        "training FLOPs": ("flops", "{:.2e}"),
+        "the learner's FLOPs": ("learner_flops", "{:.2e}"),
         "seconds": ("seconds", "{:,.0f}"),
     }
     lines = ["| recipe | seeds | " + " | ".join(columns) + " |", "|---|" + "---:|" * (len(columns) + 1)]
@@ -124,8 +171,13 @@ def _cell(value: Interval | None, form: Any) -> str:
 
 
 def _claims(judgements: list[Judgement]) -> str:
+    count = tally(judgements)
+    undecided = count["claims"] - count["decided"] - count["not measured"]
     lines = [
         "## The paper's claims",
+        "",
+        f"**{count['decided']} of {count['claims']} claims are decided:** {count['supports']} supported and "
+        f"{count['contradicts']} contradicted. Undecided: {undecided}; not measured: {count['not measured']}.",
         "",
         "What the 95% interval of the difference says about each claim of arXiv 2504.11343, in this study. "
         f"`=`: within ±{TIE_MARGIN:g} of avg@k; `≤`: not more than {TIE_MARGIN:g} above; `≈ ⅓`: the ratio, here of the "
@@ -149,85 +201,29 @@ def _compared(claim: Claim) -> str:
     return f"{claim.quantity}: `{claim.left}` {RELATIONS[claim.relation]} `{claim.right}`"
 
 
+def _search(results: Results) -> str:
+    """Return the table of the learning-rate search, if there was one."""
+    study = results.study
+    if not study.trials:
+        return ""
+    trial, scores = study.trials[0], trial_scores(study.trials)
+    rates = sorted({one.config.optim.lr for one in study.trials})
+    lines = [
+        "## Learning rates",
+        "",
+        f"avg@{results.k} on the validation problems (`{trial.config.data.eval}`) after {trial.config.run.steps} steps "
+        f"with seed {trial.seed}. Each recipe trains with its best rate, at a tie the lower one. At an edge of the "
+        "grid, a better rate may lie beyond it.",
+        "",
+        "| recipe | " + " | ".join(f"{rate:g}" for rate in rates) + " | chosen |",
+        "|---|" + "---:|" * len(rates) + "---|",
+    ]
+    for recipe, rate in {row.recipe: row.config.optim.lr for row in study.rows}.items():
+        cells = [f"{scores[recipe][one]:.3f}" if one in scores.get(recipe, {}) else "–" for one in rates]
+        chosen = "–" if recipe in study.searching else f"{rate:g}" + " (edge)" * (rate in (rates[0], rates[-1]))
+        lines.append(f"| `{recipe}` | " + " | ".join([*cells, chosen]) + " |")
+    return "\n".join(lines)
+
+
 def _pictures(plots: list[Path], folder: Path) -> str:
     return "## Curves\n\n" + "\n\n".join(f"![{plot.stem}]({plot.relative_to(folder)})" for plot in plots)
-
-
-def _method(results: Results) -> str:
-    study, first = results.study, results.study.rows[0].config
-    usual = _usual_settings(results)
-    early = sorted({run.early_step for runs in results.runs.values() for run in runs if run.early_step is not None})
-    versions = ", ".join(f"{name} {version}" for name, version in package_versions().items())
-    wrong = np.mean([run.steps[0]["groups/all_wrong"] for runs in results.runs.values() for run in runs])
-    facts = [
-        f"Every run starts from `{first.model.path}` and makes {first.run.steps} steps. Seeds "
-        f"{', '.join(map(str, study.seeds))}; a seed orders the prompts and seeds every response. The `config.yaml` of "
-        f"each run is complete. In the first step, {wrong:.0%} of the prompts were answered all wrong.",
-        f"A step: {usual['schedule.prompts_per_step']} prompts x {usual['schedule.samples_per_prompt']} samples, at "
-        f"temperature {usual['rollout.temperature']:g} and of at most {usual['rollout.max_response_tokens']} tokens; "
-        f"AdamW, learning rate {usual['optim.lr']:g} ({usual['optim.lr_schedule']}); passes over a step's samples: "
-        f"{usual['schedule.epochs']}. " + _exceptions(results, usual),
-        f"Held out: {results.problems} problems, {results.k} samples each, at temperature {first.eval.temperature:g}."
-        + (f" A quarter of the way is step {', '.join(map(str, early))}." if early else ""),
-        *_probe(results),
-        "Samples learned from are those that entered the loss. Seconds are those spent in steps, evaluations included, "
-        "on a machine that may have had other work.",
-        "Intervals: of results on held-out problems, Student's t over runs (Welch's for a difference) and the sampling "
-        "of problems together; of entropy, KL and lengths, over runs alone, for these prompts. "
-        f"megarl/study/statistics.py has the formula. {len(study.seeds)} seeds say little about the spread between "
-        f"seeds, which is why intervals are wide, and they are not corrected for making {len(CLAIMS)} comparisons.",
-        f"Versions: {versions}.",
-    ]
-    return "## How it was measured\n\n" + "\n".join(f"- {fact}" for fact in facts)
-
-
-def _usual_settings(results: Results) -> Settings:
-    """Return each setting with the value that most recipes have; at a tie, the first such value."""
-    of_recipes = [_settings(results, recipe) for recipe in results.study.recipes]
-    usual = {}
-    for key in dict.fromkeys(key for settings in of_recipes for key in settings):
-        values = [settings.get(key) for settings in of_recipes]  # learner.lora.rank is there only with adapters
-        usual[key] = max(values, key=values.count)
-    return usual
-
-
-def _settings(results: Results, recipe: str) -> Settings:
-    """Return the settings of the recipe's runs, without those that tell runs apart and the recipe's own fields."""
-    config = next(row.config for row in results.study.rows if row.recipe == recipe)
-    return {k: v for k, v in flatten(config.model_dump(exclude={"recipe"})).items() if k not in OF_THE_ROW}
-
-
-def _exceptions(results: Results, usual: Settings) -> str:
-    """List the settings that differ for some recipes, changed fields of shipped recipes included."""
-    exceptions = []
-    for recipe in results.runs:
-        settings = _settings(results, recipe)
-        changed = {key: settings.get(key) for key, value in usual.items() if settings.get(key) != value}
-        fields = results.runs[recipe][0].row.config.recipe.model_dump(exclude={"name"})
-        shipped = RECIPES.get(recipe, Recipe()).model_dump()
-        changed |= {f"recipe.{key}": value for key, value in fields.items() if value != shipped[key]}
-        if changed:
-            exceptions.append(f"`{recipe}`: " + ", ".join(f"{key}={value}" for key, value in changed.items()))
-    return "Other settings of some recipes: " + "; ".join(exceptions) + "." if exceptions else "So for all recipes."
-
-
-def _probe(results: Results) -> list[str]:
-    """Say what entropy and KL were measured on, if they were."""
-    if all(results.scores("entropy", recipe) is None for recipe in results.runs):
-        return []
-    from megarl.learner.agreement import PROBE_GROUPS  # imports Megatron
-
-    return [
-        f"Entropy (of the whole distribution) and KL are measured on the held-out samples of the first "
-        f"{min(PROBE_GROUPS, results.problems)} held-out problems alone; KL is the log-probability minus that of the "
-        "starting policy, averaged over tokens, or summed over a response."
-    ]
-
-
-def _parameters(path: str) -> str:
-    """Return the size of the model that the runs start from."""
-    try:
-        count = parameters(architecture(read_hf_config(path))).all
-    except UserError:  # the model may be gone by the time the report is written again
-        return "an unknown number of"
-    return f"{count / 1e6:.1f}M" if count < 1e9 else f"{count / 1e9:.1f}B"

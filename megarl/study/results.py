@@ -1,17 +1,18 @@
-"""Read what the runs of a study measured from their folders."""
+"""Read what the runs of a study measured from their records."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
-from megarl.run.metrics_file import read_metrics
-from megarl.runtime.formats import migrate_sample
+from megarl.run.fingerprints import REVISION
 from megarl.study.config import Row, Study
-from megarl.study.runner import is_finished
+from megarl.study.flops import Sizes, model_sizes, step_flops
+from megarl.study.records import SUMMED, Graded, Record, begun_with, is_finished, read_record
+from megarl.study.search import with_rates
 from megarl.types import UserError
 
 Metrics = dict[str, float]
@@ -22,7 +23,7 @@ class Answers:
     """The answers to the held-out problems, in the order of their sets and ids."""
 
     correct: np.ndarray  # bool[problems, k]
-    rewards: np.ndarray  # f64[problems, k]
+    rewards: np.ndarray  # f64[problems, k], or their means, [problems, 1]
     sets: np.ndarray  # str[problems], the set of each problem
 
     @property
@@ -51,7 +52,7 @@ class Answers:
 
 @dataclass(frozen=True)
 class Run:
-    """A finished row: its metrics, with cumulative samples and tokens, and its held-out answers."""
+    """A finished row: its metrics, with cumulative samples, tokens and FLOPs, and its held-out answers."""
 
     row: Row
     steps: list[Metrics]  # one for each training step
@@ -59,10 +60,8 @@ class Run:
     start: Answers  # before training
     early: Answers | None  # a quarter of the way; None if there was no evaluation on the way
     final: Answers  # after the last step
-
-    @property
-    def early_step(self) -> int | None:
-        return _early(self.row, self.evaluations)
+    early_step: int | None
+    record: Record
 
 
 @dataclass(frozen=True)
@@ -72,10 +71,15 @@ class Results:
     study: Study
     runs: dict[str, list[Run]]
     unfinished: list[Row]
+    sizes: Sizes | None = None  # None if the model is gone
 
     @property
     def k(self) -> int:
         return self.study.rows[0].config.eval.samples_per_prompt
+
+    @property
+    def all_runs(self) -> list[Run]:
+        return [run for runs in self.runs.values() for run in runs]
 
     @property
     def problems(self) -> int:
@@ -98,8 +102,14 @@ def _last(name: str) -> Callable[[Run], np.ndarray | None]:
     return of
 
 
-def _total(name: str) -> Callable[[Run], np.ndarray]:
-    return lambda run: np.array([run.steps[-1][f"total/{name}"]])
+def _total(name: str) -> Callable[[Run], np.ndarray | None]:
+    return lambda run: np.array([run.steps[-1][name]]) if name in run.steps[-1] else None
+
+
+def _clipped(run: Run) -> np.ndarray | None:
+    """Return the share of the learner's tokens whose ratio was clipped, as a mean over the steps that had an update."""
+    shares = [of["ratio/clipped_low"] + of["ratio/clipped_high"] for of in run.steps if "ratio/clipped_low" in of]
+    return np.array([np.mean(shares)]) if shares else None
 
 
 # Quantities of a run: f64[problems], one value for each held-out problem, or f64[1]; None if not measured.
@@ -112,62 +122,80 @@ QUANTITIES: dict[str, Callable[[Run], np.ndarray | None]] = {
     "kl": _last("eval/kl_k1"),
     "kl_sequence": _last("eval/kl_sequence"),
     "response_length": _last("eval/response_length"),
-    "samples_generated": _total("samples/generated"),
-    "samples_kept": _total("samples/kept"),
-    "tokens_generated": _total("tokens/generated"),
-    "tokens_kept": _total("tokens/kept"),
-    "seconds": _total("time/step"),
+    "clipped": _clipped,
+    "samples_generated": _total("total/samples/generated"),
+    "samples_kept": _total("total/samples/kept"),
+    "tokens_generated": _total("total/tokens/generated"),
+    "tokens_kept": _total("total/tokens/kept"),
+    "flops": _total("flops/all"),
+    "learner_flops": _total("flops/learner"),
+    "seconds": _total("total/time/step"),
 }
-SUMMED = ("samples/generated", "samples/kept", "tokens/generated", "tokens/kept", "time/step")
+
+
+def finished_rows(study: Study) -> list[Row]:
+    """Return the finished rows, of a study that has its rates; those of a recipe whose search is open don't count."""
+    return [row for row in study.rows if row.recipe not in study.searching and is_finished(row)]
 
 
 def read_results(study: Study) -> Results:
     """Read all finished rows. Raises UserError if there is none, or if one was not evaluated."""
-    runs: dict[str, list[Run]] = {}
-    for recipe in study.recipes:
-        if found := [_read(row) for row in study.rows if row.recipe == recipe and is_finished(row)]:
-            runs[recipe] = found
-    if not runs:
+    study = with_rates(study)
+    records = [(row, read_record(row)) for row in finished_rows(study)]
+    if not records:
         raise UserError(f"study.dir={study.folder}: no row has finished yet, so there is nothing to report")
-    return Results(study, runs, [row for row in study.rows if not is_finished(row)])
+    _check_same_inputs([(row, record) for row, record in records if row.record])
+    if any(None in record.steps.get("tokens/gradient", [None]) for _, record in records):
+        for _, record in records:  # a study that an earlier release began: all its runs count FLOPs by tokens/pass
+            record.steps.pop("tokens/gradient", None)
+    begun = begun_with(records[0][0])
+    sizes = next((record.sizes for _, record in records if record.sizes), None) or (begun and model_sizes(begun[1]))
+    runs = {recipe: [_run(row, of, sizes) for row, of in records if row.recipe == recipe] for recipe in study.recipes}
+    done = {row.name for row, _ in records}
+    unfinished = [row for row in study.rows if row.name not in done]
+    return Results(study, {recipe: found for recipe, found in runs.items() if found}, unfinished, sizes)
 
 
-def _read(row: Row) -> Run:
-    rows = read_metrics(row.folder)
-    totals = dict.fromkeys(SUMMED, 0.0)
-    for metrics in rows:
-        for name in SUMMED:
-            totals[name] += metrics.get(name, 0.0)
-            metrics[f"total/{name}"] = totals[name]
-    evaluations = [metrics for metrics in rows if "eval/prompts" in metrics]
-    if len(evaluations) < 2:
-        raise UserError(f"{row.folder} was not evaluated; a study needs data.eval")
-    early, last = _early(row, evaluations), int(evaluations[-1]["step"])
+def _check_same_inputs(records: list[tuple[Row, Record]]) -> None:
+    """Raise UserError if files that several machines have written come from different models or problems."""
+    first: dict[str, tuple[Row, str]] = {}
+    for row, record in records:
+        for name, fingerprint in record.inputs.items():
+            other, expected = first.setdefault(name, (row, fingerprint))
+            if fingerprint != expected and not name.endswith(REVISION):
+                raise UserError(f"{other.record} and {row.record} were made from different {name}; move one away")
+
+
+def _run(row: Row, record: Record, sizes: Sizes | None) -> Run:
+    steps = [_measured(dict(zip(record.steps, of, strict=True))) for of in zip(*record.steps.values(), strict=True)]
+    for name in SUMMED:
+        for metrics, total in zip(steps, np.cumsum([of.get(name, 0.0) for of in steps]).tolist(), strict=True):
+            metrics[f"total/{name}"] = total
+    evaluations = [_measured(metrics) for metrics in record.evaluations]
+    flops = [step_flops(row.config, sizes, metrics) for metrics in steps] if sizes else [None]
+    if None not in flops:
+        sums = dict(zip((of["step"] for of in steps), np.cumsum(np.array(flops), axis=0).tolist(), strict=True))
+        for metrics in (*steps, *evaluations):
+            generation, learner = sums[metrics["step"]] if metrics["step"] else (0.0, 0.0)
+            metrics |= {"flops/all": generation + learner, "flops/learner": learner}
+    first, *early, last = sorted(record.answers)
     return Run(
         row,
-        [metrics for metrics in rows if metrics["step"] > 0],
+        steps,
         evaluations,
-        start=_answers(row, 0),
-        early=None if early is None else _answers(row, early),
-        final=_answers(row, last),
+        start=_answers(record.answers[first]),
+        early=_answers(record.answers[early[0]]) if early else None,
+        final=_answers(record.answers[last]),
+        early_step=early[0] if early else None,
+        record=record,
     )
 
 
-def _early(row: Row, evaluations: list[Metrics]) -> int | None:
-    """Return the evaluated step nearest to a quarter of the run, if there is one between the first and the last."""
-    steps = [int(metrics["step"]) for metrics in evaluations[1:-1]]
-    return min(steps, key=lambda step: abs(step - row.config.run.steps / 4), default=None)
+def _measured(metrics: dict[str, Any]) -> Metrics:
+    return {name: value for name, value in metrics.items() if value is not None}
 
 
-def _answers(row: Row, step: int) -> Answers:
-    found: dict[tuple[str, str], list[tuple[bool, float]]] = {}  # (set, id)
-    file = row.folder / f"samples/eval_{step:06d}.jsonl"
-    if not file.is_file():
-        raise UserError(f"{file} is missing, which the report is made from; remove {row.folder} to have it run again")
-    with file.open(encoding="utf-8") as lines:
-        for sample in map(migrate_sample, map(json.loads, lines)):
-            problem = sample.get("set", ""), sample["prompt_id"]
-            found.setdefault(problem, []).append((sample["status"] == "correct", sample["reward"]))
-    problems = sorted(found)
-    correct, rewards = np.moveaxis(np.array([found[problem] for problem in problems], dtype=float), -1, 0)
-    return Answers(correct.astype(bool), rewards, np.array([name for name, _ in problems]))
+def _answers(sets: dict[str, Graded]) -> Answers:
+    correct = np.concatenate([np.arange(of.samples) < np.array(of.correct)[:, None] for of in sets.values()])
+    rewards = np.concatenate([of.rewards or np.array(of.correct) / of.samples for of in sets.values()])
+    return Answers(correct, rewards[:, None], np.array([name for name, of in sets.items() for _ in of.correct]))

@@ -1,7 +1,7 @@
 """Run the rows of a study one at a time, each as `megarl train` in a process of its own, and show the progress.
 
 A row's folder shows its state: `row.json` is written when its process has ended. An unfinished row goes on from its
-checkpoint, or from its first step if there is none.
+checkpoint, or from its first step if there is none. The trials of a learning-rate search run first.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import os
 import subprocess
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import NoReturn
 
@@ -18,9 +18,12 @@ from rich.live import Live
 from rich.text import Text
 
 from megarl.config import dump_config
+from megarl.data.loading import load_splits
 from megarl.monitoring.progress import span
 from megarl.preflight import check_run
 from megarl.run import metrics_file
+from megarl.run.fingerprints import compared, inputs
+from megarl.run.models import with_models
 from megarl.run.resume import check_inputs, check_unclaimed
 from megarl.run.stopping import (
     EXIT_SECONDS,
@@ -35,20 +38,13 @@ from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.processes import python_command, python_path
 from megarl.study.config import Row, Study
+from megarl.study.records import Outcome, is_finished, is_stored, read_outcome, read_record, store
+from megarl.study.search import check_validation, with_rates
 from megarl.types import UserError
 
 POLL_SECONDS = 0.5
 STOP_SECONDS = 1800  # for an interrupted row to save; Ctrl-C again kills it
 FIRST_STEP_SECONDS = 1800  # at most, for a row to start and finish a step
-
-
-@dataclass(frozen=True)
-class Outcome:
-    """How a row's process ended, and the seconds that all its attempts took."""
-
-    finished: bool
-    seconds: float
-    error: str | None = None
 
 
 def run_study(study: Study) -> list[str]:
@@ -57,21 +53,32 @@ def run_study(study: Study) -> list[str]:
     Raises Stopped if a STOP file, SIGTERM or the job's time limit ends the study first.
     """
     console = PlainConsole(soft_wrap=True)
-    pending = [row for row in study.rows if not is_finished(row)]
-    skipped = len(study.rows) - len(pending)
-    console.print(f"{len(study.rows)} rows in {study.folder}" + (f", {skipped} finished before" if skipped else ""))
+    study = with_rates(study)
+    pending = [row.name for row in study.all_rows if not is_finished(row)]
+    skipped = len(study.all_rows) - len(pending)
+    trials = f", the first {len(study.trials)} to choose learning rates" if study.trials else ""
+    before = f", {skipped} finished before" if skipped else ""
+    console.print(f"{len(study.all_rows)} rows in {study.folder}{trials}{before}")
     if not pending:
         return []
-    _check(study, pending)
+    study = study.with_model(with_models(study.rows[0].config).model)  # of a hub id, one commit for all rows
+    _check(study, _named(study, pending))
     failures = []
     with locked(study.folder, "study.dir", "a study") as lock:
+        for row in study.all_rows:
+            store(row)
         usual = 0.0
-        for position, row in enumerate(pending):
+        for position in range(len(pending)):
+            row, *later = _named(study, pending[position:])
+            if not row.is_trial and row.recipe in study.searching:
+                failures.append(f"{row.name}: not started, because a trial of its learning rate has failed")
+                continue
             if usual and time.time() + min(usual, FIRST_STEP_SECONDS) + EXIT_SECONDS > job_end():
                 _stop(study, TIME_IS_UP, console)
             if position and _stop_file(study):
                 _stop(study, 0, console)
-            outcome, status = _run(row, lock, Progress(study, pending[position:], console))
+            outcome, status = _run(row, lock, Progress(study, [row, *later], console))
+            store(row)
             if status in (TIME_IS_UP, TERMINATED) or (status == 0 and not outcome.finished and _stop_file(study)):
                 _stop(study, status, console)
             usual = outcome.seconds
@@ -80,9 +87,18 @@ def run_study(study: Study) -> list[str]:
             else:
                 failures.append(f"{row.name}: {outcome.error}")
                 end = f"failed: {outcome.error}"
-            progress = Progress(study, pending[position + 1 :], console)
+            progress = Progress(study, later, console)
             console.print(f"{progress.count(row)}  {row.name}  {end}  {span(outcome.seconds)}; {progress.times()}")
+            if row.is_trial:
+                study = with_rates(study)
+                if row.recipe not in study.searching:
+                    rate = next(of.config.optim.lr for of in study.rows if of.recipe == row.recipe)
+                    console.print(f"{row.recipe} trains with optim.lr={rate:g}")
     return failures
+
+
+def _named(study: Study, names: list[str]) -> list[Row]:
+    return [row for row in study.all_rows if row.name in names]
 
 
 def _stop_file(study: Study) -> Path | None:
@@ -96,18 +112,6 @@ def _stop(study: Study, status: int, console: PlainConsole) -> NoReturn:
     raise Stopped(status)
 
 
-def is_finished(row: Row) -> bool:
-    return (outcome := read_outcome(row)) is not None and outcome.finished
-
-
-def read_outcome(row: Row) -> Outcome | None:
-    """Read how a row ended. None: never started, running, killed together with the study, or no readable record."""
-    try:
-        return Outcome(**json.loads((row.folder / "row.json").read_text()))
-    except (FileNotFoundError, ValueError, TypeError):
-        return None
-
-
 def last_step(row: Row) -> int:
     """Return the last step that the row's metrics record; 0 before the first."""
     return max((int(metrics["step"]) for metrics in metrics_file.read_metrics(row.folder)), default=0)
@@ -118,13 +122,13 @@ class Progress:
 
     def __init__(self, study: Study, unfinished: list[Row], console: PlainConsole) -> None:
         self.study, self.unfinished, self.console = study, unfinished, console
-        outcomes = [outcome for row in study.rows if (outcome := read_outcome(row))]
+        outcomes = [outcome for row in study.all_rows if (outcome := read_outcome(row))]
         self._used = sum(outcome.seconds for outcome in outcomes)
         finished = [outcome.seconds for outcome in outcomes if outcome.finished]
         self._usual = sum(finished) / len(finished) if finished else None
 
     def count(self, row: Row) -> str:
-        return f"row {self.study.rows.index(row) + 1}/{len(self.study.rows)}"
+        return f"row {self.study.all_rows.index(row) + 1}/{len(self.study.all_rows)}"
 
     def times(self, running: float = 0.0, fraction: float = 0.0) -> str:
         """Say the time used and left. The current row has done a `fraction` of its steps in `running` seconds."""
@@ -142,21 +146,39 @@ def _check(study: Study, pending: list[Row]) -> None:
 
     Also if any row, finished or not, was made from other files than those that are there now.
     """
-    firsts = {row.recipe: row for row in reversed(pending)}
+    firsts = {(row.recipe, row.is_trial): row for row in reversed(pending)}
     known: dict[str, dict[str, str] | None] = {}  # what is read -> its fingerprints
-    for row in study.rows:
+    for row in study.all_rows:
         config = row.config
         functions = config.reward.name, config.recipe.advantage, config.recipe.token_objective
         read = str((config.model, config.data, functions))
         try:
             if row in pending:
                 check_unclaimed(row.folder, "study")
-            if firsts.get(row.recipe) is row:
+            if firsts.get((row.recipe, row.is_trial)) is row:
                 check_run(config, "train", resume=True)
-            if (row.folder / "inputs.json").is_file():
+            if is_stored(row):
+                known[read] = _check_stored(row, known.get(read))
+            elif (row.folder / "inputs.json").is_file():
                 known[read] = check_inputs(config, now=known.get(read))
         except UserError as error:
             raise UserError(f"{row.name}: {error}") from None
+    if study.trials:
+        check_validation(study.trials[0], study.rows[0])
+
+
+def _check_stored(row: Row, now: dict[str, str] | None) -> dict[str, str] | None:
+    """Raise UserError if a row's file was made from other inputs than those of `now`, which are returned."""
+    config, record = row.config, read_record(row).inputs
+    if not record:
+        return now
+    if now is None:
+        splits = load_splits(config.data, "train", resume=True)
+        now = inputs(config, Path(config.model.path), {f"data.{split}": of for split, of in splits.items()})
+    for name in compared(now, record):
+        if now.get(name) != record.get(name):
+            raise UserError(f"{name} is not what {row.record} was made from; restore it, or name another study.results")
+    return now
 
 
 def _run(row: Row, lock: int, progress: Progress) -> tuple[Outcome, int]:

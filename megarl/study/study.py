@@ -5,8 +5,10 @@ from __future__ import annotations
 import importlib.util
 
 from megarl.study.config import load_study
-from megarl.study.results import read_results
+from megarl.study.records import store
+from megarl.study.results import finished_rows, read_results
 from megarl.study.runner import run_study
+from megarl.study.search import with_rates
 from megarl.types import UserError
 
 
@@ -23,8 +25,11 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool)
     chosen = load_study(path, scale, overrides)
     check_report(chosen.folder)
     failures = [] if report_only else run_study(chosen)
-    if report_only or len(failures) < len(chosen.rows):
+    for row in chosen.all_rows:  # those that finished before study.results was set
+        store(row)
+    chosen = with_rates(chosen)
+    if report_only or finished_rows(chosen):
         print(f"report: {write_report(read_results(chosen))}")
     if failures:
         again = "run the same command again to retry: finished rows are skipped"
-        raise RowsFailed("\n".join([*failures, f"{len(failures)} of {len(chosen.rows)} rows failed; {again}"]))
+        raise RowsFailed("\n".join([*failures, f"{len(failures)} of {len(chosen.all_rows)} rows failed; {again}"]))

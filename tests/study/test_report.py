@@ -6,7 +6,10 @@ import numpy as np
 import pytest
 from folders import finish, write_config
 
+from megarl.config import load_config
+from megarl.study import plots
 from megarl.study.config import load_study
+from megarl.study.flops import Sizes, step_flops
 from megarl.study.report import write_report
 from megarl.study.results import Answers, read_results
 
@@ -24,6 +27,15 @@ def study(tmp_path):
     return study
 
 
+@pytest.fixture
+def few_plots(monkeypatch):
+    monkeypatch.setattr(plots, "PLOTS", plots.PLOTS[:1])
+
+
+def panels(file):
+    return int.from_bytes(file.read_bytes()[16:20], "big") // 360  # the PNG's width
+
+
 def test_results_are_the_runs_own_numbers(study):
     results = read_results(study)
     assert results.scores("avg", "raft_pp").shape == (3, 40)
@@ -32,6 +44,46 @@ def test_results_are_the_runs_own_numbers(study):
     assert np.allclose(results.scores("entropy", "raft"), [[0.1], [0.2], [0.3]])
     assert results.scores("samples_kept", "grpo").tolist() == [[64.0], [64.0]]
     assert results.scores("seconds", "grpo").tolist() == [[16.0], [16.0]]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "passes"),
+    [
+        (["recipe=grpo"], 3),
+        (["recipe=grpo", "run.track_kl=true"], 3),
+        (["recipe=grpo", "learner.lora.rank=4"], 2),
+        (["recipe=grpo", "schedule.minibatch_prompts=2"], 3 + 3 / 4),
+        (["recipe=raft", "schedule.minibatch_prompts=2"], 3),
+        (["recipe=grpo", "recipe.kl_coef=0.1"], 3 + 5),  # the reference has five times the parameters
+        (["recipe=ppo"], 3 + 1 + 3),
+        (["recipe=iterative_dpo", "schedule.epochs=2", "schedule.minibatch_prompts=4"], 6 + 1 / 2),
+    ],
+)
+def test_flops_count_the_passes_that_a_recipe_needs(overrides, passes):
+    config = load_config("quickstart", ["schedule={prompts_per_step: 8}", "run.track_kl=false", *overrides])
+    metrics = {"tokens/generated": 7, "tokens/gradient": 100, "tokens/pass": 150}
+    assert step_flops(config, Sizes(30, 10, 50), metrics) == (2 * 10 * 7, 2 * 10 * 100 * passes)
+
+
+def test_accuracy_is_reported_against_flops_and_runs_that_did_not_count_tokens_have_none(study, few_plots):
+    active = 2 * (128 * (128 + 64 + 64 + 128) + 256 + 3 * 128 * 256 + 2 * 128) + 128 + 32 * 128
+    text = write_report(read_results(study)).read_text()
+    curve = json.loads((study.folder / "results.json").read_text())["accuracy_by_flops"]["grpo"]["0"]
+    assert [point["flops/all"] for point in curve] == [step * active * (2 * 160 + 6 * 100) for step in (0, 2, 4, 6, 8)]
+    assert curve[-1]["eval/avg@4"] == 0.5 and curve[-1]["flops/learner"] == 8 * 6 * 100 * active
+    assert f"| {8 * 920 * active:.2e} | {8 * 600 * active:.2e} |" in text and "| 1.67% |" in text
+
+    def without(name):
+        for row in study.rows[:1] if name == "tokens/gradient" else study.rows[:-1]:
+            file = row.folder / "metrics.jsonl"
+            file.write_text(file.read_text().replace(name, "other"))
+        return read_results(study)
+
+    results = without("tokens/gradient")  # in one run of raft
+    assert results.scores("learner_flops", "grpo").tolist() == [[8 * 6 * 150 * active]] * 2
+    results = without("tokens/pass")
+    assert "FLOPs are calculated" not in write_report(results).read_text() and results.scores("flops", "grpo") is None
+    assert panels(study.folder / "plots/avg.png") == 3
 
 
 def test_sets_count_alike_however_many_problems_they_have():
@@ -43,7 +95,7 @@ def test_sets_count_alike_however_many_problems_they_have():
     assert Answers(right, 2.0 * right, np.array(["one"] * 40)).avg.mean() == 0.75
 
 
-def test_the_report_states_results_claims_and_how_they_were_measured(study):
+def test_the_report_states_results_claims_and_how_they_were_measured(study, few_plots):
     text = write_report(read_results(study)).read_text()
     rows = [line for line in text.splitlines() if line.startswith("| `")]
     assert [row.split("`")[1] for row in rows[:3]] == ["raft_pp", "grpo", "raft"]  # the best first
@@ -51,12 +103,14 @@ def test_the_report_states_results_claims_and_how_they_were_measured(study):
     (claim,) = [line for line in text.splitlines() if line.startswith("| RAFT++ is better than RAFT ")]
     assert "+0.600 [" in claim and claim.endswith("| supports |")
     assert "**Incomplete:** 1 of 9 rows have not finished: grpo seed 2." in text
-    for words in ("One small task (`arithmetic`)", "0.3M parameters", "Seeds 0, 1, 2", "40 problems", "not corrected"):
+    for words in ("One task (`arithmetic`)", "0.3M parameters", "Seeds 0, 1, 2", "40 problems", "not corrected"):
         assert words in text
+    assert "**2 of 17 claims are decided:** 1 supported and 1 contradicted. Undecided: 2; not measured: 13." in text
+    assert [text.count(f"| {verdict} |") for verdict in ("supports", "contradicts", "can't tell")] == [1, 1, 2]
     assert "not measured" in text and "is step 2." in text
 
 
-def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study):
+def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study, few_plots):
     folder = study.folder
     write_report(read_results(study))
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
@@ -69,11 +123,12 @@ def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study):
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
-def test_every_quantity_is_plotted_against_steps_and_samples(study):
+def test_every_quantity_is_plotted_against_steps_samples_and_flops(study):
     text = write_report(read_results(study)).read_text()
-    plots = sorted(path.name for path in (study.folder / "plots").iterdir())
-    assert plots == [f"{name}.png" for name in ("all_correct", "all_wrong", "avg", "entropy", "kl", "mixed", "reward")]
-    assert all(f"(plots/{name})" in text for name in plots)
+    assert panels(study.folder / "plots/avg.png") == 4
+    files = sorted(path.name for path in (study.folder / "plots").iterdir())
+    assert files == [f"{name}.png" for name in ("all_correct", "all_wrong", "avg", "entropy", "kl", "mixed", "reward")]
+    assert all(f"(plots/{name})" in text for name in files)
 
 
 def test_what_was_not_measured_is_left_out(study):
@@ -86,7 +141,7 @@ def test_what_was_not_measured_is_left_out(study):
     assert not (study.folder / "plots/kl.png").exists() and "| – |" in text
 
 
-def test_the_report_says_what_entropy_was_measured_on(study):
+def test_the_report_says_what_entropy_was_measured_on(study, few_plots):
     assert "samples of the first 40 held-out problems alone" in write_report(read_results(study)).read_text()
     for row in study.rows[:-1]:
         file = row.folder / "metrics.jsonl"
@@ -94,7 +149,7 @@ def test_the_report_says_what_entropy_was_measured_on(study):
     assert "held-out problems alone" not in write_report(read_results(study)).read_text()
 
 
-def test_the_report_says_what_was_set_otherwise_for_a_recipe(tmp_path, study):
+def test_the_report_says_what_was_set_otherwise_for_a_recipe(tmp_path, study, few_plots):
     text = write_report(read_results(study)).read_text()
     assert "4 prompts x 4 samples" in text and "So for all recipes." in text
     changes = [

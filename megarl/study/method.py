@@ -1,0 +1,114 @@
+"""The part of a study's report that says how its results were measured."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from megarl.algorithms import RECIPES, Recipe
+from megarl.runtime.versions import package_versions
+from megarl.study.claims import CLAIMS
+from megarl.study.config import OF_THE_ROW, Settings, flatten
+from megarl.study.results import Results
+
+
+def method(results: Results) -> str:
+    study, first = results.study, results.study.rows[0].config
+    usual = _usual_settings(results)
+    early = sorted({run.early_step for runs in results.runs.values() for run in runs if run.early_step is not None})
+    used = [run.record.versions for run in results.all_runs if run.record.versions] or [package_versions()]
+    versions = "; or ".join(dict.fromkeys(", ".join(map(" ".join, of.items())) for of in used))
+    rate = "from the search" if study.trials else f"{usual['optim.lr']:g}"
+    wrong = np.mean([run.steps[0]["groups/all_wrong"] for runs in results.runs.values() for run in runs])
+    facts = [
+        f"Every run starts from `{model_name(results)}` and makes {first.run.steps} steps. Seeds "
+        f"{', '.join(map(str, study.seeds))}; a seed orders the prompts and seeds every response. The `config.yaml` of "
+        f"each run is complete. In the first step, {wrong:.0%} of the prompts were answered all wrong.",
+        f"A step: {usual['schedule.prompts_per_step']} prompts x {usual['schedule.samples_per_prompt']} samples, at "
+        f"temperature {usual['rollout.temperature']:g} and of at most {usual['rollout.max_response_tokens']} tokens; "
+        f"AdamW, learning rate {rate} ({usual['optim.lr_schedule']}); passes over a step's samples: "
+        f"{usual['schedule.epochs']}. " + _exceptions(results, usual),
+        f"Held out: {results.problems} problems, {results.k} samples each, at temperature {first.eval.temperature:g}."
+        + (f" A quarter of the way is step {', '.join(map(str, early))}." if early else ""),
+        *_probe(results),
+        *_flops(results),
+        "Samples learned from are those that entered the loss. Seconds are those spent in steps, evaluations included, "
+        "on a machine that may have had other work.",
+        "Intervals: of results on held-out problems, Student's t over runs (Welch's for a difference) and the sampling "
+        "of problems together; of entropy, KL and lengths, over runs alone, for these prompts. "
+        f"megarl/study/statistics.py has the formula. {len(study.seeds)} seeds say little about the spread between "
+        f"seeds, which is why intervals are wide, and they are not corrected for making {len(CLAIMS)} comparisons.",
+        f"Versions: {versions}.",
+    ]
+    return "## How it was measured\n\n" + "\n".join(f"- {fact}" for fact in facts)
+
+
+def _usual_settings(results: Results) -> Settings:
+    """Return each setting with the value that most recipes have; at a tie, the first such value."""
+    of_recipes = [_settings(results, recipe) for recipe in results.study.recipes]
+    usual = {}
+    for key in dict.fromkeys(key for settings in of_recipes for key in settings):
+        values = [settings.get(key) for settings in of_recipes]  # learner.lora.rank is there only with adapters
+        usual[key] = max(values, key=values.count)
+    return usual
+
+
+def _settings(results: Results, recipe: str) -> Settings:
+    """Return the settings of the recipe's runs, without those that tell runs apart and the recipe's own fields."""
+    config = next(row.config for row in results.study.rows if row.recipe == recipe)
+    apart = [*OF_THE_ROW, *(["optim.lr"] if results.study.trials else [])]
+    return {k: v for k, v in flatten(config.model_dump(exclude={"recipe"})).items() if k not in apart}
+
+
+def _exceptions(results: Results, usual: Settings) -> str:
+    """List the settings that differ for some recipes, changed fields of shipped recipes included."""
+    exceptions = []
+    for recipe in results.runs:
+        settings = _settings(results, recipe)
+        changed = {key: settings.get(key) for key, value in usual.items() if settings.get(key) != value}
+        fields = results.runs[recipe][0].row.config.recipe.model_dump(exclude={"name"})
+        shipped = RECIPES.get(recipe, Recipe()).model_dump()
+        changed |= {f"recipe.{key}": value for key, value in fields.items() if value != shipped[key]}
+        if changed:
+            exceptions.append(f"`{recipe}`: " + ", ".join(f"{key}={value}" for key, value in changed.items()))
+    return "Other settings of some recipes: " + "; ".join(exceptions) + "." if exceptions else "So for all recipes."
+
+
+def _probe(results: Results) -> list[str]:
+    """Say what entropy and KL were measured on, if they were."""
+    if all(results.scores("entropy", recipe) is None for recipe in results.runs):
+        return []
+    from megarl.learner.agreement import PROBE_GROUPS  # imports Megatron
+
+    return [
+        f"Entropy (of the whole distribution) and KL are measured on the held-out samples of the first "
+        f"{min(PROBE_GROUPS, results.problems)} held-out problems alone; KL is the log-probability minus that of the "
+        "starting policy, averaged over tokens, or summed over a response."
+    ]
+
+
+def _flops(results: Results) -> list[str]:
+    """Say how FLOPs were counted, if they were."""
+    if all(results.scores("flops", recipe) is None for recipe in results.runs):
+        return []
+    tokens = "each sample that has a gradient, with its prompt; one whose advantage is 0 has none, unless the loss has "
+    tokens += "a KL or entropy term"
+    if any("tokens/gradient" not in of for run in results.all_runs for of in run.steps):
+        tokens = "what it computed, which under run.track_kl includes samples whose advantage is 0"
+    return [
+        "FLOPs are calculated from token counts: 2 for each active parameter and generated token, 6 for an update (4 "
+        "with LoRA), 2 for old log-probs, reference log-probs or values where the recipe needs them, and the critic's "
+        f"updates. The learner's tokens are those of {tokens}. Attention, prefill, evaluations and the learning-rate "
+        "search are not counted."
+    ]
+
+
+def model_name(results: Results) -> str:
+    """Return the name of the model that the runs started from; of a hub model, with its commit."""
+    return str(results.all_runs[0].record.config["model"]["path"])
+
+
+def model_size(results: Results) -> str:
+    if results.sizes is None:
+        return "an unknown number of"
+    count = results.sizes.all
+    return f"{count / 1e6:.1f}M" if count < 1e9 else f"{count / 1e9:.1f}B"

@@ -1,0 +1,209 @@
+"""The record of a finished run: all that the report needs, from the run's folder or from a small file.
+
+With study.results, each finished run gets such a file there. It then stands for the run, also where the run's folder
+never was: commit these files, and the study continues on another machine.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
+
+from megarl.config import Config, parse_config
+from megarl.run.metrics_file import read_metrics
+from megarl.run.resume import recorded_config
+from megarl.runtime.files import read_json, write_whole
+from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_sample
+from megarl.runtime.records import config_file
+from megarl.study.flops import Sizes, model_sizes
+from megarl.types import UserError
+
+if TYPE_CHECKING:
+    from megarl.study.config import Row
+
+Number = int | float
+SUMMED = ("samples/generated", "samples/kept", "tokens/generated", "tokens/kept", "time/step")
+OF_STEPS = (  # the metrics of each step that a record keeps
+    "step",
+    *SUMMED,
+    *("tokens/gradient", "tokens/pass", "ratio/clipped_low", "ratio/clipped_high", "reward/pass_rate"),
+    *("groups/all_correct", "groups/mixed", "groups/all_wrong"),
+)
+DIGITS = 5  # of a step's metrics in a file; evaluations and counts are exact
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How a row's process ended, and the seconds that all its attempts took."""
+
+    finished: bool
+    seconds: float
+    error: str | None = None
+
+
+class Graded(BaseModel):
+    """The responses to one held-out set, problem by problem in the order of their ids."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    samples: int  # of each problem
+    correct: list[int]
+    rewards: list[float] | None = None  # means; None: the share of correct samples
+
+
+class Record(BaseModel):
+    """What a finished run measured, and what it was made from."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    megarl_study_run: Literal[1]  # the version of this format
+    seconds: float
+    config: dict[str, Any]  # without run.dir
+    inputs: dict[str, str]  # fingerprints, as in inputs.json
+    versions: dict[str, str]
+    sizes: Sizes | None = None  # only in a file, which may outlive the model
+    steps: dict[str, list[Number | None]]  # metric -> its value in each step
+    evaluations: list[dict[str, Number | None]]  # with total/..., the sums over the steps so far
+    answers: dict[int, dict[str, Graded]]  # step -> set; before training, a quarter of the way, and at the end
+
+    @model_validator(mode="after")
+    def _is_complete(self) -> Self:
+        if len({len(values) for values in self.steps.values()}) != 1 or not self.steps.get("step"):
+            raise ValueError("steps are missing")
+        if len(self.answers) < 2 or not self.answers.keys() <= {metrics.get("step") for metrics in self.evaluations}:
+            raise ValueError("evaluations are missing")
+        problems = {tuple((name, len(of.correct)) for name, of in sets.items()) for sets in self.answers.values()}
+        if len(problems) != 1:
+            raise ValueError("answers are missing")
+        return self
+
+
+def is_stored(row: Row) -> bool:
+    return row.record is not None and row.record.exists()
+
+
+def is_finished(row: Row) -> bool:
+    return is_stored(row) or ((outcome := read_outcome(row)) is not None and outcome.finished)
+
+
+def read_outcome(row: Row) -> Outcome | None:
+    """Read how a row ended. None: never started, running, killed together with the study, or no readable record."""
+    if is_stored(row):
+        return Outcome(True, read_record(row).seconds)
+    try:
+        return Outcome(**json.loads((row.folder / "row.json").read_text()))
+    except (FileNotFoundError, ValueError, TypeError):
+        return None
+
+
+def begun_with(row: Row) -> tuple[Path, Config] | None:
+    """Return the file or folder that holds the row's results so far, and the config that they were made with."""
+    if row.record and is_stored(row):
+        values = read_record(row).config
+        try:
+            return row.record, parse_config(values)
+        except UserError as error:
+            raise _unreadable(row.record, str(error).splitlines()[0]) from None
+    return (row.folder, _config_in(row.folder)) if (row.folder / "config.yaml").exists() else None
+
+
+def read_record(row: Row) -> Record:
+    """Return the record of a finished row. Raises UserError."""
+    if not (row.record and is_stored(row)):
+        return _of_folder(row)
+    try:
+        return Record.model_validate(read_json(row.record))
+    except ValidationError as error:
+        first = error.errors()[0]
+        raise _unreadable(row.record, f"{'.'.join(map(str, first['loc']))} {first['msg']}".strip()) from None
+    except UserError:
+        raise _unreadable(row.record, "no JSON object") from None
+
+
+def store(row: Row) -> None:
+    """Write the file of a finished row, if the study keeps such files and has none of this row."""
+    if row.record is None or is_stored(row) or not is_finished(row):
+        return
+    record = _of_folder(row)
+    record.sizes = model_sizes(_config_in(row.folder))
+    record.steps = {name: [_rounded(value) for value in values] for name, values in record.steps.items()}
+    record.evaluations = [
+        {name: value for name, value in metrics.items() if name.startswith(("step", "eval/", "total/"))}
+        for metrics in record.evaluations
+    ]
+    parts = (f'"{name}": {json.dumps(value, separators=(",", ":"))}' for name, value in record.model_dump().items())
+    write_whole(row.record, "{\n" + ",\n".join(parts) + "\n}\n")
+
+
+def _config_in(folder: Path) -> Config:
+    """Return `recorded_config`, which takes a tenth of a second, once for each text of the file."""
+    file = config_file(folder)
+    return _parsed(folder, file.read_bytes()) if file.is_file() else recorded_config(folder)
+
+
+@lru_cache(maxsize=1024)
+def _parsed(folder: Path, text: bytes) -> Config:
+    return recorded_config(folder)
+
+
+def _unreadable(file: Path, why: str) -> UserError:
+    return UserError(f"study.results: {file} is not the record of a run ({why}); restore it, or move it away")
+
+
+def _rounded(value: Number | None) -> Number | None:
+    return float(f"{value:.{DIGITS}g}") if isinstance(value, float) and not value.is_integer() else value
+
+
+def _of_folder(row: Row) -> Record:
+    rows, outcome = read_metrics(row.folder), read_outcome(row)
+    totals = dict.fromkeys(SUMMED, 0.0)
+    for metrics in rows:
+        for name in SUMMED:
+            totals[name] += metrics.get(name, 0.0)
+            metrics[f"total/{name}"] = totals[name]
+    evaluations = [metrics for metrics in rows if "eval/prompts" in metrics]
+    if len(evaluations) < 2:
+        raise UserError(f"{row.folder} was not evaluated; a study needs data.eval")
+    _, *between, last = (int(metrics["step"]) for metrics in evaluations)
+    early = sorted(between, key=lambda step: abs(step - row.config.run.steps / 4))[:1]
+    steps = [metrics for metrics in rows if metrics["step"] > 0]
+    config = _config_in(row.folder).model_dump(mode="json") | {KEY: FORMAT_VERSION}
+    config["recipe"]["base"] = "none"  # every field is given
+    del config["run"]["dir"]
+    inputs, versions = (row.folder / name for name in ("inputs.json", "versions.json"))
+    return Record.model_construct(
+        megarl_study_run=1,
+        seconds=outcome.seconds if outcome else 0.0,
+        config=config,
+        inputs=read_json(inputs) if inputs.is_file() else {},
+        versions=read_json(versions) if versions.is_file() else {},
+        steps={name: [of.get(name) for of in steps] for name in OF_STEPS if any(name in of for of in steps)},
+        evaluations=[{**metrics} for metrics in evaluations],
+        answers={step: _graded(row, step) for step in (0, *early, last)},
+    )
+
+
+def _graded(row: Row, step: int) -> dict[str, Graded]:
+    found: dict[str, dict[str, list[tuple[bool, float]]]] = {}  # set -> id -> (correct, reward) of each sample
+    file = row.folder / f"samples/eval_{step:06d}.jsonl"
+    if not file.is_file():
+        raise UserError(f"{file} is missing, which the report is made from; remove {row.folder} to have it run again")
+    with file.open(encoding="utf-8") as lines:
+        for sample in map(migrate_sample, map(json.loads, lines)):
+            problem = found.setdefault(sample.get("set", ""), {}).setdefault(sample["prompt_id"], [])
+            problem.append((sample["status"] == "correct", sample["reward"]))
+    graded = {}
+    for name in sorted(found):
+        problems = [found[name][problem] for problem in sorted(found[name])]
+        scored = any(reward != right for samples in problems for right, reward in samples)
+        graded[name] = Graded(
+            samples=len(problems[0]),
+            correct=[sum(right for right, _ in samples) for samples in problems],
+            rewards=[sum(reward for _, reward in samples) / len(samples) for samples in problems] if scored else None,
+        )
+    return graded

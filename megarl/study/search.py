@@ -1,0 +1,63 @@
+"""The learning-rate search: each recipe gets the rate of its trial that ends highest on the validation problems."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from statistics import fmean
+
+from megarl.data.decontamination import canonical
+from megarl.data.loading import Split, load_problems
+from megarl.data.problems import Problems
+from megarl.study.config import Row, Study
+from megarl.study.records import begun_with, is_finished, read_record
+from megarl.types import UserError
+
+
+def trial_scores(trials: list[Row]) -> dict[str, dict[float, float]]:
+    """Return recipe -> learning rate -> avg@k on the validation problems after the last step, of finished trials."""
+    scores: dict[str, dict[float, float]] = {}
+    for trial in filter(is_finished, trials):
+        answers = read_record(trial).answers
+        sets = answers[max(answers)].values()
+        score = fmean(sum(of.correct) / (len(of.correct) * of.samples) for of in sets)
+        scores.setdefault(trial.recipe, {})[trial.config.optim.lr] = score
+    return scores
+
+
+def with_rates(study: Study) -> Study:
+    """Return the study with the chosen rates in its rows; at a tie the lower rate wins.
+
+    Recipes with an unfinished trial stay `searching`. Raises UserError if a row was begun with another rate.
+    """
+    if not study.searching:
+        return study
+    searching = frozenset(trial.recipe for trial in study.trials if not is_finished(trial))
+    complete = [trial for trial in study.trials if trial.recipe in study.searching - searching]
+    rates = {recipe: max(sorted(of), key=of.__getitem__) for recipe, of in trial_scores(complete).items()}
+    rows = []
+    for row in study.rows:
+        rate = rates.get(row.recipe, row.config.optim.lr)
+        if row.recipe in rates and (begun := begun_with(row)) and begun[1].optim.lr != rate:
+            raise UserError(
+                f"study.search chooses optim.lr={rate:g} for {row.recipe}, but {begun[0]} was run with "
+                f"{begun[1].optim.lr:g}; restore study.search.lrs, or move that recipe's seeds away"
+            )
+        rows.append(row.changed("optim", lr=rate))
+    return replace(study, rows=rows, searching=searching)
+
+
+def check_validation(trial: Row, row: Row) -> None:
+    """Raise UserError if a validation problem is also a test or a training problem."""
+    validation = {canonical(problem.text): problem.id for problem in _problems(trial, "eval")}
+    splits: tuple[Split, ...] = ("eval", "train")
+    for split in splits:
+        for problem in _problems(row, split):
+            if (same := validation.get(canonical(problem.text))) is not None:
+                raise UserError(
+                    f"study.search.eval: {same} is also {problem.id} of data.{split}; choose learning rates on other "
+                    "problems, such as those of megarl prepare-data --eval-fraction"
+                )
+
+
+def _problems(row: Row, split: Split) -> Problems:
+    return load_problems(row.config.data, split, whole_rows=False, strict=False)

@@ -1,0 +1,95 @@
+"""The config section `study`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import Field, field_validator
+
+from megarl.config import Config, Section
+from megarl.config.sections import PathText
+from megarl.study.published import TABLES
+
+Settings = dict[str, Any]  # "section.key" -> value
+MAPPINGS = ("data.train", "data.eval", "data.chat_template_kwargs")  # values with keys that the user chooses
+
+
+def _each_once(values: list[Any]) -> list[Any]:
+    for value in values:
+        if values.count(value) > 1:
+            raise ValueError(f"{value} is given twice")
+    return values
+
+
+class Search(Section):
+    """A search for each recipe's optim.lr, before its seeds are run: one grid and one seed for all."""
+
+    lrs: list[Annotated[float, Field(gt=0)]] = Field(min_length=2, description="the learning rates to try")
+    eval: str | list[str] | dict[str, str] = Field(description="the validation problems, in a form of data.eval")
+    steps: int | None = Field(None, ge=1, description="of a trial; null: run.steps")
+    seed: int = Field(1000, description="run.seed of the trials, which is none of study.seeds")
+
+    _lrs_differ = field_validator("lrs")(_each_once)
+
+
+class Scale(Section):
+    """A named size of the study."""
+
+    dir: PathText | None = Field(None, description="null: as the study")
+    recipes: list[str] | None = Field(None, description="null: as the study")
+    seeds: list[int] | None = Field(None, description="null: as the study")
+    results: PathText | None = Field(None, description="null: none if the scale has its own dir, else as the study")
+    search: Search | None = Field(None, description="not given: as the study; null: none")
+    set: Settings = Field({}, description="section.key: value, for every run")
+
+    @field_validator("set")
+    @classmethod
+    def _sections_become_keys(cls, settings: Settings) -> Settings:
+        return flatten(settings)
+
+
+class StudySection(Section):
+    """Which runs a study makes."""
+
+    dir: PathText = Field(description="study folder: a folder per recipe and seed, then the report")
+    recipes: list[str] = Field(min_length=1)
+    seeds: list[int] = Field(min_length=1, description="values of run.seed, the same for every recipe")
+    overrides: dict[str, Settings] = Field(
+        {}, description="recipe: {section.key: value}, for its runs; one of your own is what recipe.base and others say"
+    )
+    search: Search | None = Field(None, description="null: the rates are those of optim.lr and the overrides")
+    results: PathText | None = Field(
+        None, description="folder for a small file of each finished run, which then stands for the run; null: none"
+    )
+    published: str | None = Field(None, description="a model of the paper's main table, to report beside; null: none")
+    scale: str | None = Field(None, description="the scale used when --scale names none; null: none")
+    scales: dict[str, Scale] = {}
+
+    _all_differ = field_validator("recipes", "seeds")(_each_once)
+
+    @field_validator("published")
+    @classmethod
+    def _is_in_the_table(cls, name: str | None) -> str | None:
+        if name is not None and name not in TABLES:
+            raise ValueError(f"the table has {' and '.join(TABLES)}")
+        return name
+
+    @field_validator("overrides")
+    @classmethod
+    def _sections_become_keys(cls, overrides: dict[str, Settings]) -> dict[str, Settings]:
+        return {recipe: flatten(settings) for recipe, settings in overrides.items()}
+
+
+class StudyFile(Config):
+    """The config file of a study."""
+
+    study: StudySection
+
+
+def flatten(values: dict[str, Any], prefix: str = "") -> Settings:
+    """Return nested sections as {"section.key": value}."""
+    flat: Settings = {}
+    for key, value in values.items():
+        name = f"{prefix}{key}"
+        flat |= flatten(value, f"{name}.") if isinstance(value, dict) and name not in MAPPINGS else {name: value}
+    return flat
