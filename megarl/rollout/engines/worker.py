@@ -7,6 +7,7 @@ requests are being answered. The process ends with its parent, whatever it is do
 from __future__ import annotations
 
 import os
+import select
 import signal
 import socket
 import sys
@@ -136,6 +137,10 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the parent decides when to stop
         signal.signal(number, signal.SIG_IGN)
     connection = Connection(int(sys.argv[1]))
+    hung_up = select.poll()
+    hung_up.register(connection, select.POLLRDHUP)
+    if hung_up.poll(0):  # the parent died during the imports, too early for `end_with_parent`; its Start is still there
+        os._exit(0)
     status = 0  # os._exit skips vLLM's own teardown, which can hang when the parent is gone
     try:
         Worker(connection).work()
