@@ -92,7 +92,8 @@ class Probe:
         plan: Plan | None = None,
     ) -> None:
         self._config, self._sums = config, Sums(learner.mesh)
-        rest, left = None, dict[int, int]()
+        rest: Kept | None = None
+        left: dict[int, int] = {}  # id of a sample that is left to the update -> its number in the step
         if rollout:
             engines = config.rollout.engines
             sampled = [*rollout.groups[:engines], *rollout.replaced[:engines]]
@@ -105,11 +106,11 @@ class Probe:
                 left = {id(batch.sample(i)): i for i in _run_first(plan) if id(batch.sample(i)) in probed}
             keep = torch.tensor([id(sample) not in left for sample in samples], dtype=torch.bool)
             rest = Kept(groups, Credit(keep, torch.zeros(len(samples))))
-        self._left: list[int] = learner.mesh.broadcast(list(left.values()))  # the step's numbers of those sequences
+        self._left: list[int] = learner.mesh.broadcast(list(left.values()))
         deal = learner.deal(rest)
         if len(deal.plan):
             self._add(learner.score(deal.whole())[0], deal.batch, deal.batch.mask)
-        self.metrics = {} if self._left else self._check()
+        self.metrics: Metrics = {} if self._left else self._check()
 
     def complete(self, update: Update) -> Update:
         """Finish the check with the log-probs of the step's first update; later ones pass. Returns the update."""

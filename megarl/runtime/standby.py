@@ -130,8 +130,8 @@ def _stand_by(
         if not sent:
             os._exit(0)
         command, environment = pickle.load(rest)
-    for number, file in enumerate(files[:STREAMS]):
-        os.dup2(file, number)
+    for stream, file in enumerate(files[:STREAMS]):
+        os.dup2(file, stream)
         os.close(file)
     for file in files[STREAMS:]:
         os.set_inheritable(file, True)
@@ -140,9 +140,9 @@ def _stand_by(
     if not is_prepared or any(environment.get(name) != value for name, value in variables.items()):
         os.execve(command[0], command, environment)
 
-    with open(printed, "rb") as file, suppress(OSError):
-        file.seek(0)
-        os.write(2, file.read())
+    with open(printed, "rb") as output, suppress(OSError):
+        output.seek(0)
+        os.write(2, output.read())
     for name in before.keys() - environment.keys():
         os.environ.pop(name, None)
     os.environ.update(environment.items() - before.items())  # what the imports have set stays
