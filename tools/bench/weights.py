@@ -97,6 +97,7 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
     model = build_model(hf_config, transformer_config(hf_config, config.learner, config.model.precision), mesh)
     load_hf_weights(model, arch, mesh, options.model)
     shards, log, updates = LiveShards(model, arch, mesh, lambda param: param.data), Log(), []
+    blocks = torch.ones(2, 2**30, dtype=torch.uint8)
     problems = load_splits(config.data, "train")
     with RolloutSource(config, mesh, problems, load_tokenizer(options.model), manifest(arch), log) as source:  # type: ignore[arg-type]
         source.wait_ready()
@@ -113,7 +114,7 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
                 {
                     "seconds": seconds,
                     **log.times,
-                    "bandwidth": bandwidth(),
+                    "bandwidth": bandwidth(*blocks),
                     "rank_peak_gib": max(of[0] for of in every) / 2**30,
                     "engine_peak_gib": max(value for of in every for value in of[1:]) / 2**30,
                 }
@@ -152,12 +153,11 @@ def peak(process: psutil.Process) -> int:
     return int(line.split()[1]) * 1024
 
 
-def bandwidth(size: int = 2**30) -> float:
+def bandwidth(source: torch.Tensor, target: torch.Tensor) -> float:
     """Return how many bytes are copied per second."""
-    source, target = torch.ones(size, dtype=torch.uint8), torch.ones(size, dtype=torch.uint8)
     began = time.monotonic()
     target.copy_(source)
-    return size / (time.monotonic() - began)
+    return source.nbytes / (time.monotonic() - began)
 
 
 def report(options: argparse.Namespace, layout: str, size: int, updates: list[dict[str, Any]]) -> None:
