@@ -8,6 +8,7 @@ from pathlib import Path
 from megarl.types import UserError
 
 SMALL_FILES = ["*.json", "*.model", "*.jinja", "*.tiktoken", "merges.txt", "vocab.txt"]
+OTHER = ["original/*"]  # gpt-oss has its weights there once more, in another format
 HUB_ID = re.compile(r"(\w[\w.-]*)/[\w.-]+(@\S+)?")
 SNAPSHOT = re.compile(r"models--(.+?)--(.+)/snapshots/([0-9a-f]{40})")
 LOCAL = ("models", "runs", "checkpoints")  # the folders of the manual's examples
@@ -29,7 +30,7 @@ def download(name: str, key: str = "model.path=", *, weights: bool = True) -> Pa
     repo, _, revision = name.partition("@")
     patterns = SMALL_FILES + ["*.safetensors"] * weights
     try:
-        return Path(snapshot_download(repo, revision=revision or None, allow_patterns=patterns))
+        return Path(snapshot_download(repo, revision=revision or None, allow_patterns=patterns, ignore_patterns=OTHER))
     except errors.GatedRepoError:
         why = f"it is gated; request access at {constants.ENDPOINT}/{repo}, then run `hf auth login` or set HF_TOKEN"
     except errors.RevisionNotFoundError:
