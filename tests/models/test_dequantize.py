@@ -77,7 +77,7 @@ def write(folder, source, settings, tensors):
     places = {name: f"{'scales' if 'scale' in name else 'weights'}.safetensors" for name in tensors}
     for file in set(places.values()):
         save_file({name: tensor for name, tensor in tensors.items() if places[name] == file}, folder / file)
-    (folder / INDEX).write_text(json.dumps({"weight_map": places}))
+    (folder / INDEX).write_text(json.dumps({"metadata": {}, "weight_map": places}))
     keys = json.loads((source / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps(keys | {"quantization_config": settings}))
     return folder
