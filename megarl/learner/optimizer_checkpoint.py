@@ -115,7 +115,8 @@ def _restore_per_rank(optimizer: Any, sharded: dict[Tensor, Sharded], shards: Sh
 
 
 def _restore_gathered(optimizer: Any, sharded: dict[Tensor, Sharded], shards: Shards) -> list[str]:
-    stored = {OF_OPTIMIZER.sub("optimizer.", key, count=1): key for key in shards.dtypes}
+    keys = {*shards.dtypes, *(key.rpartition(".")[0] for key in shards.dtypes)}  # a section's key extends its tensor's
+    stored = {OF_OPTIMIZER.sub("optimizer.", key, count=1): key for key in keys}
     states, requests, misplaced = [], [], []
     for part, param, span in _owned(optimizer):
         whole = {name: torch.empty(param.shape, dtype=torch.float32, device="cpu") for name in STATES}
