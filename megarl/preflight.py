@@ -179,6 +179,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             learner.expert_model_parallel_size,
             learner.virtual_pipeline_model_parallel_size,
         )
+        arch.check_training(config)
         options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
         if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
             from megarl.learner.model import check_options  # only then, as it imports Megatron
@@ -208,6 +209,8 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             raise UserError(
                 "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"
             )
+    if command != "sft":  # a Ray cluster's engines count as having GPUs
+        arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
     if config.rollout.expert_parallel and not arch.experts and command != "sft":
         raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
     if config.max_sequence_tokens > arch.max_position_embeddings:

@@ -73,6 +73,27 @@ def moonlight(tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def qwen3_5_text(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5_text", "qwen3_5_text")
+
+
+@pytest.fixture(scope="session")
+def qwen3_5_moe_text(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5_moe_text", "qwen3_5_moe_text")
+
+
+@pytest.fixture(scope="session")
+def qwen3_5(tmp_path_factory) -> Path:
+    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5", "qwen3_5")
+
+
+@pytest.fixture
+def without_torchvision(monkeypatch):
+    """Engines that the test starts can serve every family, whether torchvision is installed or not."""
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent / "support/without_torchvision"), prepend=os.pathsep)
+
+
+@pytest.fixture(scope="session")
 def deep(tmp_path_factory) -> Path:
     """Enough layers for virtual pipeline stages, which they don't divide; experts; tied."""
     folder = tmp_path_factory.mktemp("models") / "deep"

@@ -23,7 +23,8 @@ from megarl.models.wrappers import wrapper_of
 from megarl.types import UserError
 
 HEAD = 32  # the smallest head size that vLLM serves on a CPU
-FEATURES = {"intermediate_size": 256, "moe_intermediate_size": 64}
+FEATURES = {"intermediate_size": 256, "moe_intermediate_size": 64, "shared_expert_intermediate_size": 64}
+FEATURES |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}  # the smallest that it serves there
 
 
 def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:

@@ -47,6 +47,7 @@ from megarl.models.find_checkpoint import (
     step_of,
 )
 from megarl.models.hugging_face import copy_model_files, model_files
+from megarl.models.weights import FLOAT32
 from megarl.runtime.files import NotWritten, write_whole
 from megarl.runtime.outputs import move_into, remove_own
 from megarl.runtime.phases import phase
@@ -299,8 +300,8 @@ def fill_model(model: Stage, mesh: Mesh, shards: Shards) -> None:
 
 
 def stored_dtypes(folder: Path | Shards) -> set[torch.dtype]:
-    """Return the dtypes of the model's tensors in a checkpoint, except routers' biases, which are always float32."""
-    return {dtype for key, dtype in _opened(folder).weights.items() if not key.endswith("expert_bias")}
+    """Return the dtypes of the model's tensors in a checkpoint, except those that are always float32."""
+    return {dtype for key, dtype in _opened(folder).weights.items() if not key.endswith(FLOAT32)}
 
 
 def has_adapters(folder: Path | Shards) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -52,7 +54,8 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
+    with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
+        model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
     builder, decoder = builder_of(architecture(read_hf_config(folder))), model.get_decoder()
     parts = {"embedding": decoder.embed_tokens}
     for i, layer in enumerate(decoder.layers):
@@ -64,6 +67,19 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
         return logits.log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1)
 
     return [_read(parts, partial(logprobs, tokens)) for tokens in sequences]
+
+
+@contextmanager
+def _hidden(package: str) -> Iterator[None]:
+    """Make imports of a package fail while the block runs."""
+    modules: dict[str, Any] = sys.modules
+    before = {package: modules[package]} if package in modules else {}
+    modules[package] = None
+    try:
+        yield
+    finally:
+        del modules[package]
+        modules |= before
 
 
 def first_parted(one: Reading, other: Reading, dtype: torch.dtype) -> tuple[str, float] | None:

@@ -26,13 +26,12 @@ from megarl.models.carried import carried_tensors, compare_carried
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.find_checkpoint import find_checkpoint
 from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
-from megarl.models.weights import hf_names, to_store
+from megarl.models.weights import FLOAT32, hf_names, to_store
 from megarl.runtime.files import NotWritten, refusal, write_whole
 from megarl.runtime.outputs import check_new_folder, check_own, new_folder, reserve, scratch
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}
-ROUTER_BIAS = "e_score_correction_bias"  # float32 in every precision
 
 
 @contextmanager
@@ -53,7 +52,7 @@ def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh
     arch = architecture(hf_config)
     files = HuggingFaceFiles(source)
     files.check_names(arch, source)
-    dtypes = {tensor.dtype for name, tensor in files.tensors(arch) if not name.endswith(ROUTER_BIAS)}
+    dtypes = {tensor.dtype for name, tensor in files.tensors(arch) if not name.endswith(FLOAT32)}
     precision = precision or _precision_of(source, dtypes)
     model = _empty_model(hf_config, precision, mesh)
     with new_folder(out) as partial, _on_disk(model, partial.parent):
@@ -111,7 +110,7 @@ def to_hf(
 
 def _in_precision(tensors: Iterator[tuple[str, Tensor]], precision: Precision) -> Iterator[tuple[str, Tensor]]:
     for name, tensor in tensors:
-        yield name, tensor if name.endswith(ROUTER_BIAS) else tensor.to(params_dtype(precision))
+        yield name, tensor if name.endswith(FLOAT32) else tensor.to(params_dtype(precision))
 
 
 def _empty_model(hf_config: Any, precision: Precision, mesh: Mesh) -> Stage:

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from megatron.core.ssm.utils import _split_tensor_factory
 from megatron.core.tensor_parallel import mappings
 from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
 from megatron.core.utils import make_sharded_tensor_for_checkpoint, make_tp_sharded_tensor_for_checkpoint
@@ -141,6 +142,9 @@ def trained_state(model: Stage) -> dict[str, Any]:
                 state[name] = make_sharded_tensor_for_checkpoint(param, key)
             if name.endswith("linear_fc1.b") and model.config.gated_linear_unit:  # each rank has rows of gate and of up
                 state[name] = apply_swiglu_sharded_factory(state[name], ())
+            elif name.endswith("in_proj.b"):  # and here of queries, keys, values and gates
+                sections = model.get_submodule(name.removesuffix(".b")).layer[0].sections  # type: ignore[index, union-attr]
+                state[name] = _split_tensor_factory(state[name], [*sections.values()], [*sections], 0)
     return state
 
 

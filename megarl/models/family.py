@@ -10,7 +10,19 @@ from typing import Any
 
 from torch import Tensor
 
-from megarl.models import deepseek_v3, gemma3, glm4_moe, gpt_oss, llama, mistral, qwen2, qwen3, qwen3_moe
+from megarl.models import (
+    deepseek_v3,
+    gemma3,
+    glm4_moe,
+    gpt_oss,
+    llama,
+    mistral,
+    qwen2,
+    qwen3,
+    qwen3_5,
+    qwen3_5_moe,
+    qwen3_moe,
+)
 from megarl.models.architecture import Architecture as Architecture
 from megarl.models.keys import check_keys, check_values
 from megarl.models.quantization import refuse_quantized
@@ -19,7 +31,7 @@ from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError
 
-MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3, deepseek_v3)
+MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3, deepseek_v3, qwen3_5, qwen3_5_moe)
 FAMILIES = {module.FAMILY.model_type: module.FAMILY for module in MODULES}
 
 
@@ -106,6 +118,14 @@ def config_corrections(path: str | Path) -> dict[str, Any]:
     if keys.get("tie_word_embeddings", defaults().tie_word_embeddings) and has_own_head(Path(path)):
         corrections["tie_word_embeddings"] = False
     return corrections
+
+
+def is_recurrent(path: str | Path) -> bool:
+    """Return `Architecture.recurrent` of a Hugging Face folder, without transformers."""
+    config = Path(path) / "config.json"
+    kind = str(read_json(config).get("model_type")) if config.is_file() else ""
+    family = FAMILIES.get(WRAPPERS[kind].text_type if kind in WRAPPERS else kind)
+    return bool(family and family.decoder and family.decoder.recurrent)
 
 
 def architecture(hf_config: Any) -> Architecture:

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 from small_runs import metrics_of, write_config
+from tiny_models import served_in
 
 TWO_RANKS = {
     "qwen3_moe": {"expert_model_parallel_size": 2},
@@ -15,14 +16,16 @@ TWO_RANKS = {
     "gemma3_text": {"pipeline_model_parallel_size": 2},
     "deepseek_v3": {"tensor_model_parallel_size": 2},
     "moonlight": {"expert_model_parallel_size": 2},
+    "qwen3_5": {"tensor_model_parallel_size": 2},
+    "qwen3_5_moe_text": {"expert_model_parallel_size": 2},
 }
-RESUMED = ("deepseek_v3",)  # after their second step
+RESUMED = ("deepseek_v3", "qwen3_5")  # after their second step
 
 
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize("family", TWO_RANKS)
-def test_engine_and_learner_agree_after_updates(family, request, tmp_path):
+def test_engine_and_learner_agree_after_updates(family, request, without_torchvision, tmp_path):
     config = write_config(
         tmp_path,
         request.getfixturevalue(family),
@@ -32,12 +35,12 @@ def test_engine_and_learner_agree_after_updates(family, request, tmp_path):
         learner={"world_size": 2} | TWO_RANKS[family],
         rollout={"engines": 1, "max_response_tokens": 24, "tensor_parallel_size": 2 if family == "qwen3" else 1},
     )
-    command = [sys.executable, "-m", "megarl.cli", "train", str(config)]
-    for overrides in [["run.steps=2"]] * (family in RESUMED) + [[]]:
+    command = [sys.executable, "-m", "megarl.cli", "train", str(config), f"model.precision={served_in(family)}"]
+    for overrides in [["run.steps=2"], ["--resume"]] if family in RESUMED else [[]]:
         done = subprocess.run(command + overrides, capture_output=True, text=True, timeout=600)
         assert done.returncode == 0, done.stdout + done.stderr
     assert ("resum" in done.stdout.lower()) == (family in RESUMED), done.stdout
     steps = metrics_of(tmp_path / "run")[1:]
     assert len(steps) == 3 and all(step["optim/grad_norm"] > 0 for step in steps)
-    assert max(step["mismatch/mean"] for step in steps) < 1e-5
+    assert max(step["mismatch/mean"] for step in steps) < {"fp32": 1e-5, "bf16": 0.05}[served_in(family)]
     assert (tmp_path / "run/adapter").exists() == (family == "qwen3")

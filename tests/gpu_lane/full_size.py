@@ -73,6 +73,7 @@ def install():
     full_size_stand_ins.without_weight_files()
     full_size_stand_ins.with_fused_swiglu()
     full_size_stand_ins.with_fused_rms_norm()
+    full_size_stand_ins.with_fused_gates()
 
 
 @contextmanager

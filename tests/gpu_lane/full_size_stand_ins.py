@@ -4,8 +4,9 @@ import torch
 from emulated_gpu.device import launch
 from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
+from megatron.core.transformer.attention import Attention
 
-from megarl.learner import learner
+from megarl.learner import delta_net, learner
 from megarl.learner.mesh import Mesh
 
 
@@ -43,6 +44,23 @@ def with_fused_rms_norm():
             return torch.empty_like(*ctx.saved_tensors)
 
     torch.nn.functional.rms_norm = lambda x, *_: RMSNorm.apply(x)
+
+
+def with_fused_gates():
+    """torch.compile fuses the gates on the outputs of attention and of delta nets, too: they keep only their inputs."""
+
+    class Gated(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, *inputs):
+            ctx.save_for_backward(*inputs)
+            return torch.empty_like(inputs[0])
+
+        @staticmethod
+        def backward(ctx, grad):
+            return tuple(map(torch.empty_like, ctx.saved_tensors))
+
+    delta_net.gated_rms_norm = lambda x, gate, weight, eps: Gated.apply(x, gate, weight)
+    Attention._apply_output_gate = lambda _, x, gate: Gated.apply(x, gate)
 
 
 def without_other_ranks():

@@ -71,6 +71,7 @@ LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "qwen3_moe 2 ep=2 replay_routes=true per_rank",
     "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
+    "qwen3_5_text 2 cp=2 recompute=full",
     "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
 ]
 BF16_ONLY = [
@@ -85,6 +86,8 @@ BF16_ONLY = [
     "qwen3_moe 4 tp=2 ep=2",
     "qwen3_moe 4 tp=2 ep=2 etp=1 overlap per_rank",
     "glm4_moe 4 pp=4",
+    "qwen3_5_text 2 tp=2 sequence_parallel=false packing=false",
+    "qwen3_5_text 2 tp=2 lora per_rank",
     "deepseek_v3 2 cp=2 critic",
     "deepseek_v3 2 pp=2 recompute=selective megatron.recompute_modules=[mla_up_proj]",
     "moonlight 2 ep=2 overlap per_rank",

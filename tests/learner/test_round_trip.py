@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from small_runs import rows_of, write_config
-from tiny_models import TIED, make_model
+from tiny_models import TIED, make_model, served_in
 
 from megarl.learner.convert import certificate_of, convert
 from megarl.models.find_model import find_model
@@ -21,7 +21,7 @@ from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
 
-WITH_EXPERTS = ("qwen3_moe", "glm4_moe", "gpt_oss", "deepseek_v3", "moonlight")
+WITH_EXPERTS = ("qwen3_moe", "glm4_moe", "gpt_oss", "deepseek_v3", "moonlight", "qwen3_5_moe_text")
 LAYOUTS = {
     "one": {"world_size": 1},
     "TP": {"world_size": 2, "tensor_model_parallel_size": 2},
@@ -49,6 +49,7 @@ CASES = [
 ]
 ADAPTERS = Case("qwen2", "sft", "tied", "TP", lora=True)
 CASES += [ADAPTERS, Case("qwen3_moe", "sft", "untied", "EP", True), Case("gemma3_text", "sft", "tied", "PP", True)]
+CASES += [Case("qwen3_5_text", "sft", "tied", "TP", True)]
 SAMPLE = [Case("qwen3_moe", "train", "untied", "EP"), ADAPTERS]
 
 
@@ -138,7 +139,7 @@ def test_adapters_are_merged_only_into_the_model_that_they_were_trained_on(run_o
 
 @pytest.mark.full
 @pytest.mark.parametrize("family", TIED)
-def test_eval_accepts_the_checkpoint_of_a_run(family, model_of, mesh, tmp_path):
+def test_eval_accepts_the_checkpoint_of_a_run(family, model_of, mesh, without_torchvision, tmp_path):
     """The commands themselves, with engines."""
     turn = [*TIED].index(family)
     layout = "EP" if family in WITH_EXPERTS else ("TP", "PP", "one")[turn % 3]
@@ -154,6 +155,7 @@ def test_eval_accepts_the_checkpoint_of_a_run(family, model_of, mesh, tmp_path):
     run, evaluation = tmp_path / "run", tmp_path / "evaluation"
     for arguments in (["train", f"run.dir={run}"], ["eval", f"run.dir={evaluation}", f"model.path={run}"]):
         command = [sys.executable, "-m", "megarl.cli", arguments[0], str(config), *arguments[1:]]
+        command.append(f"model.precision={served_in(family)}")
         done = subprocess.run(command, capture_output=True, text=True, timeout=900)
         assert done.returncode == 0, done.stdout + done.stderr
     assert "converting" in done.stdout + done.stderr and len(rows_of(evaluation / "problems.jsonl")) == 8

@@ -155,6 +155,8 @@ def meta_state(family, **fields):
         ("glm4_moe", {"head_dim": 16, "n_routed_experts": 6, "moe_intermediate_size": 24, "num_hidden_layers": 3}),
         ("gpt_oss", {"head_dim": 16, "num_local_experts": 6}),
         ("gemma3_text", {"head_dim": 16}),
+        ("qwen3_5_text", {"num_hidden_layers": 4, "linear_key_head_dim": 8, "linear_value_head_dim": 12}),
+        ("qwen3_5_moe_text", {"num_hidden_layers": 4, "num_experts": 6, "shared_expert_intermediate_size": 40}),
         ("glm4_moe", {"first_k_dense_replace": 0, "n_shared_experts": 2, "attention_bias": True, "use_qk_norm": True}),
     ],
 )

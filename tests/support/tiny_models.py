@@ -12,7 +12,12 @@ VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
 TIED = {"llama": True, "mistral": False, "qwen2": False, "qwen3": True, "qwen3_moe": False, "glm4_moe": False}
 TIED |= {"gpt_oss": False, "gemma3_text": True}
 TIED |= {"deepseek_v3": False, "moonlight": False}
+TIED |= {"qwen3_5_text": True, "qwen3_5_moe_text": False}
+HYBRIDS = ("qwen3_5_text", "qwen3_5_moe_text")  # with gated delta nets
 
+QWEN3_5 = {"head_dim": 32, "linear_num_key_heads": 4, "linear_num_value_heads": 8}
+QWEN3_5 |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}  # the smallest that vLLM serves on a CPU
+QWEN3_5_ROPE = {"rope_type": "default", "rope_theta": 100.0, "mrope_interleaved": True, "mrope_section": [2, 1, 1]}
 GPT_OSS_ROPE = {"rope_type": "yarn", "rope_theta": 150000.0, "factor": 4.0, "beta_fast": 32.0, "beta_slow": 1.0}
 GPT_OSS_ROPE |= {"original_max_position_embeddings": 128, "truncate": False}
 
@@ -28,6 +33,11 @@ REMOTE_CODE = {
 }
 
 
+def served_in(family: str) -> str:
+    """The most exact precision in which vLLM's CPU build runs a family."""
+    return "bf16" if family.startswith("qwen3_5") else "fp32"
+
+
 def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> Path:
     """A random model with 4 layers (qwen3: 5, which no pipeline divides), 4 query heads, 2 key-value heads; every
     parameter differs from its neighbours."""
@@ -35,6 +45,8 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
 
     from megarl.data import arithmetic
 
+    if f"{family}_text" in HYBRIDS:
+        return wrap(make_model(folder, f"{family}_text", seed, **changes), family)
     if family == "gemma3":  # from 4B up: beside a vision tower; one layer of six sees all tokens, with scaled RoPE
         text = {"num_hidden_layers": 6, "sliding_window_pattern": 6} | changes
         return as_gemma_is_published(wrap(make_model(folder, "gemma3_text", seed, **text), family))
@@ -62,6 +74,12 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
         given["rope_parameters"] = GPT_OSS_ROPE
     if family == "gemma3_text":  # a layer of four sees more than eight tokens
         given = {"head_dim": 32, "sliding_window": 8, "sliding_window_pattern": 4, "query_pre_attn_scalar": 24}
+    if family in HYBRIDS:  # three delta nets, then attention; with experts, the two in turns
+        given = QWEN3_5 | {"rope_parameters": dict(QWEN3_5_ROPE)}
+    if family == "qwen3_5_moe_text":
+        del shape["intermediate_size"]
+        given |= {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+        given |= {"shared_expert_intermediate_size": 96, "full_attention_interval": 2}
     if family == "deepseek_v3":  # as transformers saves it: without the routing keys that vLLM needs
         given = MLA | {"q_lora_rank": 64, "n_group": 2, "rope_parameters": MLA_ROPE}
     if family == "moonlight":  # as published, but with an epsilon that would show in the latent's norm
@@ -71,8 +89,12 @@ def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> P
     config = AutoConfig.for_model(model_type, **shape | given | {"tie_word_embeddings": TIED[family]} | changes)
     model = AutoModelForCausalLM.from_config(config)
     with torch.no_grad():
-        for param in model.parameters():
+        for name, param in model.named_parameters():
             param.add_(torch.randn_like(param) * 0.08)
+            if name.endswith("A_log"):  # states that last for 5 to 25 tokens, so that a leak would show
+                param.uniform_(-3.5, -2)
+            elif name.endswith("out_proj.weight"):  # it has four times the inputs of o_proj
+                param.mul_(0.5)
         for name, buffer in model.named_buffers():
             if name.endswith("e_score_correction_bias"):
                 buffer.copy_(torch.randn_like(buffer) * 0.1)

@@ -18,7 +18,7 @@ import torch
 
 from megarl.config import Config
 from megarl.config.vllm_arguments import check_known
-from megarl.models.family import config_corrections
+from megarl.models.family import config_corrections, is_recurrent
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.latent_attention import latent_options
@@ -230,9 +230,10 @@ def engine_gpus(config: Config, ranks: int | None) -> list[str]:
 
 
 def weights_dtype(config: Config) -> torch.dtype:
-    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products.
-    This machine says nothing about the nodes of a Ray cluster."""
+    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products,
+    except for recurrent layers, whose CPU kernels need bf16. This machine says nothing about a Ray cluster's nodes."""
     has_bf16 = config.rollout.placement == "ray" or torch.cuda.is_available() or has_bf16_products()
+    has_bf16 = has_bf16 or is_recurrent(config.model.path)
     return torch.bfloat16 if has_bf16 and config.model.precision != "fp32" else torch.float32
 
 
@@ -291,6 +292,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False
         options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
+        if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
+            options["enable_prefix_caching"] = False
     return options | {"hf_overrides": engine_overrides(model, changes)} | rollout.vllm
 
 

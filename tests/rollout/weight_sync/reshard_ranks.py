@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from dealing import learn
 from inspecting import ask, inspect_engines
+from tiny_models import served_in
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import parse_config
@@ -35,7 +36,10 @@ def main(out: Path, model: str, rollout: dict, layouts: list[dict], held: ExitSt
     arch, tokens = architecture(hf_config), np.random.default_rng(0).integers(2, 50, (4, 24))
     inspect_engines(pytest.MonkeyPatch())
     for version, layout in enumerate(layouts):
-        sections = {"model": {"path": model}, "data": {"train": "arithmetic", "max_prompt_tokens": 16}}
+        sections = {
+            "model": {"path": model, "precision": served_in(hf_config.model_type)},
+            "data": {"train": "arithmetic", "max_prompt_tokens": 16},
+        }
         sections |= {"learner": layout, "optim": {"lr": 0.01 * (version + 1)}}
         config = parse_config(sections | {"rollout": {"max_response_tokens": 16, "bucket_mib": 1} | rollout})
         mesh = Mesh(config.learner)
