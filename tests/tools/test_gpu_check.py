@@ -14,7 +14,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
 PARTS = ["doctor", "nccl", "layouts", "resume", "mfu", "fusions", "train"]
-PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "engine_options"]
+PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "engine_options"]
 
 
 def check(*arguments, **variables):

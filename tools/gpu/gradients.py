@@ -18,7 +18,7 @@ from megarl.learner.model import check_precision
 from megarl.learner.weights import WeightStream
 from megarl.types import UserError
 
-DENSE, MOE = "toy, deep", "toy, experts"
+DENSE, MOE, HYBRID = "toy, deep", "toy, experts", "toy, delta nets"
 # Precision -> limits of the mean difference of log-probs in nats, and of the relative error of any parameter's gradient
 # and of its update. A missing or doubled reduction over two ranks is an error of 0.5 or more.
 LIMITS = {"fp32": (2e-5, 1e-3, 0.02), "bf16": (0.05, 0.1, 0.35), "fp8": (0.35, 0.45, None)}
@@ -79,7 +79,7 @@ def weights_of(learner: Learner) -> Tensors:
 def compute(case: Case, folder: Path, mesh: Mesh, layout: dict[str, Any], update: bool = True) -> Outcome:
     """Score the batch twice, take its gradient and, with `update`, learn from it. Collective."""
     learner = case.learner(folder, mesh, layout, sharded=False)  # so that every rank has its whole gradient
-    outcome = _passes(learner)
+    outcome = passes(learner, toy_batch(learner))
     if update and LIMITS[case.precision][2]:
         learner = case.learner(folder, mesh, layout)
         before = weights_of(learner)
@@ -88,8 +88,7 @@ def compute(case: Case, folder: Path, mesh: Mesh, layout: dict[str, Any], update
     return outcome
 
 
-def _passes(learner: Learner) -> Outcome:
-    batch = toy_batch(learner)
+def passes(learner: Learner, batch: Batch) -> Outcome:
     logprobs, again = score(learner, batch), score(learner, batch)
     deal = learner.deal(batch)
     (share,) = learner.updates(deal)

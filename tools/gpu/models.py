@@ -15,7 +15,7 @@ from megarl.config import parse_config
 from megarl.data.batching import Deal, Share
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.models.family import architecture, read_hf_config
+from megarl.models.family import FAMILIES, architecture, read_hf_config
 from megarl.models.weights import hf_names, hf_shape
 
 TOKENIZER = Path(__file__).resolve().parents[2] / "megarl/data/base_model"
@@ -36,6 +36,15 @@ SIZES: dict[str, dict[str, Any]] = {
         norm_topk_prob=True,
         **_TOY,
     ),
+    "toy, delta nets": dict(  # with the published heads of 128, for which the kernels are tuned
+        hidden_size=256,
+        intermediate_size=256,
+        head_dim=64,
+        num_hidden_layers=4,
+        linear_num_key_heads=4,
+        linear_num_value_heads=16,  # with fewer, the gradients of A_log and dt_bias are too few numbers to compare
+        **_TOY,
+    ),
     "30B-A3B, 4 layers": dict(
         hidden_size=2048,
         head_dim=128,
@@ -54,18 +63,19 @@ SIZES: dict[str, dict[str, Any]] = {
 
 
 def random_model(size: str, folder: Path) -> Path:
-    """A Hugging Face folder with random weights, made once: Qwen2, Qwen3 with experts, or Llama for the tied toy."""
+    """A Hugging Face folder with random weights, made once: Qwen2, Qwen3-MoE, Qwen3.5, or Llama for the tied toy."""
     from safetensors.torch import save_file
     from transformers import AutoConfig
 
     folder = folder / "models" / size.replace(", ", "_")
     if (folder / "model.safetensors").exists():
         return folder
-    family = "llama" if size == "toy, tied" else "qwen3_moe" if "num_experts" in SIZES[size] else "qwen2"
+    usual = "qwen3_moe" if "num_experts" in SIZES[size] else "qwen2"
+    family = {"toy, tied": "llama", "toy, delta nets": "qwen3_5_text"}.get(size, usual)
     made = AutoConfig.for_model(
         family, **SIZES[size], max_position_embeddings=4096, bos_token_id=None, eos_token_id=1, pad_token_id=0
     )
-    made.architectures = [type(made).__name__.replace("Config", "ForCausalLM")]
+    made.architectures = [FAMILIES[family].architecture]
     made.save_pretrained(folder)
     for file in TOKENIZER.glob("tokenizer*"):
         shutil.copyfile(file, folder / file.name)
@@ -81,6 +91,8 @@ def random_model(size: str, folder: Path) -> Path:
     tensors = {name: tensor(name) for name in sorted(hf_names(arch))}
     if size == "toy, experts":
         _route_by_token(tensors, made.num_experts, made.num_experts_per_tok)
+    if size == "toy, delta nets":
+        _remember_long(tensors)
     save_file(tensors, folder / "model.partial", metadata={"format": "pt"})
     (folder / "model.partial").rename(folder / "model.safetensors")  # never half written, even if a part is stopped
     return folder
@@ -102,6 +114,17 @@ def _route_by_token(tensors: dict[str, torch.Tensor], experts: int, chosen: int)
             tensor *= 0.1
             tensor[:, :experts] = 2 * torch.eye(experts).roll(routers, 0)
             routers += 1
+
+
+def _remember_long(tensors: dict[str, torch.Tensor]) -> None:
+    """Let states last for some 30 tokens, and convolutions count: a leak between sequences must show."""
+    for name, tensor in tensors.items():
+        if name.endswith("A_log"):
+            tensor -= 3
+        elif name.endswith("conv1d.weight"):
+            tensor *= 10
+        elif "norm" in name and "linear_attn" not in name:  # these are offsets from 1
+            tensor -= 1
 
 
 def make_config(folder: Path, precision: str, prompt: int, response: int, **sections: dict[str, Any]) -> Any:
