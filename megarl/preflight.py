@@ -143,6 +143,7 @@ def check_precision(config: Config) -> None:
 def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     import torch
 
+    from megarl.config.attention import missing_here
     from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
     from megarl.models.hugging_face import HuggingFaceFiles, model_files
     from megarl.planner.memory import adapter_parameters
@@ -168,11 +169,6 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     if command != "sft":
         check_stop_tokens(tokenizer, hf_config, path)
     if command != "eval":
-        if config.model.precision == "fp8" and not arch.fits_transformer_engine:
-            raise UserError(
-                f"model.precision=fp8 needs Transformer Engine's layers, which {hf_config.model_type} does not "
-                "support; use bf16"
-            )
         arch.check_layout(
             learner.tensor_model_parallel_size,
             learner.pipeline_model_parallel_size,
@@ -185,6 +181,8 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             from megarl.learner.model import check_options  # only then, as it imports Megatron
 
             check_options(learner, config.model.precision, hf_config)
+        if config.model.precision == "bf16" and (reason := missing_here(arch, learner)):
+            print(f"megarl: warning: training without Transformer Engine's faster layers: {reason}", file=sys.stderr)
         if learner.lora and not adapter_parameters(arch, learner.lora.rank, tuple(learner.lora.targets)):
             raise UserError(
                 f"learner.lora.targets={learner.lora.targets} are only in this model's experts, which get no adapters; "
@@ -259,8 +257,8 @@ def check_gpu_memory(config: Config, command: str) -> None:
     """Check that colocated engines fit beside the learner, if this machine has GPUs. Estimates only warn."""
     import torch
 
+    from megarl.config.attention import has_fused_layers
     from megarl.config.checkpoint_format import choose_format
-    from megarl.ops.implementation import uses_transformer_engine
     from megarl.planner.host_memory import describe, host_gib
     from megarl.planner.memory import RESERVE, budget, check_budget, of_rollout, of_update
     from megarl.rollout.engines.engine import ranks_here
@@ -283,7 +281,7 @@ def check_gpu_memory(config: Config, command: str) -> None:
         )
     total = min(torch.cuda.get_device_properties(gpu).total_memory for gpu in range(gpus)) / GIB
     arch = architecture(read_hf_config(config.model.path))
-    own_layers = not uses_transformer_engine(torch.bfloat16)
+    own_layers = not has_fused_layers(arch, config.learner, torch.bfloat16)
     of = budget(config, arch, ranks, gpus * (ranks // here), total, own_layers)
     check_budget(config, of)
     if (updating := of_update(config, of)) > total * (1 - RESERVE):

@@ -217,7 +217,7 @@ def layers() -> Finding:
     from megarl.ops.implementation import FLASH_ATTENTION, uses_transformer_engine
 
     if uses_transformer_engine(torch.bfloat16):
-        return Finding("Transformer Engine's in bf16 and fp8, megarl's own in fp32, for Gemma and gpt-oss")
+        return Finding("Transformer Engine's in bf16 and fp8 where it has a kernel for the model, else megarl's own")
     if find_spec("transformer_engine"):
         why = f"before Hopper Transformer Engine's attention needs flash-attn, {FLASH_ATTENTION} or older"
         fix = f"pip install --no-build-isolation flash-attn=={FLASH_ATTENTION}"

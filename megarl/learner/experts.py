@@ -28,22 +28,35 @@ class GroupedExperts(SequentialMLP):
         counts = upload(tokens_per_expert, hidden.device)
         ends = counts.cumsum(0).to(torch.int32)
 
-        def linear(x: Tensor, layers: list[Any], share: Tensor | float = 1.0) -> Tensor:
+        def linear(x: Tensor, layers: list[Any], share: Tensor | float = 1.0, ranks: int = 1) -> Tensor:
             for layer in layers:  # they aren't called, but DDP waits in these hooks for an overlapped parameter gather
                 for hook in layer._forward_pre_hooks.values():
                     hook(layer, (x,))
             out = GroupedProduct.apply(x, ends, *[layer.weight for layer in layers])
             if not self.config.add_bias_linear:
                 return out
-            bias = torch.stack([layer.bias for layer in layers]).float()  # float32: its gradient is a sum over tokens
-            return (out + share * bias.repeat_interleave(counts, dim=0, output_size=len(x))).to(out.dtype)
+            # A GEMM picks each row's bias: a gather's gradient is summed by atomics, so replicas would drift apart.
+            rows = torch.arange(len(x), device=x.device).unsqueeze(-1)
+            of_expert = ((rows < ends) & (rows >= ends - counts)).float()
+            bias = share_of_bias(torch.stack([layer.bias for layer in layers]), ranks)
+            return (out + (share * of_expert) @ bias).to(out.dtype)
 
         gate, up = linear(hidden, [expert.linear_fc1 for expert in self.local_experts]).chunk(2, dim=-1)
         if (limit := self.config.activation_func_clamp_value) is not None:
             gate, up = gate.clamp(max=limit), up.clamp(-limit, limit)
         inner, share = self.config.activation_func(gate) * (up + self.config.glu_linear_offset), probs.unsqueeze(-1)
         inner = (inner * share).to(inner.dtype)
-        return linear(inner, [expert.linear_fc2 for expert in self.local_experts], share), None
+        layers = [expert.linear_fc2 for expert in self.local_experts]
+        return linear(inner, layers, share, self.config.expert_tensor_parallel_size), None
+
+
+def share_of_bias(bias: Tensor, ranks: int) -> Tensor:
+    """Return, in float32, what each of an expert's tensor-parallel shards adds of its output bias.
+
+    Their outputs are summed, so each adds an equal part. All see the same tokens, so each gets the whole gradient.
+    """
+    bias = bias.float()
+    return bias if ranks == 1 else bias.detach() / ranks + (bias - bias.detach())
 
 
 class GroupedProduct(torch.autograd.Function):

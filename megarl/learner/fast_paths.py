@@ -9,6 +9,7 @@ import torch
 from megatron.core.transformer.enums import AttnBackend
 
 from megarl.config import LearnerConfig
+from megarl.config.attention import has_fused_layers
 from megarl.learner.megatron_patches import has_apex
 from megarl.models.family import Architecture
 from megarl.ops.implementation import has_flash_attention, uses_transformer_engine
@@ -20,7 +21,7 @@ BACKEND_VARIABLES = {"flash": "NVTE_FLASH_ATTN", "fused": "NVTE_FUSED_ATTN", "un
 def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -> dict[str, Any]:
     """Return TransformerConfig's fields that only change speed and memory; learner.megatron overrides them."""
     on_gpu, has_te = torch.cuda.is_available(), uses_transformer_engine(dtype)
-    te_layers = has_te and arch.fits_transformer_engine
+    te_layers = has_fused_layers(arch, learner, dtype)
     return {
         "apply_rope_fusion": te_layers,
         "bias_activation_fusion": te_layers,  # SwiGLU

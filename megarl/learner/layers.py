@@ -17,7 +17,7 @@ from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
-from megatron.core.transformer.utils import is_layer_window_attention
+from megatron.core.transformer.utils import is_layer_window_attention, make_sharded_tensors_for_checkpoint
 from torch import Tensor
 
 from megarl.learner.packed import PackedSequences as PackedSequences
@@ -98,7 +98,12 @@ class RotaryAttention(MegatronModule):
         self.window = config.window_size[0] + 1 if windowed else None  # tokens that a query sees, its own included
         self.softmax_offset = None  # f[n], the sinks: per head, the logit of an extra key whose value is zero
         if config.softmax_type == "learnable":
-            self.softmax_offset = torch.nn.Parameter(torch.zeros(config.num_attention_heads, dtype=config.params_dtype))
+            heads = config.num_attention_heads // config.tensor_model_parallel_size
+            self.softmax_offset = torch.nn.Parameter(torch.zeros(heads, dtype=config.params_dtype))
+
+    def sharded_state_dict(self, prefix: str = "", sharded_offsets: Any = (), metadata: Any = None) -> dict[str, Any]:
+        state = self.state_dict(prefix="", keep_vars=True)
+        return make_sharded_tensors_for_checkpoint(state, prefix, {"softmax_offset": 0}, sharded_offsets)
 
     def forward(
         self,

@@ -12,6 +12,7 @@ from megatron.core.tensor_parallel.mappings import gather_from_sequence_parallel
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, OptimConfig, Precision
+from megarl.config.attention import has_fused_layers, missing_here
 from megarl.learner.experts import group_experts
 from megarl.learner.families import builder_of
 from megarl.learner.fast_paths import check_attention_backend, fast_paths
@@ -45,6 +46,8 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
     """Raise UserError if this machine, or Megatron, can't train this model with these options."""
     check_precision(precision)
     check_attention_backend(learner, params_dtype(precision))
+    if precision == "fp8" and (reason := missing_here(architecture(hf_config), learner)):
+        raise UserError(f"model.precision=fp8 needs Transformer Engine's layers, but {reason}; use bf16")
     builder_of(architecture(hf_config)).check(learner, params_dtype(precision))
     config = transformer_config(hf_config, learner, precision)
     for option in ("precision_aware_optimizer", "optimizer_cpu_offload"):
@@ -113,7 +116,8 @@ def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Archit
     Transformer Engine's attention only if learner.share_prompts=true asks for it."""
     if arch is not None and not arch.shares_prompts:
         return False
-    fused = uses_transformer_engine(params_dtype(precision)) and (arch is None or arch.fits_transformer_engine)
+    dtype = params_dtype(precision)
+    fused = uses_transformer_engine(dtype) if arch is None else has_fused_layers(arch, learner, dtype)
     return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
 
 
@@ -143,7 +147,7 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
         stages = {"pipeline_model_parallel_layout": layout}
     with_experts = [int(arch.has_experts(layer)) for layer in range(arch.num_layers)]
     inv_freq, rotary_scale, inv_freq_of_windows = arch.rotary(hf_config)
-    with_transformer_engine = uses_transformer_engine(dtype) and arch.fits_transformer_engine
+    with_transformer_engine = has_fused_layers(arch, learner, dtype)
     fields = dict(
         num_layers=arch.num_layers,
         hidden_size=arch.hidden_size,

@@ -16,8 +16,6 @@ from megarl.models.layouts import Weight
 class Gemma3(Architecture):
     gemma: bool = True
 
-    fits_transformer_engine = False
-
     def rotary(self, hf_config: Any) -> tuple[Tensor, float, Tensor | None]:
         from transformers.models.gemma3.modeling_gemma3 import Gemma3RotaryEmbedding
 

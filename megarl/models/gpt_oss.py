@@ -8,7 +8,6 @@ from typing import Any
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Experts, Family
 from megarl.models.layouts import Layout, Weight
-from megarl.types import UserError
 
 
 class OutputBias(Layout):
@@ -21,8 +20,6 @@ class OutputBias(Layout):
 @dataclass(frozen=True)
 class GptOss(Architecture):
     sinks: bool = True
-
-    fits_transformer_engine = False
 
     def attention_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
         rows = [
@@ -48,13 +45,9 @@ class GptOss(Architecture):
         ]
         return [row.under(megatron, hf) for row in rows]
 
-    def check_layout(self, tensor_model_parallel_size: int, *sizes: int, **named: int) -> None:
-        if tensor_model_parallel_size > 1:
-            raise UserError(
-                f"learner.tensor_model_parallel_size={tensor_model_parallel_size}, but Megatron can't shard this "
-                "model's experts, which have biases; use 1, and learner.expert_model_parallel_size"
-            )
-        super().check_layout(tensor_model_parallel_size, *sizes, **named)
+    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
+        attention, mlp = super().activation_numbers(local)
+        return attention, mlp + 2 * self.mlp_features  # gate and up, before and after clamping
 
 
 def experts(hf_config: Any) -> Experts:

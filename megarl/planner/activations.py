@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 
 from megarl.config import Config
+from megarl.config.attention import Kernels, missing_kernel
 from megarl.models.family import Architecture, layers_of_stages
 from megarl.ops.tuning import TILES
 
@@ -18,7 +19,8 @@ ROUTER_BYTES = 10  # per token and expert: float32 scores, the routing map, and 
 
 def has_local_layers(config: Config, arch: Architecture, own_layers: bool) -> bool:
     """Return whether the learner has megarl's layers; `own_layers`: the GPU can't run Transformer Engine's."""
-    return own_layers or config.model.precision == "fp32" or not arch.fits_transformer_engine
+    kernels = Kernels(flash=config.learner.attention_backend == "flash")
+    return own_layers or config.model.precision == "fp32" or bool(missing_kernel(arch, config.learner, kernels))
 
 
 def activations(

@@ -19,6 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 from megarl.config import Config
+from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
 from megarl.models.family import Architecture, architecture, read_hf_config
@@ -197,6 +198,8 @@ def _changed(config: Config, **sections: dict[str, Any]) -> Config:
 def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
     """Yield the layout with engines of each size that divides the attention heads. The engines get all memory that the
     resting learner leaves, and the learner offloads only as much as it must for them to fit."""
+    kernels = Kernels(gpu.capability, flash=config.learner.attention_backend == "flash")
+    missing = missing_kernel(arch, config.learner, kernels)
     for size in (1, 2, 4, 8):
         if size > gpus or arch.num_attention_heads % size:
             continue
@@ -204,7 +207,7 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
             spread = _changed(
                 config, learner={"offload": offload}, rollout={"tensor_parallel_size": size, "engines": gpus // size}
             )
-            of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers)
+            of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers or bool(missing))
             idle = replace(of, engine=0.0)
             room = gpu.gib - SPARE_GIB - of_rollout(spread, idle)
             if not config.engines_sleep:
@@ -215,6 +218,8 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
             refusal = refusal_of(spread, of)
             if refusal is None:
                 break
+        if missing and config.model.precision == "fp8":
+            refusal = f"fp8 needs Transformer Engine's layers, but {missing}"
         yield Layout(spread, of, compute_seconds(spread, arch, of, gpus, gpu), refusal)
 
 

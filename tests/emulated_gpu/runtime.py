@@ -58,6 +58,7 @@ def install():
     torch.Tensor.record_stream = lambda *_: None
     torch.compile = lambda function=None, **_: function or (lambda found: found)
     F.scaled_dot_product_attention = _attention
+    torch.backends.cudnn.version = lambda: 91900
     torch.autograd.set_multithreading_enabled(False)
 
     cuda = torch.cuda

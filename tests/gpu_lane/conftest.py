@@ -18,6 +18,8 @@ LLAMA_ROPE = {"rope_type": "default", "rope_theta": 50.0}  # far from Megatron's
 MODELS = {
     "deep": ("qwen3_moe", {"num_hidden_layers": 7, "tie_word_embeddings": True}),
     "llama": ("llama", {"rope_parameters": LLAMA_ROPE}),
+    "gpt_oss": ("gpt_oss", {"head_dim": 64}),  # as published, which cuDNN's sinks need
+    "all_experts": ("gpt_oss", {"head_dim": 64, "num_experts_per_tok": 4}),  # padded batches replay no routes
 }
 
 

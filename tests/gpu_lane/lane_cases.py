@@ -53,9 +53,9 @@ QUICK = [
     "mistral 2 overlap offload=optimizer per_rank",
     "qwen3_moe 2 tp=2 ep=2 etp=1 blockwise recompute=full",
     "glm4_moe 2 pp=2 lora share_prompts=true",
-    "gpt_oss 2 ep=2 replay_routes=true",
-    "gemma3_text 1 optimizer_cpu_offload=true",
     "deepseek_v3 2 tp=2 share_prompts=true",
+    "gpt_oss 2 tp=2 replay_routes=true",
+    "gemma3_text 1 optimizer_cpu_offload=true share_prompts=true",
     "qwen2 1 tensorwise",
 ]
 LAYOUTS = [  # each in bf16 and in both FP8 recipes
@@ -94,11 +94,16 @@ BF16_ONLY = [
     "moonlight 2 tp=2 lora recompute=full",
     "moonlight 1 packing=false",
     "glm4_moe 4 pp=2 ep=2 overlap",
-    "gpt_oss 2 overlap apex",
-    "gpt_oss 2 cp=2",
-    "gemma3_text 2 tp=2 apex",
+    "gpt_oss 2 tp=2 lora share_prompts=true",
+    "all_experts 2 tp=2 packing=false",
+    "gpt_oss 2 cp=2 ep=2 overlap apex",  # windows under context parallelism: megarl's own layers
+    "gemma3_text 2 pp=2 lora recompute=selective",
+    "gemma3_text 2 tp=2 sequence_parallel=false unfused packing=false",
+    "gemma3_text 4 tp=2 cp=2 apex",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
+FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
+FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise")]
 
 
 @dataclass(frozen=True)

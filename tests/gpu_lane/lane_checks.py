@@ -31,6 +31,9 @@ def check_case(text, folder, scratch):
     config = case.config(folder)
     mesh = Mesh(config.learner)
     learner = make_learner(config, mesh)
+    for name, module in learner.policy.module.named_modules():
+        if name.endswith(".unfused_attention"):
+            module.register_forward_pre_hook(refuse_unfused_attention)
     reference = torch.load(Path(folder, f"{case.reference.text}.pt"))
     with no_syncs_between_micro_batches(), triton_kernels.interpreted() if "triton" in case.words else nullcontext():
         found = measure(learner, reference)
@@ -45,6 +48,10 @@ def check_case(text, folder, scratch):
     check_resume(learner, Path(scratch))
     if traces := mesh.collect(list(nccl.trace)):
         assert not (fault := first_fault(traces)), f"collectives: {fault}"
+
+
+def refuse_unfused_attention(*_):
+    raise AssertionError("fast paths: Transformer Engine fell back to attention that keeps whole matrices")
 
 
 @contextmanager
@@ -112,7 +119,9 @@ def check_fast_paths(case, learner):
     assert bool(state.kernels["permute"]) == (has_experts and fused), "fast paths: permute fusion"
     assert bool(state.kernels["quantize"]) == bool(config.fp8), "fast paths: FP8"
     assert bool(state.kernels["wgrad"]) == ("apex" in case.words), "fast paths: Apex"
-    if learner.arch.fits_transformer_engine:
+    is_ring_with_windows = config.context_parallel_size > 1 and config.window_size
+    assert config.with_transformer_engine == (learner.arch.fits_transformer_engine and not is_ring_with_windows)
+    if config.with_transformer_engine:
         assert state.kernels["attention"] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
         assert config.bias_activation_fusion == config.gradient_accumulation_fusion == fused, "fast paths: fusions"
         grouped = any(

@@ -34,6 +34,7 @@ CASES = {  # ranks -> what -> layouts
         "model": LAYOUTS,
         "adapters": LAYOUTS,
         "experts": OF_EXPERTS,
+        "biased experts": OF_EXPERTS | {"ETP=1": Layout(tp=2, sequence_parallel=True, etp=1)},
         "late experts": {name: LAYOUTS[name] for name in ("PP=2", "DP=2")},
         "padded buckets": {name: LAYOUTS[name] for name in ("PP=2", "DP=2")},
         "padded buckets per rank": {name: LAYOUTS[name] for name in ("PP=2", "DP=2", "TP=2")},
@@ -109,9 +110,10 @@ def go_around(folder: Path, model: str, case: str, layouts: dict[str, Layout]) -
 
 def main() -> None:
     """One case, in new ranks: those of the cases before have hundreds of threads."""
-    folder, dense, experts, late, tied, *cases = sys.argv[1:]
+    folder, dense, experts, late, tied, biased, *cases = sys.argv[1:]
     case, *left = [case for case in cases if not Path(folder, f"{case}.pt").exists()]
-    model = {"model": dense, "adapters": dense, "late": late, "padded": tied}.get(case.split()[0], experts)
+    models = {"model": dense, "adapters": dense, "late": late, "padded": tied, "biased": biased}
+    model = models.get(case.split()[0], experts)
     results = go_around(Path(folder, case), model, case, CASES[int(os.environ["WORLD_SIZE"])][case])
     if int(os.environ["RANK"]) == 0:
         torch.save(results, Path(folder, f"{case}.pt"))

@@ -15,7 +15,7 @@ PROGRAM = Path(__file__).parent / "layout_ranks.py"
 TOLERANCE = 1e-5  # relative to the largest gradient of a tensor, fp32
 MODELS = ("qwen2", "qwen3")  # untied with biases; tied with norms of queries and keys
 EXPERTS = "qwen3_moe"  # under fewer layouts
-BIASED_EXPERTS = "gpt_oss"  # which tensor parallelism can't cut; with windows and sinks
+BIASED_EXPERTS = "gpt_oss"  # with windows and sinks
 SCALED = "gemma3_text"  # embeddings; with norms behind attention and MLP, and windows
 DEEP = "deep"  # with experts, for virtual pipeline stages
 OF_EACH_KIND = (
@@ -58,7 +58,7 @@ CASES += [
     for layouts in LAYOUTS.values()
     for name, layout in layouts.items()
     for recipe in OF_EACH_KIND
-    if layout.tp == layout.vpp == 1 and name != "reference"
+    if layout.vpp == 1 and name not in ("reference", "TP=2")  # experts need sequence parallelism
 ]
 CASES += [
     (SCALED, name, recipe)
@@ -67,6 +67,7 @@ CASES += [
 ]
 QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
 COVERING = covering([case for case in CASES if case[1] in QUICK_LAYOUTS and case[2] in (*OF_EACH_KIND, *EXTRA)])
+COVERING |= {(BIASED_EXPERTS, "TP=2 SP padded", "reinforce"), (BIASED_EXPERTS, "TP=2 SP EP=2 ETP=1", "reinforce")}
 LEGAL = [(layout, name) for ranks in LAYOUTS for name, layout in legal(ranks).items()]
 EVERY = [
     (EXPERTS if layout.ep > 1 else (*MODELS, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)

@@ -10,11 +10,11 @@ from relayout_ranks import CASES
 from tiny_models import make_model
 
 pytestmark = pytest.mark.processes
-FULL = ("adapters", "late experts", "padded buckets", "late experts per rank")
+FULL = ("adapters", "biased experts", "late experts", "padded buckets", "late experts per rank")
 
 
 @pytest.fixture(scope="module")
-def results(run_ranks, qwen3, qwen3_moe, deep, tmp_path_factory, request):
+def results(run_ranks, qwen3, qwen3_moe, deep, gpt_oss, tmp_path_factory, request):
     selected = {item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)}
     folder = tmp_path_factory.mktemp("relayout")
     late = make_model(folder / "late", "glm4_moe", first_k_dense_replace=2)
@@ -22,7 +22,7 @@ def results(run_ranks, qwen3, qwen3_moe, deep, tmp_path_factory, request):
 
     @cache
     def run(ranks, cases):
-        models = qwen3, deep if ranks == 3 else qwen3_moe, late, tied
+        models = qwen3, deep if ranks == 3 else qwen3_moe, late, tied, gpt_oss
         run_ranks(Path(__file__).with_name("relayout_ranks.py"), ranks, folder, *models, *cases, seconds=1800)
 
     def of(ranks, case, layout):

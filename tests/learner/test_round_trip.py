@@ -45,7 +45,6 @@ CASES = [
     Case(*values)
     for values in product(TIED, ("train", "sft"), ("tied", "untied"), LAYOUTS)
     if values[3] != "EP" or values[0] in WITH_EXPERTS
-    if values[3] != "TP" or values[0] != "gpt_oss"  # refused: its experts have biases
 ]
 ADAPTERS = Case("qwen2", "sft", "tied", "TP", lora=True)
 CASES += [ADAPTERS, Case("qwen3_moe", "sft", "untied", "EP", True), Case("gemma3_text", "sft", "tied", "PP", True)]

@@ -202,6 +202,7 @@ def test_estimates_of_nccl_and_host_memory_warn(share, host, warning, monkeypatc
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda gpu: SimpleNamespace(total_memory=79.1 * GIB))
     monkeypatch.setattr("megarl.ops.implementation.uses_transformer_engine", lambda dtype: True)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
     monkeypatch.setattr("megarl.runtime.processes.memory_limit", lambda: host * GIB)
     monkeypatch.delenv("RANK", raising=False)
     (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen2_5_math_7b"][1]))

@@ -61,7 +61,7 @@ def cases(draw):
         return draw(st.sampled_from([size for size in sizes if size <= most]))
 
     arch = FAMILIES[draw(st.sampled_from(list(FAMILIES)))]
-    tp, pp = one_of(1, 2, 4, 8, most=1 if arch.sinks else arch.num_query_groups), one_of(1, 2, 3, 4, 8)
+    tp, pp = one_of(1, 2, 4, 8, most=arch.num_query_groups), one_of(1, 2, 3, 4, 8)
     ep, etp = (one_of(1, 2, 8, 16), one_of(1, tp)) if arch.experts else (1, tp)
     least = pp * math.lcm(tp, ep * etp)
     ranks = least * one_of(1, 2, 3, 16, 64, most=max(512 // least, 1))
@@ -110,7 +110,7 @@ def test_many_more_layout_pairs(case):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_512_ranks_with_a_worker_each(family):
     arch = FAMILIES[family]
-    learner = learner_of(1 if arch.sinks else 2, 4, 2, 8 if arch.experts else 1, 1 if arch.experts else None)
+    learner = learner_of(2, 4, 2, 8 if arch.experts else 1, 1 if arch.experts else None)
     check(arch, learner_shards(arch, learner, 512), engine_shards(arch, 8), 64, True, 2**20)
 
 

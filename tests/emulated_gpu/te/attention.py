@@ -70,29 +70,36 @@ def _problem(q, k, v, max_q, max_kv, scale, layout, mask, window, cu_seqlens_q, 
     return Problem(sequences, pairs, scale, mask, window)
 
 
-def _check_plain(dropout, bias_type, softmax_type):
-    plain = not dropout and bias_type == "NVTE_NO_BIAS" and softmax_type == "NVTE_VANILLA_SOFTMAX"
-    check(plain, "dropout, biases and sinks have no stand-in")
+def _check_options(q, dropout, bias_type, softmax_type, sinks, mask, bottom_right_diagonal):
+    check(not dropout and bias_type == "NVTE_NO_BIAS", "dropout and biases have no stand-in")
+    check(bottom_right_diagonal == ("BOTTOM_RIGHT" in mask), "the window is aligned unlike the causal mask")
+    check((softmax_type == "NVTE_VANILLA_SOFTMAX") == (sinks is None), "the sinks don't fit the softmax type")
+    if sinks is not None:
+        check(sinks.dtype is torch.float32 and sinks.shape == (1, q.size(-2), 1, 1), "sinks must be f32[1, h, 1, 1]")
+        check(q.size(-1) in (64, 128, 256), "before cuDNN 9.26 the gradient of sinks is wrong for this head size")
 
 
 def fused_attn_fwd(
     max_q, max_kv, is_training, scale, dropout, set_zero, layout, o_format, scale_format, bias_type, mask, softmax_type,
-    window, bottom_right_diagonal, cu_seqlens_q, cu_seqlens_kv, q, k, v, *_,
+    window, bottom_right_diagonal, cu_seqlens_q, cu_seqlens_kv, q, k, v, fake_dtype, padded_q, padded_kv, pages_k,
+    pages_v, s_quantizer, o_quantizer, bias, sinks, *_,
 ):  # fmt: skip
-    _check_plain(dropout, bias_type, softmax_type)
+    _check_options(q, dropout, bias_type, softmax_type, sinks, mask, bottom_right_diagonal)
     problem = _problem(q, k, v, max_q, max_kv, scale, layout, mask, window, cu_seqlens_q, cu_seqlens_kv)
     state.flop += 4 * problem.pairs * q.size(-2) * q.size(-1)
 
-    def compute(q, k, v):
+    def compute(q, k, v, sinks):
         k, v = (x.repeat_interleave(q.size(-2) // x.size(-2), -2) for x in (k, v))
         out, lse = torch.zeros(q.shape), torch.zeros(q.shape[:-1])
         for i, j in problem.sequences:
             scores = problem.scores(q[i], k[j])
-            out[i], lse[i] = torch.einsum("qhk,khd->qhd", scores.softmax(-1), v[j]), scores.logsumexp(-1)
+            lse[i] = scores.logsumexp(-1) if sinks is None else scores.logsumexp(-1).logaddexp(sinks.flatten())
+            out[i] = torch.einsum("qhk,khd->qhd", (scores - lse[i][..., None]).exp(), v[j])
         return out, lse
 
     outputs = [empty(q.shape, q.dtype), empty([*q.shape[:-1], 1], torch.float32)]
-    return [*run("attention", [q, k, v], outputs, compute), empty([2], torch.int64)]
+    out, lse = run("attention", [q, k, v, sinks], outputs, compute)
+    return [out, lse, empty([2], torch.int64), *[sinks] * (sinks is not None)]
 
 
 def fused_attn_bwd(
@@ -100,13 +107,14 @@ def fused_attn_bwd(
     bias_type, mask, softmax_type, window, bottom_right_diagonal, deterministic, cu_seqlens_q, cu_seqlens_kv, q, k, v,
     out, grad, fake_dtype, saved, *_,
 ):  # fmt: skip
-    _check_plain(dropout, bias_type, softmax_type)
+    sinks = saved[2] if len(saved) > 2 else None
+    _check_options(q, dropout, bias_type, softmax_type, sinks, mask, bottom_right_diagonal)
     check(grad.shape == out.shape == q.shape and grad.dtype == q.dtype, "the output's gradient doesn't fit q")
     problem = _problem(q, k, v, max_q, max_kv, scale, layout, mask, window, cu_seqlens_q, cu_seqlens_kv)
     groups = k.size(-2)
     state.flop += 8 * problem.pairs * q.size(-2) * q.size(-1)
 
-    def compute(q, k, v, out, grad, lse):
+    def compute(q, k, v, out, grad, lse, sinks):
         k, v = (x.repeat_interleave(q.size(-2) // groups, -2) for x in (k, v))
         dq, dk, dv = (torch.zeros(x.shape) for x in (q, k, v))
         for i, j in problem.sequences:
@@ -114,7 +122,12 @@ def fused_attn_bwd(
             ds = scale * p * (torch.einsum("qhd,khd->qhk", grad[i], v[j]) - (grad[i] * out[i]).sum(-1, keepdim=True))
             dq[i], dk[j] = torch.einsum("qhk,khd->qhd", ds, k[j]), torch.einsum("qhk,qhd->khd", ds, q[i])
             dv[j] = torch.einsum("qhk,qhd->khd", p, grad[i])
-        return dq, *(x.unflatten(-2, (groups, -1)).sum(-2) for x in (dk, dv))
+        by_sinks = None
+        if sinks is not None:
+            of_tokens = -(sinks.view(-1, 1) - lse).exp() * (grad * out).sum(-1, keepdim=True)
+            by_sinks = sum(of_tokens[i].sum(0) for i, _ in problem.sequences).view(sinks.shape)
+        return dq, *(x.unflatten(-2, (groups, -1)).sum(-2) for x in (dk, dv)), by_sinks
 
-    outputs = [empty(x.shape, x.dtype) for x in (q, k, v)]
-    return [*run("attention", [q, k, v, out, grad, saved[0]], outputs, compute), None, None]
+    outputs = [None if x is None else empty(x.shape, x.dtype) for x in (q, k, v, sinks)]
+    *gradients, by_sinks = run("attention", [q, k, v, out, grad, saved[0], sinks], outputs, compute)
+    return [*gradients, None, by_sinks]

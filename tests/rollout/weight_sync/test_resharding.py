@@ -13,8 +13,8 @@ LORA = {"lora": {"rank": 4}}
 LAYOUTS = dict.fromkeys(TIED, [TP, PP, TP | LORA]) | {
     "qwen2": [TP, PP, TP | LORA, {}],
     "qwen3_moe": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
-    "glm4_moe": [TP, PP, EP],
-    "gpt_oss": [PP, EP],  # Megatron can't shard its experts' biases by TP
+    "glm4_moe": [TP, PP, EP, TP | LORA],
+    "gpt_oss": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
 }
 ENGINES = {"tp1": {}, "tp2": {"tensor_parallel_size": 2}}
 CASES = [pytest.param(family, ENGINES[name], id=f"{family}-{name}") for family in TIED for name in ENGINES]

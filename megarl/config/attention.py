@@ -1,0 +1,81 @@
+"""Whether Transformer Engine has a fused attention kernel for a model, on a GPU and with a learner's options.
+
+Without one it falls back, in silence, to attention that keeps whole matrices, so the learner then uses megarl's own
+layers. The rules are those of Transformer Engine 2.17 for training on packed sequences (`get_attention_backend`,
+`nvte_get_fused_attn_backend`); check them when it is upgraded.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+import torch
+
+from megarl.config.learner import LearnerConfig
+from megarl.models.architecture import Architecture
+from megarl.ops import implementation
+
+WIDE_FLASH = ((8, 0), (9, 0), (10, 0), (12, 0))  # where flash-attn 2 takes heads of more than 192
+SINK_HEADS = (64, 128, 256)  # for others cuDNN's gradient of the sinks is wrong before 9.26 (TransformerEngine#3249)
+
+
+@dataclass(frozen=True)
+class Kernels:
+    """What decides which attention kernels a machine has. The defaults: an H100 with the locked packages."""
+
+    capability: tuple[int, int] = (9, 0)
+    cudnn: int = 92000
+    flash: bool = False
+    deterministic: bool = False
+
+    @classmethod
+    def here(cls) -> Kernels:
+        deterministic = os.environ.get("NVTE_ALLOW_NONDETERMINISTIC_ALGO") == "0"
+        return cls(
+            torch.cuda.get_device_capability(),
+            torch.backends.cudnn.version() or 0,
+            implementation.has_flash_attention(),
+            deterministic or torch.are_deterministic_algorithms_enabled(),
+        )
+
+
+def missing_kernel(arch: Architecture, learner: LearnerConfig, kernels: Kernels) -> str | None:
+    """Return why this model can't use Transformer Engine's layers where others do; None if it can."""
+    backend, has_hopper = learner.attention_backend, kernels.capability == (9, 0)
+    if not arch.fits_transformer_engine:
+        return "this family doesn't support them"
+    if learner.context_parallel_size > 1 and (arch.sinks or any(arch.windowed)):
+        return "their ring attention, for learner.context_parallel_size > 1, has no sliding windows or sinks"
+    if backend == "unfused":  # asked for
+        return None
+    if arch.sinks:
+        if backend == "flash":
+            return "learner.attention_backend=flash has no attention sinks"
+        if kernels.capability[0] not in (9, 10) or kernels.cudnn < 91800:
+            return "attention sinks need Hopper or data-centre Blackwell, and cuDNN 9.18"
+        if kernels.deterministic:
+            return "cuDNN has no deterministic attention with sinks"
+        if arch.head_dim not in SINK_HEADS:
+            return f"cuDNN's gradient of attention sinks is wrong with heads of {arch.head_dim}"
+    if arch.head_dim <= 128:
+        return None
+    by_cudnn = has_hopper and arch.head_dim <= 256  # also for MLA: Megatron pads packed values to the keys' size
+    by_flash = kernels.flash and not arch.sinks and arch.head_dim <= (256 if kernels.capability in WIDE_FLASH else 192)
+    if (by_cudnn and backend != "flash") or (by_flash and backend != "fused"):
+        return None
+    return f"neither cuDNN nor an installed flash-attn trains heads of {arch.head_dim} on this GPU"
+
+
+def missing_here(arch: Architecture, learner: LearnerConfig) -> str | None:
+    """Return `missing_kernel` for this machine; None also if no model gets Transformer Engine's layers here."""
+    return (
+        missing_kernel(arch, learner, Kernels.here())
+        if implementation.uses_transformer_engine(torch.bfloat16)
+        else None
+    )
+
+
+def has_fused_layers(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -> bool:
+    """Return whether a learner on this machine uses Transformer Engine's layers for this model."""
+    return implementation.uses_transformer_engine(dtype) and not missing_here(arch, learner)

@@ -1,0 +1,42 @@
+"""Transformer Engine's layers are used only where its attention has a fused kernel."""
+
+from dataclasses import replace
+
+import pytest
+from transformers import AutoConfig
+
+from megarl.config import LearnerConfig
+from megarl.config.attention import Kernels, missing_kernel
+from megarl.models.family import architecture
+
+A100, ADA, H100, B200, RTX_5090 = (Kernels(sm) for sm in ((8, 0), (8, 9), (9, 0), (10, 0), (12, 0)))
+CP = {"context_parallel_size": 2}
+
+
+@pytest.mark.parametrize(
+    ("family", "head_dim", "kernels", "options", "reason"),
+    [
+        ("qwen3", 128, replace(A100, flash=True), CP, None),
+        ("gpt_oss", 64, H100, {}, None),
+        ("gpt_oss", 64, B200, {"attention_backend": "fused"}, None),
+        ("gpt_oss", 64, replace(A100, flash=True), {}, "need Hopper"),
+        ("gpt_oss", 64, RTX_5090, {}, "need Hopper"),
+        ("gpt_oss", 64, replace(H100, cudnn=91700), {}, "cuDNN 9.18"),
+        ("gpt_oss", 64, replace(H100, deterministic=True), {}, "no deterministic"),
+        ("gpt_oss", 64, replace(H100, flash=True), {"attention_backend": "flash"}, "flash has no attention sinks"),
+        ("gpt_oss", 32, H100, {}, "wrong with heads of 32"),
+        ("gpt_oss", 64, H100, CP, "ring attention"),
+        ("gemma3_text", 256, H100, {}, None),
+        ("gemma3_text", 256, H100, CP, "ring attention"),
+        ("gemma3_text", 128, B200, {}, None),
+        ("gemma3_text", 256, B200, {}, "heads of 256"),
+        ("gemma3_text", 256, replace(B200, flash=True), {}, None),
+        ("gemma3_text", 256, replace(B200, flash=True), {"attention_backend": "fused"}, "heads of 256"),
+        ("gemma3_text", 256, replace(A100, flash=True), {}, None),
+        ("gemma3_text", 256, replace(ADA, flash=True), {}, "heads of 256"),
+    ],
+)
+def test_a_model_without_a_fused_kernel_is_told_why(family, head_dim, kernels, options, reason):
+    arch = architecture(AutoConfig.for_model(family, head_dim=head_dim))
+    found = missing_kernel(arch, LearnerConfig(**options), kernels)
+    assert reason in found if reason else found is None
