@@ -29,8 +29,8 @@ SHORT = [
     "rollout.max_response_tokens=256",
 ]
 MOST_RANKS = 32  # a larger layout is checked with one pipeline and EP=2
-HEADER = """| config | layout | precision | peak | planned | at rest | planned | free | syncs | collectives |
-|---|---|---|--:|--:|--:|--:|--:|--:|--:|
+HEADER = """| config | layout | precision | peak | planned | at rest | planned | free | syncs |
+|---|---|---|--:|--:|--:|--:|--:|--:|
 """
 
 
@@ -81,7 +81,7 @@ def table(record):
             memory = counts["peak"], of.learner + of.activations, counts["resting"], of.resting(config.learner.offload)
             cells = [f"`{name}`", Layout(config, of, {}, None).name, precision]
             cells += [f"{gib:.1f}" for gib in (*memory, free_gib(of, counts))]
-            cells += [str(counts["own_syncs"]), counts["fault"] or f"{counts['calls']:,} match"]
+            cells += [str(counts["own_syncs"])]
             rows.append(f"| {' | '.join(cells)} |\n")
     return HEADER + "".join(rows)
 
@@ -92,7 +92,9 @@ def main(names):
     full_size.install()
     record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     for name in names or MODELS:
-        record[name] = {of: count_memory(name, of) | count_collectives(name, of) for of in PRECISIONS}
+        record[name] = {
+            of: count_memory(name, of) | {"fault": count_collectives(name, of)["fault"]} for of in PRECISIONS
+        }
         print(name, record[name], flush=True)
         RECORD.write_text(json.dumps(dict(sorted(record.items())), indent=1) + "\n")
     PAGE.write_text(re.sub(r"\| config \| layout .*\n(\|.*\n)*", table(dict(sorted(record.items()))), PAGE.read_text()))
