@@ -17,6 +17,7 @@ MODELS = ("qwen2", "qwen3")  # untied with biases; tied with norms of queries an
 EXPERTS = "qwen3_moe"  # under fewer layouts
 BIASED_EXPERTS = "gpt_oss"  # with windows and sinks
 SCALED = "gemma3_text"  # embeddings; with norms behind attention and MLP, and windows
+LATENT = ("deepseek_v3", "moonlight")  # MLA, with and without a latent for queries
 DEEP = "deep"  # with experts, for virtual pipeline stages
 OF_EACH_KIND = (
     "reinforce",
@@ -69,6 +70,12 @@ QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 E
 COVERING = covering([case for case in CASES if case[1] in QUICK_LAYOUTS and case[2] in (*OF_EACH_KIND, *EXTRA)])
 COVERING |= {(BIASED_EXPERTS, "TP=2 SP padded", "reinforce"), (BIASED_EXPERTS, "TP=2 SP EP=2 ETP=1", "reinforce")}
 LEGAL = [(layout, name) for ranks in LAYOUTS for name, layout in legal(ranks).items()]
+WITH_LATENTS = [
+    (model, name, OF_EACH_KIND[(i + j) % len(OF_EACH_KIND)])
+    for i, name in enumerate(LAYOUTS[1] | LAYOUTS[2])
+    for j, model in enumerate(LATENT)
+    if name not in ("reference", "TP=2")
+]
 EVERY = [
     (EXPERTS if layout.ep > 1 else (*MODELS, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)
     for i, (layout, name) in enumerate(LEGAL)
@@ -88,6 +95,7 @@ def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_t
     for ranks in LAYOUTS:
         out = folder / f"{ranks}.pt"
         models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text)
+        models += tuple(map(request.getfixturevalue, LATENT))
         run_ranks(PROGRAM, ranks, out, folder / "cases.json", *models, seconds=600 + 2 * len(asked))
         for part in folder.glob(f"{out.name}.*"):
             merged |= torch.load(part, weights_only=False)
@@ -114,13 +122,15 @@ def others(*kinds: str) -> pytest.MarkDecorator:
 
 @pytest.mark.parametrize(
     ("model", "layout", "what"),
-    [pytest.param(*case, marks=() if case in COVERING else pytest.mark.full) for case in CASES + EVERY],
+    [pytest.param(*case, marks=() if case in COVERING else pytest.mark.full) for case in CASES + EVERY + WITH_LATENTS],
 )
 def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
     assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6)
     assert actual["gradients"].keys() == expected["gradients"].keys()
     for name, reference in expected["gradients"].items():
+        if is_idle(model, name, reference, actual["gradients"][name]):
+            continue
         assert reference.abs().max() > 0, f"{name}: the reference gradient is zero, so equality would prove nothing"
         found = actual["gradients"][name]
         times = float(found.norm() / reference.norm())  # 2: reduced twice
@@ -131,6 +141,8 @@ def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
         assert (actual["advantages"] - expected["advantages"]).abs().max() < 1e-5
         assert "value head" in expected["critic_gradients"]
         for name, reference in expected["critic_gradients"].items():
+            if is_idle(model, name, reference, actual["critic_gradients"][name]):
+                continue
             assert reference.abs().max() > 0, name
             assert relative(actual["critic_gradients"][name], reference) <= TOLERANCE, name
     assert (actual["logprobs"] - expected["logprobs"]).abs().max() < 1e-5
@@ -177,6 +189,11 @@ def test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothi
     result = results[model, layout, what]
     assert min(result["tensors"]) > 0
     assert [names for names in result["changed"] if names] == []
+
+
+def is_idle(model: str, name: str, *gradients: torch.Tensor) -> bool:
+    """Of the eight experts of a layer of these models, some get no token under either layout."""
+    return model in LATENT and ".experts." in name and not any(gradient.any() for gradient in gradients)
 
 
 def relative(actual: torch.Tensor, expected: torch.Tensor) -> float:
