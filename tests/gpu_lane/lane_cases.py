@@ -57,6 +57,7 @@ QUICK = [
     "gpt_oss 2 tp=2 replay_routes=true",
     "gemma3_text 1 optimizer_cpu_offload=true share_prompts=true",
     "qwen2 1 tensorwise",
+    "qwen3_5_moe_text 1",
 ]
 LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "llama 1",
@@ -88,6 +89,9 @@ BF16_ONLY = [
     "glm4_moe 4 pp=4",
     "qwen3_5_text 2 tp=2 sequence_parallel=false packing=false",
     "qwen3_5_text 2 tp=2 lora per_rank",
+    "qwen3_5_moe_text 2 tp=2 overlap",
+    "qwen3_5_moe_text 2 pp=2 precision_aware_optimizer=true",
+    "qwen3_5_moe_text 2 ep=2 optimizer_cpu_offload=true per_rank",
     "deepseek_v3 2 cp=2 critic",
     "deepseek_v3 2 pp=2 recompute=selective megatron.recompute_modules=[mla_up_proj]",
     "moonlight 2 ep=2 overlap per_rank",
