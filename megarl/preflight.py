@@ -243,6 +243,7 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
             learner.expert_model_parallel_size if arch.experts else 1,
             learner.virtual_pipeline_model_parallel_size,
         )
+        arch.check_training(config)
     except UserError as error:
         raise UserError(f"model.reference={path}: {error}") from None
     own, others = (load_tokenizer(folder, "").get_vocab() for folder in (config.model.path, path))

@@ -86,7 +86,10 @@ def compare(folder: Path, scratch: Path, prompts: list[str], tokens: int, precis
 def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[Response]:
     """Sample one response to each prompt, with an engine that got its weights as in training."""
     arch = architecture(read_hf_config(config.model.path))
-    arch.check_generation(config, torch.cuda.is_available())
+    try:
+        arch.check_generation(config, torch.cuda.is_available())
+    except UserError as error:
+        raise UserError(str(error).replace("model.precision=", "--precision ")) from None
     sampling = Sampling(1.0, 1.0, 0, config.rollout.max_response_tokens)
     with RolloutPool(config, scratch, manifest(arch)) as pool:
         pool.update_weights(HuggingFaceFiles(config.model.path).tensors(arch), version=0)

@@ -110,6 +110,8 @@ class Learner:
             self.reference = build_model(other, settings, mesh).requires_grad_(False)
             load_hf_weights(self.reference, self.reference_arch, mesh, config.model.reference)
             self.token_multiple = math.lcm(self.token_multiple, token_multiple(settings))
+            if not self.reference_arch.shares_prompts:  # it scores the policy's micro-batches
+                self.share_prompts = False
         elif compares and self.policy.frozen:
             self.reference = self.policy.module  # without its adapters
         elif compares:

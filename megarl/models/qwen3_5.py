@@ -142,8 +142,8 @@ class Qwen3_5(Architecture):
             raise UserError("learner.megatron.deterministic_mode: Megatron's delta net can't pack with it; remove it")
 
     def check_generation(self, config: Config, on_gpu: bool) -> None:
-        if not on_gpu and config.model.precision == "fp32":
-            raise UserError("model.precision=fp32: on CPUs, vLLM runs this model's linear attention in bf16; use bf16")
+        if config.model.precision == "fp32":
+            raise UserError("model.precision=fp32: vLLM runs this model's linear attention only in bf16; use bf16")
         if not on_gpu and config.rollout.vllm.get("enable_prefix_caching"):
             raise UserError("rollout.vllm.enable_prefix_caching=true: CPUs can't cache this model's states; remove it")
         if config.rollout.quantization != "none":
