@@ -18,6 +18,7 @@ EXPERTS = "qwen3_moe"  # under fewer layouts
 BIASED_EXPERTS = "gpt_oss"  # with windows and sinks
 SCALED = "gemma3_text"  # embeddings; with norms behind attention and MLP, and windows
 LATENT = ("deepseek_v3", "moonlight")  # MLA, with and without a latent for queries
+HYBRIDS = ("qwen3_5_text", "qwen3_5_moe_text")  # with gated delta nets
 DEEP = "deep"  # with experts, for virtual pipeline stages
 OF_EACH_KIND = (
     "reinforce",
@@ -76,6 +77,19 @@ WITH_LATENTS = [
     for j, model in enumerate(LATENT)
     if name not in ("reference", "TP=2")
 ]
+WITH_DELTA_NETS = [
+    (model, name, "ppo" if name == "TP=2" else "reinforce")
+    for model, names in zip(
+        HYBRIDS,
+        (
+            ("small micro-batches", "padded", "recompute", "TP=2", "TP=2 SP padded", "PP=2", "DP=2", "CP=2"),
+            ("padded", "EP=2", "TP=2 SP EP=2 ETP=1"),
+        ),
+        strict=True,
+    )
+    for name in names
+]
+COVERING |= {(HYBRIDS[0], name, "reinforce") for name in ("padded", "CP=2")}
 EVERY = [
     (EXPERTS if layout.ep > 1 else (*MODELS, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)
     for i, (layout, name) in enumerate(LEGAL)
@@ -95,7 +109,7 @@ def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_t
     for ranks in LAYOUTS:
         out = folder / f"{ranks}.pt"
         models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text)
-        models += tuple(map(request.getfixturevalue, LATENT))
+        models += tuple(map(request.getfixturevalue, LATENT + HYBRIDS))
         run_ranks(PROGRAM, ranks, out, folder / "cases.json", *models, seconds=600 + 2 * len(asked))
         for part in folder.glob(f"{out.name}.*"):
             merged |= torch.load(part, weights_only=False)
@@ -122,7 +136,10 @@ def others(*kinds: str) -> pytest.MarkDecorator:
 
 @pytest.mark.parametrize(
     ("model", "layout", "what"),
-    [pytest.param(*case, marks=() if case in COVERING else pytest.mark.full) for case in CASES + EVERY + WITH_LATENTS],
+    [
+        pytest.param(*case, marks=() if case in COVERING else pytest.mark.full)
+        for case in CASES + EVERY + WITH_LATENTS + WITH_DELTA_NETS
+    ],
 )
 def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]

@@ -13,6 +13,7 @@ LORA = {"lora": {"rank": 4}}
 LAYOUTS = dict.fromkeys(TIED, [TP, PP, TP | LORA]) | {
     "qwen2": [TP, PP, TP | LORA, {}],
     "qwen3_moe": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
+    "qwen3_5_moe_text": [TP, PP, EP],
     "glm4_moe": [TP, PP, EP, TP | LORA],
     "gpt_oss": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
 }
@@ -22,7 +23,7 @@ CASES += [pytest.param("qwen3_moe", ENGINES["tp2"] | {"placement": "disaggregate
 
 
 @pytest.mark.parametrize(("family", "rollout"), CASES)
-def test_the_engine_equals_a_fresh_load_of_the_export(family, rollout, run_ranks, tmp_path):
+def test_the_engine_equals_a_fresh_load_of_the_export(family, rollout, run_ranks, without_torchvision, tmp_path):
     program, layouts = Path(__file__).with_name("reshard_ranks.py"), LAYOUTS[family]
     model = make_model(tmp_path / "model", family, intermediate_size=128)  # CPU kernels refuse gpt-oss shards of 48
     run_ranks(program, 2, tmp_path, model, json.dumps(rollout), json.dumps(layouts))
