@@ -40,3 +40,9 @@ def test_a_model_without_a_fused_kernel_is_told_why(family, head_dim, kernels, o
     arch = architecture(AutoConfig.for_model(family, head_dim=head_dim))
     found = missing_kernel(arch, LearnerConfig(**options), kernels)
     assert reason in found if reason else found is None
+
+
+def test_latent_attention_has_a_kernel_on_blackwell_only_with_flash_attn():
+    arch, learner = architecture(AutoConfig.for_model("deepseek_v3")), LearnerConfig()
+    found = [missing_kernel(arch, learner, kernels) for kernels in (H100, replace(B200, flash=True), B200)]
+    assert found[:2] == [None, None] and "heads of 192" in found[2]

@@ -99,6 +99,7 @@ BF16_ONLY = [
     "moonlight 1 packing=false",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 tp=2 lora share_prompts=true",
+    "gpt_oss 2 tp=2 unfused per_rank",
     "all_experts 2 tp=2 packing=false",
     "gpt_oss 2 cp=2 ep=2 overlap apex",  # windows under context parallelism: megarl's own layers
     "gemma3_text 2 pp=2 lora recompute=selective",
@@ -107,7 +108,7 @@ BF16_ONLY = [
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
 FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
-FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise")]
+FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise", " blockwise")]
 
 
 @dataclass(frozen=True)

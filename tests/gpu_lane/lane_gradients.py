@@ -56,6 +56,8 @@ def measure(learner, reference=None):
         if routes:
             layers = [sum(routes.config.layers_with_experts[:layer]) for layer in routes.layers]
             deal.batch.routes = dealt(deal, reference["routes"][:, layers], batch.cu_seqlens)
+            if deal.batch.old_logprobs is not None:  # scored on other routes, a token's ratio may be clipped
+                deal.batch.old_logprobs, _ = learner.score(deal.whole())
     elif routes:
         learner.score(deal.whole(), routes=routes)
         deal.batch.routes = routes.of_tokens
