@@ -170,3 +170,4 @@ QWEN3_5_4B = {
     "max_position_embeddings": 262144,
     "tie_word_embeddings": True,
 }
+MODELS["qwen3_5_4b"] = (4.21, QWEN3_5_4B)  # of the text model, by its tensors' shapes
