@@ -41,8 +41,8 @@ SIZES: dict[str, dict[str, Any]] = {
         intermediate_size=256,
         head_dim=64,
         num_hidden_layers=4,
-        linear_num_key_heads=4,
-        linear_num_value_heads=16,  # with fewer, the gradients of A_log and dt_bias are too few numbers to compare
+        linear_num_key_heads=2,
+        linear_num_value_heads=8,  # with fewer, the gradients of A_log and dt_bias are too few numbers to compare
         **_TOY,
     ),
     "30B-A3B, 4 layers": dict(
