@@ -6,6 +6,7 @@ import sys
 import pytest
 from small_runs import metrics_of, write_config
 from tiny_models import served_in
+from transformers import AutoModelForCausalLM
 
 TWO_RANKS = {
     "qwen3_moe": {"expert_model_parallel_size": 2},
@@ -18,6 +19,7 @@ TWO_RANKS = {
     "moonlight": {"expert_model_parallel_size": 2},
     "qwen3_5": {"tensor_model_parallel_size": 2},
     "qwen3_5_moe_text": {"expert_model_parallel_size": 2},
+    "gemma3": {"tensor_model_parallel_size": 2},
 }
 RESUMED = ("deepseek_v3", "qwen3_5")  # after their second step
 
@@ -44,3 +46,6 @@ def test_engine_and_learner_agree_after_updates(family, request, without_torchvi
     assert len(steps) == 3 and all(step["optim/grad_norm"] > 0 for step in steps)
     assert max(step["mismatch/mean"] for step in steps) < {"fp32": 1e-5, "bf16": 0.05}[served_in(family)]
     assert (tmp_path / "run/adapter").exists() == (family == "qwen3")
+    if family == "gemma3":  # with its vision tower
+        _, report = AutoModelForCausalLM.from_pretrained(tmp_path / "run/hf", output_loading_info=True)
+        assert not any(report.values()), report

@@ -95,10 +95,11 @@ EVERY = [
     for i, (layout, name) in enumerate(LEGAL)
     for what in [OF_EACH_KIND[i % len(OF_EACH_KIND)]]
 ]
+EVERY += [("gemma3", name, "reinforce") for name in ("recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2")]
 
 
 @pytest.fixture(scope="module")
-def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, tmp_path_factory):
+def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, gemma3, tmp_path_factory):
     """Of the cases that this session runs, and of each one's reference."""
     parameters = [getattr(item, "callspec", None) for item in request.session.items if item.path == request.path]
     asked = {tuple(spec.params[name] for name in ("model", "layout", "what")) for spec in parameters if spec}
@@ -108,7 +109,7 @@ def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_t
     merged = {}
     for ranks in LAYOUTS:
         out = folder / f"{ranks}.pt"
-        models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text)
+        models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, gemma3)
         models += tuple(map(request.getfixturevalue, LATENT + HYBRIDS))
         run_ranks(PROGRAM, ranks, out, folder / "cases.json", *models, seconds=600 + 2 * len(asked))
         for part in folder.glob(f"{out.name}.*"):

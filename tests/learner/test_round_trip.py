@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from small_runs import rows_of, write_config
 from tiny_models import TIED, make_model, served_in
 
 from megarl.learner.convert import certificate_of, convert
 from megarl.models.find_model import find_model
+from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
@@ -49,6 +49,7 @@ CASES = [
 ADAPTERS = Case("qwen2", "sft", "tied", "TP", lora=True)
 CASES += [ADAPTERS, Case("qwen3_moe", "sft", "untied", "EP", True), Case("gemma3_text", "sft", "tied", "PP", True)]
 CASES += [Case("qwen3_5_text", "sft", "tied", "TP", True)]
+CASES += [Case("gemma3", "sft", "tied", "TP", True)]
 SAMPLE = [Case("qwen3_moe", "train", "untied", "EP"), ADAPTERS]
 
 
@@ -118,7 +119,7 @@ def test_a_checkpoint_converts_to_the_runs_own_export(case, run_of, model_of, me
     run = run_of(case)
     convert("to-hf", find_model(str(run / "checkpoints")), tmp_path / "out", None, mesh, certify=True)
     assert_same_folders(tmp_path / "out", run / "hf")
-    trained, begun = (load_file(of / "model.safetensors") for of in (run / "hf", model_of(case.family, case.tying)))
+    trained, begun = (HuggingFaceFiles(of) for of in (run / "hf", model_of(case.family, case.tying)))
     name = "model.layers.3.self_attn.o_proj.weight"
     assert not torch.equal(trained[name], begun[name].to(trained[name].dtype))
     assert json.loads(certificate_of(tmp_path / "out").read_text())["tensors_rounded"] == 0

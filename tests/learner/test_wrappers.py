@@ -4,6 +4,9 @@ import json
 import pickle
 import re
 import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -24,7 +27,7 @@ from megarl.models.family import FAMILIES, architecture, read_hf_config
 from megarl.models.generation import generation_settings
 from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weight_files import SINGLE
-from megarl.models.weights import to_store
+from megarl.models.weights import stored_shapes, to_store
 from megarl.models.wrappers import WRAPPERS
 from megarl.planner.memory import parameters
 from megarl.rollout.engines.engine import engine_options
@@ -231,3 +234,23 @@ def test_adapters_name_the_text_models_modules_in_the_multimodal_class(gemma3, m
             tensor = tensor + 6 / 4 * b @ a
         assert torch.allclose(merged[name], tensor, atol=1e-7), name
     assert not adapter
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_published_config_shrinks_to_a_small_text_model(tmp_path):
+    tool = Path(__file__).parents[2] / "tools/shrink_model.py"
+    subprocess.run([sys.executable, tool, with_config(tmp_path / "4b", GEMMA_4B), tmp_path / "small"], check=True)
+    arch = architecture(hf_config := read_hf_config(tmp_path / "small"))
+    assert load_file(tmp_path / "small" / SINGLE).keys() == stored_shapes(arch).keys()
+    assert (arch.num_layers, arch.num_attention_heads, arch.num_query_groups, arch.hidden_size) == (16, 8, 4, 64)
+    assert hf_config.rope_parameters["full_attention"]["factor"] == 8
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_engine_learner_and_transformers_agree(gemma3):
+    command = [sys.executable, "-m", "megarl", "diff", str(gemma3), "--tokens", "24", "--prompt", "1+1="]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr[-3000:]
+    print(done.stdout)

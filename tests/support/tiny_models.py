@@ -12,7 +12,7 @@ VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
 TIED = {"llama": True, "mistral": False, "qwen2": False, "qwen3": True, "qwen3_moe": False, "glm4_moe": False}
 TIED |= {"gpt_oss": False, "gemma3_text": True}
 TIED |= {"deepseek_v3": False, "moonlight": False}
-TIED |= {"qwen3_5_text": True, "qwen3_5_moe_text": False}
+TIED |= {"qwen3_5_text": True, "qwen3_5_moe_text": False, "gemma3": True}
 HYBRIDS = ("qwen3_5_text", "qwen3_5_moe_text")  # with gated delta nets
 
 QWEN3_5 = {"head_dim": 32, "linear_num_key_heads": 4, "linear_num_value_heads": 8}

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from dealing import learn
 from inspecting import ask, inspect_engines
+from multimodal import keep_text_weights
 from tiny_models import served_in
 
 from megarl.batch import build_demonstration_batch
@@ -50,6 +51,7 @@ def main(out: Path, model: str, rollout: dict, layouts: list[dict], held: ExitSt
         learner.export(export := out / str(version) / "hf")
         sync = WeightSync(mesh, manifest(arch), Clock())
         if pool:
+            keep_text_weights(export)  # the engine's class has no place for the others
             pool.wait_ready()
             stale = ask(pool, "compare", export) if version else None
             addresses = absorbed(pool)
