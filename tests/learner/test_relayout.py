@@ -10,7 +10,7 @@ from relayout_ranks import CASES
 from tiny_models import make_model
 
 pytestmark = pytest.mark.processes
-FULL = ("adapters", "biased experts", "late experts", "padded buckets", "late experts per rank")
+FULL = ("model", "adapters", "biased experts", "late experts", "padded buckets", "late experts per rank")
 
 
 @pytest.fixture(scope="module")

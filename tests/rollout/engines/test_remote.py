@@ -166,7 +166,7 @@ def test_an_engine_that_waits_for_another_in_an_update_is_not_taken_for_dead(poo
     assert same(asked.result(), before) and worker(0).pid == waiting.pid
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("fault", [pytest.param(signal.SIGKILL, marks=pytest.mark.full), signal.SIGSTOP])
 def test_an_engine_that_fails_on_another_node_is_started_again_there(pool, weights, said, stalls_after, fault):
     pool.update_weights(weights(), 3)
     before, failed, restarts = responses(pool, on=1), worker(1), pool.restarts
