@@ -105,6 +105,7 @@ BF16_ONLY = [
     "gemma3_text 2 pp=2 lora recompute=selective",
     "gemma3_text 2 tp=2 sequence_parallel=false unfused packing=false",
     "gemma3_text 4 tp=2 cp=2 apex",
+    "gemma3 2 pp=2",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
 FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
