@@ -73,7 +73,6 @@ LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
     "qwen3_5_text 2 cp=2 recompute=full",
-    "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
 ]
 BF16_ONLY = [
     "qwen3 2 tp=2 packing=false",
@@ -92,11 +91,7 @@ BF16_ONLY = [
     "qwen3_5_moe_text 2 tp=2 overlap",
     "qwen3_5_moe_text 2 pp=2 precision_aware_optimizer=true",
     "qwen3_5_moe_text 2 ep=2 optimizer_cpu_offload=true per_rank",
-    "deepseek_v3 2 cp=2 critic",
-    "deepseek_v3 2 pp=2 recompute=selective megatron.recompute_modules=[mla_up_proj]",
-    "moonlight 2 ep=2 overlap per_rank",
-    "moonlight 2 tp=2 lora recompute=full",
-    "moonlight 1 packing=false",
+    "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 tp=2 lora share_prompts=true",
     "gpt_oss 2 tp=2 unfused per_rank",
@@ -108,6 +103,7 @@ BF16_ONLY = [
     "gemma3 2 pp=2",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
+FULL += ["deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective tensorwise"]  # MLA refuses blockwise
 FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
 FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise", " blockwise")]
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import torch
-from megatron.core.tensor_parallel import CheckpointWithoutOutput, mappings
+from megatron.core.tensor_parallel import mappings
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
 from megatron.core.transformer.enums import AttnMaskType
 from megatron.core.transformer.multi_latent_attention import MLASelfAttention, MLASelfAttentionSubmodules
@@ -20,7 +19,9 @@ from megarl.learner.families.builder import Builder
 from megarl.learner.layers import RMSNorm, RotaryAttention
 from megarl.learner.packed import PackedSequences
 from megarl.models.deepseek_v3 import LATENT_EPS, DeepseekV3
+from megarl.ops.implementation import uses_transformer_engine
 from megarl.ops.transfer import upload
+from megarl.types import UserError
 
 PROJECTIONS = ("linear_q_proj", "linear_q_down_proj", "linear_q_up_proj", "linear_kv_down_proj", "linear_kv_up_proj")
 
@@ -28,6 +29,12 @@ PROJECTIONS = ("linear_q_proj", "linear_q_down_proj", "linear_q_up_proj", "linea
 class DeepseekV3Builder(Builder):
     config_class = MLATransformerConfig
     arch: DeepseekV3
+
+    def check(self, learner: LearnerConfig, dtype: torch.dtype) -> None:
+        if "mla_up_proj" in str(learner.megatron.get("recompute_modules")):
+            raise UserError("learner.megatron.recompute_modules: mla_up_proj is not supported; use learner.recompute")
+        if learner.context_parallel_size > 1 and uses_transformer_engine(dtype):
+            raise UserError("learner.context_parallel_size: MLA on Transformer Engine doesn't support it; use 1")
 
     def fields(self, hf_config: Any, learner: LearnerConfig, with_transformer_engine: bool) -> dict[str, Any]:
         arch, rope = self.arch, hf_config.rope_parameters
@@ -105,11 +112,7 @@ class LatentAttention(MLASelfAttention):
         latent = self.kv_layernorm(latent.contiguous())
         gather, copy = mappings.gather_from_sequence_parallel_region, mappings.copy_to_tensor_model_parallel_region
         shared_key = (gather if config.sequence_parallel else copy)(shared_key)  # both sum all heads' gradients
-        project = partial(self._up_projection, packed)
-        if self.recompute_up_proj:
-            self.qkv_up_checkpoint = CheckpointWithoutOutput(fp8=config.fp8)
-            project = partial(self.qkv_up_checkpoint.checkpoint, project)
-        return *project(queries, latent, shared_key), queries, latent
+        return *self._up_projection(packed, queries, latent, shared_key), queries, latent
 
     def _up_projection(
         self, packed: PackedSequences | None, queries: Tensor, latent: Tensor, shared_key: Tensor
