@@ -71,7 +71,8 @@ def totals(checksums: Iterable[Checksum]) -> dict[str, int | None]:
 def _row_sums(bits: Tensor, keys: Tensor) -> Tensor:
     """Return the product of each row with the columns' keys, modulo 2^64."""
     if bits.is_cpu:  # numpy does it without temporaries, which takes half the time
-        return torch.from_numpy(np.einsum("erc,c->er", bits.numpy(), keys.numpy()))
+        shared = np.from_dlpack(bits)  # .numpy() would make the storage unresizable, and offloading resizes it
+        return torch.from_numpy(np.einsum("erc,c->er", shared, keys.numpy()))
     return (bits * keys).sum(2)
 
 

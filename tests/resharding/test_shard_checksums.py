@@ -59,3 +59,9 @@ def test_swapped_halves_are_found(values, axis):
 def test_replicas_count_once_and_must_agree(values):
     assert total(values, [WHOLE, WHOLE]) == total(values)
     assert totals([*of_shards(values, [WHOLE]), *of_shards(values + 1, [WHOLE])]) == {"w": None}
+
+
+def test_weights_can_be_offloaded_after_their_checksum():
+    weight, checksums = torch.nn.Parameter(torch.ones(1, 2, 3)), Checksums()
+    checksums.add("weight", Box(range(1), range(2), range(3)), lambda _: weight, weight.device)
+    assert checksums.take()[0].value and weight.untyped_storage().resizable()
