@@ -29,7 +29,7 @@ learner:
   micro_batch_tokens: 8192
   recompute: selective
   offload: optimizer
-  fp8_recipe: blockwise # not yet for MLA: with model.precision=fp8, use tensorwise
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
   max_response_tokens: 3072 # the model has 8,192 positions

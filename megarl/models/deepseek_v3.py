@@ -96,11 +96,6 @@ class DeepseekV3(Architecture):
         del sizes["key-value heads"]
         return sizes | {"latent features": math.gcd(self.cached_dim, self.query_rank or 0)}  # as Megatron builds them
 
-    def check_training(self, config: Config) -> None:
-        super().check_training(config)
-        if config.model.precision == "fp8" and config.learner.fp8_recipe == "blockwise":
-            raise UserError("learner.fp8_recipe=blockwise is not supported with MLA; use tensorwise")
-
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         if on_gpu and config.model.precision == "fp32":
             raise UserError("model.precision=fp32: vLLM's MLA kernels for GPUs don't support it; use bf16")

@@ -3,11 +3,14 @@
 from dataclasses import replace
 
 import pytest
+import torch
 from transformers import AutoConfig
 
 from megarl.config import LearnerConfig
 from megarl.config.attention import Kernels, missing_kernel
+from megarl.learner.families import builder_of, deepseek_v3
 from megarl.models.family import architecture
+from megarl.types import UserError
 
 A100, ADA, H100, B200, RTX_5090 = (Kernels(sm) for sm in ((8, 0), (8, 9), (9, 0), (10, 0), (12, 0)))
 CP = {"context_parallel_size": 2}
@@ -46,3 +49,12 @@ def test_latent_attention_has_a_kernel_on_blackwell_only_with_flash_attn():
     arch, learner = architecture(AutoConfig.for_model("deepseek_v3")), LearnerConfig()
     found = [missing_kernel(arch, learner, kernels) for kernels in (H100, replace(B200, flash=True), B200)]
     assert found[:2] == [None, None] and "heads of 192" in found[2]
+
+
+@pytest.mark.parametrize("options", [{"packing": False}, {"megatron": {"recompute_modules": ["mla_up_proj"]}}])
+def test_latent_attention_refuses_what_the_emulated_gpu_has_not_shown(options, monkeypatch):
+    monkeypatch.setattr(deepseek_v3, "uses_transformer_engine", lambda _: True)
+    builder = builder_of(architecture(AutoConfig.for_model("deepseek_v3")))
+    builder.check(LearnerConfig(), torch.bfloat16)
+    with pytest.raises(UserError, match=f"^learner.{next(iter(options))}.* is not supported"):
+        builder.check(LearnerConfig(**options), torch.bfloat16)

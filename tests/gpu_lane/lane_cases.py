@@ -92,6 +92,10 @@ BF16_ONLY = [
     "qwen3_5_moe_text 2 pp=2 precision_aware_optimizer=true",
     "qwen3_5_moe_text 2 ep=2 optimizer_cpu_offload=true per_rank",
     "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
+    "deepseek_v3 2 pp=2",
+    "deepseek_v3 2 cp=2",
+    "moonlight 2 ep=2 overlap per_rank",
+    "moonlight 2 tp=2 lora recompute=full",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 tp=2 lora share_prompts=true",
     "gpt_oss 2 tp=2 unfused per_rank",
@@ -103,7 +107,8 @@ BF16_ONLY = [
     "gemma3 2 pp=2",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
-FULL += ["deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective tensorwise"]  # MLA refuses blockwise
+FULL += ["deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective tensorwise", "deepseek_v3 1 blockwise"]
+FULL += ["moonlight 1 tensorwise"]
 FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
 FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise", " blockwise")]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from layout_ranks import EXTRA, LAYOUTS, TESTED, legal
+from tiny_models import make_model
 
 PROGRAM = Path(__file__).parent / "layout_ranks.py"
 TOLERANCE = 1e-5  # relative to the largest gradient of a tensor, fp32
@@ -20,6 +21,7 @@ SCALED = "gemma3_text"  # embeddings; with norms behind attention and MLP, and w
 LATENT = ("deepseek_v3", "moonlight")  # MLA, with and without a latent for queries
 HYBRIDS = ("qwen3_5_text", "qwen3_5_moe_text")  # with gated delta nets
 DEEP = "deep"  # with experts, for virtual pipeline stages
+DEEP_ONES = {"deep_latent": LATENT[0], "deep_hybrid": HYBRIDS[0]}  # likewise
 OF_EACH_KIND = (
     "reinforce",
     "ppo",
@@ -77,13 +79,14 @@ WITH_LATENTS = [
     for j, model in enumerate(LATENT)
     if name not in ("reference", "TP=2")
 ]
+WITH_LATENTS += [(LATENT[0], name, "reinforce") for name in ("TP=2 SP PP=2", "CP=2 EP=4 recompute")]
 WITH_DELTA_NETS = [
     (model, name, "ppo" if name == "TP=2" else "reinforce")
     for model, names in zip(
         HYBRIDS,
         (
             ("small micro-batches", "padded", "recompute", "TP=2", "TP=2 SP padded", "PP=2", "DP=2", "CP=2"),
-            ("padded", "EP=2", "TP=2 SP EP=2 ETP=1"),
+            ("padded", "EP=2", "TP=2 SP EP=2 ETP=1", "TP=2 SP PP=2", "CP=2 EP=4 recompute"),
         ),
         strict=True,
     )
@@ -95,6 +98,7 @@ EVERY = [
     for i, (layout, name) in enumerate(LEGAL)
     for what in [OF_EACH_KIND[i % len(OF_EACH_KIND)]]
 ]
+EVERY += [(model, "PP=3 VPP=2", "reinforce") for model in DEEP_ONES]
 EVERY += [("gemma3", name, "reinforce") for name in ("recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2")]
 
 
@@ -106,11 +110,13 @@ def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_t
     asked |= {(model, "reference", what) for model, _, what in asked}
     folder = tmp_path_factory.mktemp("layouts")
     (folder / "cases.json").write_text(json.dumps(sorted(asked)))
+    wanted = DEEP_ONES.keys() & {model for model, _, _ in asked}
+    deep_ones = tuple(make_model(folder / name, DEEP_ONES[name], num_hidden_layers=7) for name in sorted(wanted))
     merged = {}
     for ranks in LAYOUTS:
         out = folder / f"{ranks}.pt"
         models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, gemma3)
-        models += tuple(map(request.getfixturevalue, LATENT + HYBRIDS))
+        models += tuple(map(request.getfixturevalue, LATENT + HYBRIDS)) + deep_ones
         run_ranks(PROGRAM, ranks, out, folder / "cases.json", *models, seconds=600 + 2 * len(asked))
         for part in folder.glob(f"{out.name}.*"):
             merged |= torch.load(part, weights_only=False)
@@ -211,7 +217,11 @@ def test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothi
 
 def is_idle(model: str, name: str, *gradients: torch.Tensor) -> bool:
     """Of the eight experts of a layer of these models, some get no token under either layout."""
-    return model in LATENT and ".experts." in name and not any(gradient.any() for gradient in gradients)
+    return (
+        DEEP_ONES.get(model, model) in LATENT
+        and ".experts." in name
+        and not any(gradient.any() for gradient in gradients)
+    )
 
 
 def relative(actual: torch.Tensor, expected: torch.Tensor) -> float:

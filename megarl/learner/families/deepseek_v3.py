@@ -33,8 +33,8 @@ class DeepseekV3Builder(Builder):
     def check(self, learner: LearnerConfig, dtype: torch.dtype) -> None:
         if "mla_up_proj" in str(learner.megatron.get("recompute_modules")):
             raise UserError("learner.megatron.recompute_modules: mla_up_proj is not supported; use learner.recompute")
-        if learner.context_parallel_size > 1 and uses_transformer_engine(dtype):
-            raise UserError("learner.context_parallel_size: MLA on Transformer Engine doesn't support it; use 1")
+        if not learner.packing and uses_transformer_engine(dtype):
+            raise UserError("learner.packing=false is not supported with MLA on Transformer Engine; use true")
 
     def fields(self, hf_config: Any, learner: LearnerConfig, with_transformer_engine: bool) -> dict[str, Any]:
         arch, rope = self.arch, hf_config.rope_parameters
