@@ -87,7 +87,8 @@ def judge(claim: Claim, results: Results) -> Judgement:
         return Judgement(claim, "not measured", None)
     if claim.relation == "a_third" and min(left.min(), right.min()) <= 0:
         return Judgement(claim, "can't tell", None)
-    found = (ratio if claim.relation == "a_third" else difference)(left, right)
+    compare = ratio if claim.relation == "a_third" else difference
+    found = compare(left, right, results.are_paired(claim.left, claim.right))
     if claim.relation == "tie" and not (left.any() or right.any()):
         return Judgement(claim, "can't tell", None)  # without any right answer, all recipes are equal
     several = min(len(left), len(right)) > 1  # one run says nothing about how much runs differ

@@ -33,8 +33,9 @@ def method(results: Results) -> str:
         *_flops(results),
         "Samples learned from are those that entered the loss. Seconds are those spent in steps, evaluations included, "
         "on a machine that may have had other work.",
-        "Intervals: of results on held-out problems, Student's t over runs (Welch's for a difference) and the sampling "
-        "of problems together; of entropy, KL and lengths, over runs alone, for these prompts. "
+        "Intervals: of results on held-out problems, Student's t over runs and the sampling of problems together; of "
+        "entropy, KL and lengths, over runs alone, for these prompts. Differences are paired by problem, and by seed "
+        "if both recipes have finished the same seeds (else Welch's t). "
         f"megarl/study/statistics.py has the formula. {len(study.seeds)} seeds say little about the spread between "
         f"seeds, which is why intervals are wide, and they are not corrected for making {len(CLAIMS)} comparisons.",
         f"Versions: {versions}.",

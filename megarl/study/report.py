@@ -51,7 +51,7 @@ def _intervals(results: Results, recipe: str, first: str) -> dict[str, Interval]
     found = {quantity: interval(matrix) for quantity, matrix in scores.items() if matrix is not None}
     before, own = results.scores("avg", first), scores["avg"]
     if recipe != first and before is not None and own is not None:
-        found["avg_more_than_first"] = difference(own, before)
+        found["avg_more_than_first"] = difference(own, before, results.are_paired(recipe, first))
     return found
 
 

@@ -85,6 +85,10 @@ class Results:
     def problems(self) -> int:
         return next(len(run.final.sets) for runs in self.runs.values() for run in runs)
 
+    def are_paired(self, left: str, right: str) -> bool:
+        """Whether the same seeds of two recipes have finished."""
+        return [run.row.seed for run in self.runs[left]] == [run.row.seed for run in self.runs[right]]
+
     def scores(self, quantity: str, recipe: str) -> np.ndarray | None:
         """Return f64[runs, problems], or [runs, 1] for a quantity of a whole run; None if it was not measured."""
         values = [QUANTITIES[quantity](run) for run in self.runs.get(recipe, [])]

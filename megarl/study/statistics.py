@@ -14,11 +14,11 @@ differ.
   error includes the randomness of the samples.
 - error_runs is the standard error of the mean over rows, without the part due to the randomness of samples, which is
   already counted (it is estimated from the residuals of the matrix, as in an analysis of variance). Runs of equal seed
-  see the same prompts in the same order, but sample different responses as soon as their policies differ. So they are
-  not treated as pairs: the squared errors of two recipes add up.
-- t is the 97.5% quantile of Student's distribution. For runs it has n - 1 degrees of freedom, for a difference those of
-  Welch. With three seeds an interval reaches 4.3 standard errors to each side (2.8 to 4.3 for a difference), with two
-  12.7, not 1.96, because so few runs may by chance lie close together.
+  see the same prompts in the same order and sample with the same random numbers. So two recipes with the same seeds
+  are compared seed by seed, as the rows of left - right. With different seeds, their squared errors add up.
+- t is the 97.5% quantile of Student's distribution. For runs it has n - 1 degrees of freedom, for an unpaired
+  difference those of Welch. With five seeds an interval reaches 2.8 standard errors to each side, with three 4.3, with
+  two 12.7, not 1.96, because so few runs may by chance lie close together.
 
 A number that belongs to a whole run (an entropy, a KL) is a matrix with one column: its interval is the t or Welch
 interval over runs. One run says nothing about the spread of runs: its interval is about problems alone, and with one
@@ -26,7 +26,7 @@ problem it has no bounds. If all of n problems are always solved, or never, othe
 the 95% bound for what none of n problems showed.
 
 In simulations with normal scores and 3 or 5 runs, 95% to 98% of the intervals hold the truth, whether runs or problems
-dominate (2000 repetitions of the worlds of tests/study/test_statistics.py).
+dominate; of paired differences 93% to 97% (2000 repetitions of the worlds of tests/study/test_statistics.py).
 """
 
 from __future__ import annotations
@@ -57,23 +57,27 @@ def interval(scores: np.ndarray) -> Interval:
     return _interval([scores], scores.mean(axis=0))
 
 
-def difference(left: np.ndarray, right: np.ndarray) -> Interval:
-    """Return the interval of mean(left) - mean(right), f64[runs, problems] each; the columns are the same problems."""
+def difference(left: np.ndarray, right: np.ndarray, paired: bool = False) -> Interval:
+    """Return the interval of mean(left) - mean(right), f64[runs, problems] each; the columns are the same problems.
+
+    `paired`: the rows are the same seeds.
+    """
     assert left.shape[1] == right.shape[1], "different problems"
-    return _interval([left, right], left.mean(axis=0) - right.mean(axis=0))
+    return _interval([left, right], left.mean(axis=0) - right.mean(axis=0), paired)
 
 
-def ratio(left: np.ndarray, right: np.ndarray) -> Interval:
+def ratio(left: np.ndarray, right: np.ndarray, paired: bool = False) -> Interval:
     """Return the interval of left / right, positive f64[runs, 1] each: the ratio of geometric means, by logarithms."""
-    found = difference(np.log(left), np.log(right))
+    found = difference(np.log(left), np.log(right), paired)
     low, high = (None if bound is None else float(np.exp(bound)) for bound in (found.low, found.high))
     return Interval(float(np.exp(found.mean)), low, high)
 
 
-def _interval(recipes: list[np.ndarray], problems: np.ndarray) -> Interval:
+def _interval(recipes: list[np.ndarray], problems: np.ndarray, paired: bool = False) -> Interval:
     """Return the interval for matrices whose runs vary, `recipes`, and the averages by problem, f64[problems]."""
-    of_runs = np.array([_variance_of_runs(scores) for scores in recipes])
-    freedom = np.array([max(len(scores) - 1, 1) for scores in recipes])
+    independent = [recipes[0] - recipes[1]] if paired else recipes
+    of_runs = np.array([_variance_of_runs(scores) for scores in independent])
+    freedom = np.array([max(len(scores) - 1, 1) for scores in independent])
     squared = 0.0
     if of_runs.any():
         welch = of_runs.sum() ** 2 / (of_runs**2 / freedom).sum()
