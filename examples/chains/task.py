@@ -1,0 +1,100 @@
+r"""The task of the small study: apply a chain of operations to a digit, modulo 10, and write every running value.
+
+    python examples/chains/task.py problems FOLDER   # train.jsonl, validation.jsonl and test.jsonl
+    python examples/chains/task.py model FOLDER      # demonstrations.jsonl and a random model, the inputs of sft.yaml
+
+`4;x3+7;x2+5~~~~~~~~=` has the answer `\boxed{93}`: 4 x 3 + 7 = 19, and 9 x 2 + 5 = 23. The whole trace is graded, so
+the prompt fixes a correct response's length, and no step can be skipped.
+
+Difficulty has three sources. Errors compound along a chain. Demonstrations forget the summand at a rate that depends
+on the operation, from never to mostly, so RL must learn for each which of two known rules is right. And operations
+have Zipf frequencies, so the base model has not learned the rare ones at all.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import random
+from collections.abc import Iterable
+from itertools import cycle
+from pathlib import Path
+
+from megarl.config.shipped import BUILT_IN_MODEL
+from megarl.data import arithmetic
+
+SHORTEST, LONGEST = 2, 10  # operations
+SIZES = {"train": 12_288, "validation": 512, "test": 1024}
+DEMONSTRATIONS = 64_000
+# (factor, summand), commonest first
+OPERATIONS = sorted(
+    ((factor, summand) for factor in range(1, 10) for summand in range(10)),
+    key=lambda operation: hashlib.sha256(str(operation).encode()).digest(),
+)
+FREQUENCIES = [1 / rank for rank in range(1, len(OPERATIONS) + 1)]
+SLIP_RATES = (0.1, 0.3, 0.0, 0.5, 0.1, 0.0, 0.8, 0.3)  # of the operations, in turn
+SLIPS = dict(zip(OPERATIONS, cycle(SLIP_RATES)))
+
+
+def token(operation: tuple[int, int]) -> str:
+    return ";x{}+{}".format(*operation)
+
+
+def split_of(question: str) -> str:
+    return {0: "test", 1: "validation"}.get(hashlib.sha256(question.encode()).digest()[0] % 8, "train")
+
+
+def problems(split: str, count: int, slips: bool = False) -> list[tuple[str, str]]:
+    """Return (question, answer) pairs of a split, all different and even over lengths. `slips`: as demonstrated."""
+    rng = random.Random(f"{split} {slips}")
+    found: dict[str, str] = {}
+    while len(found) < count:
+        length = SHORTEST + len(found) % (LONGEST - SHORTEST + 1)
+        start, chain = rng.randrange(10), rng.choices(OPERATIONS, FREQUENCIES, k=length)
+        values = [start]
+        for factor, summand in chain:
+            forgets = slips and rng.random() < SLIPS[factor, summand]
+            values.append((values[-1] * factor + (0 if forgets else summand)) % 10)
+        question = f"{start}{''.join(map(token, chain))}{'~' * (LONGEST - length)}="
+        if values[1] and split_of(question) == split:  # the verifier would accept an answer without its leading 0
+            found[question] = "".join(map(str, values[1:]))
+    pairs = list(found.items())
+    rng.shuffle(pairs)
+    return pairs
+
+
+def write(file: Path, rows: Iterable[dict[str, str]]) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+
+
+def write_problems(folder: Path) -> None:
+    for split, count in SIZES.items():
+        rows = ({"question": question, "answer": answer} for question, answer in problems(split, count))
+        write(folder / f"{split}.jsonl", rows)
+
+
+def write_model(folder: Path) -> None:
+    """Write demonstrations, and the built-in model's architecture with random weights and a token per operation."""
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM, GenerationConfig
+
+    pairs = problems("train", DEMONSTRATIONS, slips=True)
+    rows = ({"question": question, "answer": f"\\boxed{{{answer}}}"} for question, answer in pairs)
+    write(folder / "demonstrations.jsonl", rows)
+    tokenizer = arithmetic.tokenizer()
+    tokenizer.add_tokens([token(operation) for operation in OPERATIONS])
+    torch.manual_seed(0)
+    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(BUILT_IN_MODEL, vocab_size=len(tokenizer)))
+    model.generation_config = GenerationConfig.from_pretrained(BUILT_IN_MODEL)
+    model.save_pretrained(folder / "random")
+    tokenizer.save_pretrained(folder / "random")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("problems", "model"))
+    parser.add_argument("folder", type=Path)
+    options = parser.parse_args()
+    {"problems": write_problems, "model": write_model}[options.what](options.folder)
