@@ -53,6 +53,9 @@ class LearnerConfig(Section):
         "auto",
         description="sequence parallelism under TP; auto: on GPUs, and for MoE",
     )
+    cpu_threads: int | None = Field(
+        None, ge=1, description="threads of each rank; null: OMP_NUM_THREADS, which the launcher sets"
+    )
     packing: bool = Field(True, description="pack sequences without padding; false: pad each micro-batch")
     micro_batch_tokens: int = Field(16384, ge=1, description="token limit of a micro-batch, padding included")
     share_prompts: Literal["auto", True, False] = Field(

@@ -59,7 +59,8 @@ class RolloutConfig(Section):
     enforce_eager: bool = Field(
         False, description="do without CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"
     )
-    kv_cache_gib: int = Field(1, ge=1, description="size of an engine's KV cache (CPU only)")
+    kv_cache_gib: int = Field(1, ge=1, description="largest size of an engine's KV cache (CPU only)")
+    cpu_threads: int = Field(1, ge=1, description="threads of each engine (CPU only)")
     weight_update: Literal["drain", "in_flight"] = Field(
         "drain",
         description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "

@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+import torch
+
 from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.data.prompts import Splits
@@ -26,6 +28,7 @@ from megarl.run.resume import run_folder
 from megarl.run.retention import best_step, spared_steps
 from megarl.run.stages import find_origin, record_origin
 from megarl.run.stopping import Stop
+from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.memory import memory_of_ranks
 from megarl.types import Metrics, Rollout
 
@@ -50,6 +53,8 @@ class Job:
 
     def __init__(self, config: Config, resume: bool) -> None:
         self.config = config
+        if config.learner.cpu_threads:
+            torch.set_num_threads(config.learner.cpu_threads)
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
         self.store.spared = partial(spared_steps, config)
         self.origin: Path | None = None  # another run's checkpoint, until this run has its own
@@ -66,6 +71,7 @@ class Job:
                 record_origin(self.config, self.origin)
             recorded = self.start if self.checkpoint else 0
             self.log = held.enter_context(RunLog(self.config, leads=self.mesh.rank == 0, start=recorded))
+            self._collect_garbage = held.enter_context(full_collections_deferred())
             self._held = held.pop_all()
         return self
 
@@ -99,6 +105,7 @@ class Job:
         while self.done < self.config.run.steps and not self.stop.reason:
             profiler.begin(self.done + 1)
             yield self.done
+            self._collect_garbage()
         self.log.flush()
         if self._saved < self.done:
             self._save()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from queue import Empty, SimpleQueue
 
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Response
+from megarl.runtime.batcher import Batcher
 from megarl.runtime.phases import phase
 from megarl.types import Prompt, RewardStatus
 
@@ -30,10 +30,9 @@ class Grading:
         group: int = 1,
         state: TrainerState | None = None,
     ) -> None:
-        self._reader, self._rewards, self._thread, self._size = reader, rewards, thread, group
+        self._reader, self._rewards, self._size = reader, rewards, group
         self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
-        self._waiting: SimpleQueue[tuple[int, Response]] = SimpleQueue()
-        self._tasks: list[Future[None]] = []
+        self._decoding = Batcher(thread, self._submit_all)
         self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}
 
     @property
@@ -42,13 +41,11 @@ class Grading:
         return {place: (text, one.result()) for place, (text, one) in self._submitted.copy().items() if one.done()}
 
     def put(self, place: int, response: Response) -> None:
-        self._waiting.put((place, response))
-        self._tasks.append(self._thread.submit(self._submit_what_waits))
+        self._decoding.put((place, response))
 
     async def results(self) -> list[tuple[str, Verdict]]:
         """Return the text and the verdict of every response, in order, once all are graded. Raises the first error."""
-        for task in self._tasks:
-            await asyncio.wrap_future(task)
+        await self._decoding.finish()
         left = [one for _, one in self._submitted.values() if not one.done()]
         if left:
             with phase("grading", len(left)) as grading:
@@ -58,28 +55,21 @@ class Grading:
         graded = self.graded
         return [graded[place] for place in range(len(self._groups) * self._size)]
 
-    def _submit_what_waits(self) -> None:
-        batch = []
-        while True:
-            try:
-                batch.append(self._waiting.get_nowait())
-            except Empty:
-                break
-        if not batch:
-            return  # an earlier call has taken it along
+    def _submit_all(self, batch: list[tuple[int, Response]]) -> None:
         texts = self._reader.read([response.token_ids for _, response in batch])
         for text, (place, response) in zip(texts, batch, strict=True):
             self._submitted[place] = text, self._submit(self._groups[place // self._size], place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
+        if response.failure is None and response.score is None:
+            # Judge the policy's last turn only: what an environment has said is no answer.
+            judged = text if response.sampled is None else _judged(self._reader, response)
+            return self._rewards.submit(group, place, Completion(judged, response.truncated, response.token_ids))
         verdict = Future[Verdict]()
         if response.failure is not None:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
         elif response.score is not None:
             verdict.set_result(self._rewards.scored(response.score))
-        else:  # judge the policy's last turn only: what an environment has said is no answer
-            judged = text if response.sampled is None else _judged(self._reader, response)
-            return self._rewards.submit(group, place, Completion(judged, response.truncated, response.token_ids))
         self._rewards.skip(group, place)
         return verdict
 

@@ -7,7 +7,7 @@ import itertools
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -26,6 +26,7 @@ from megarl.rollout.episodes import Episodes
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import KeptResponses
 from megarl.run.stopping import got_sigterm
+from megarl.runtime.batcher import Batcher
 from megarl.runtime.processes import cores
 from megarl.types import Prompt, Sample, SampleGroup
 
@@ -95,7 +96,7 @@ class Sampler:
             responses = self.kept.of(requests, n)
         else:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
-        writes: list[Future[None]] = []
+        writes = Batcher[tuple[Request, Response]](self._journal, lambda batch: [self.kept.keep(*one) for one in batch])
         for place, response in responses.items():
             arrive(place, response)
         places = [place for place in range(len(requests)) if place not in responses]
@@ -104,7 +105,7 @@ class Sampler:
         def finish(i: int, response: Response) -> None:
             arrive(places[i], response)
             if not (self.episodes and got_sigterm()):  # which may have killed the episode's tools
-                writes.append(self._journal.submit(self.kept.keep, asked[i], response))
+                writes.put((asked[i], response))
 
         if self.episodes:
             answers = await self.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)
@@ -113,10 +114,7 @@ class Sampler:
         responses |= zip(places, answers, strict=True)
         generated = time.monotonic()
         graded = await grading.results()
-        for write in writes:  # the step may be marked as complete once this returns
-            if not write.done():
-                await asyncio.wrap_future(write)
-            write.result()
+        await writes.finish()  # the step may be marked as complete once this returns
         if seconds is not None:
             seconds["generation"] += generated - started
             seconds["grading"] += time.monotonic() - generated

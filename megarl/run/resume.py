@@ -66,6 +66,7 @@ CHANGEABLE = (
     "learner.overlap_param_gather",
     "learner.megatron",  # accepts only fields of speed, memory and rounding
     "learner.megatron_ddp",
+    "learner.cpu_threads",
     "learner.packing",
     "learner.share_prompts",
     "learner.micro_batch_tokens",
@@ -82,6 +83,7 @@ CHANGEABLE = (
     "rollout.gpu_memory_utilization",
     "rollout.enforce_eager",
     "rollout.kv_cache_gib",
+    "rollout.cpu_threads",
     "rollout.bucket_mib",
     "rollout.verify_every",
     "rollout.damaged_weights",
