@@ -18,7 +18,7 @@ import torch
 
 from megarl.config import Config
 from megarl.config.vllm_arguments import check_known
-from megarl.models.family import config_corrections, is_recurrent
+from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.latent_attention import latent_options
@@ -26,7 +26,7 @@ from megarl.rollout.engines.messages import Broken
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.ipc import Stream
 from megarl.runtime.machine import has_bf16_products
-from megarl.runtime.memory import LARGE_PAGES
+from megarl.runtime.memory import GIB, LARGE_PAGES
 from megarl.runtime.phases import PROCESS
 from megarl.runtime.processes import describe_exit, kill_tree, socket_folder, start_child
 from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
@@ -35,6 +35,8 @@ from megarl.types import UserError
 KILL_SECONDS = 5  # to wait for a killed engine's end
 END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
 PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts
+CPU_BLOCK_TOKENS = 128  # vLLM's default
+SMALLEST_CACHE = GIB // 16
 CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
 
@@ -172,12 +174,10 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         # Neither vLLM's sleep nor its all-reduce works with segments that a user has made expandable for the learner.
         environment |= dict.fromkeys(("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"), "expandable_segments:False")
     else:
-        # One thread per engine, on any free core: more threads only help models far larger than a CPU should serve.
         environment |= {
-            "OMP_NUM_THREADS": "1",
+            "OMP_NUM_THREADS": str(config.rollout.cpu_threads),
             "VLLM_CPU_OMP_THREADS_BIND": "nobind",
             "TORCH_COMPILE_DISABLE": "1",  # else every start runs a C++ compiler, for one small function of vLLM's
-            "VLLM_CPU_KVCACHE_SPACE": str(config.rollout.kv_cache_gib),
             "GLIBC_TUNABLES": os.environ.get("GLIBC_TUNABLES", LARGE_PAGES),  # new weights load in half the time
         }
     return environment
@@ -292,9 +292,22 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False
         options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
+        options["kv_cache_memory_bytes"] = cpu_cache_bytes(config)
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
     return options | {"hf_overrides": engine_overrides(model, changes)} | rollout.vllm
+
+
+def cpu_cache_bytes(config: Config) -> int:
+    """Return rollout.kv_cache_gib, or less if the engine's sequences can't fill it: vLLM touches all of it at once."""
+    rollout, model, limit = config.rollout, Path(config.model.path), config.rollout.kv_cache_gib * GIB
+    if not (model / "config.json").is_file() or is_recurrent(model) or "num_gpu_blocks_override" in rollout.vllm:
+        return limit
+    arch, block = architecture(read_hf_config(model)), rollout.vllm.get("block_size") or CPU_BLOCK_TOKENS
+    numbers = max(2 * arch.num_layers * arch.num_query_groups * arch.head_dim, int(arch.cached_numbers(1)))
+    tokens = rollout.max_sequences * (config.max_sequence_tokens // block + 1) * block
+    # A quarter more: vLLM keeps an empty block, and pads its groups of windowed and global layers to one size.
+    return min(limit, max(tokens * numbers * weights_dtype(config).itemsize * 5 // 4, SMALLEST_CACHE))
 
 
 def check_engine_options(config: Config, on_gpu: bool) -> None:

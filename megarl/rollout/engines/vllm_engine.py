@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import psutil
+import torch
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
@@ -38,7 +39,11 @@ class Engine:
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
         import_vllm()
         from vllm import LLM, EngineArgs
+        from vllm.platforms import current_platform
 
+        if current_platform.is_cpu():
+            os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would replace kv_cache_memory_bytes
+            torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))  # a fork has its parent's number
         EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
         self.llm = LLM(**options)
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process

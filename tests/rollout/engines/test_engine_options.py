@@ -11,6 +11,7 @@ import torch
 
 from megarl.config import parse_config
 from megarl.config.overrides import apply_overrides
+from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.config.vllm_arguments import OWNED, check_not_owned, engine_arguments
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.hugging_face import HuggingFaceFiles
@@ -37,6 +38,18 @@ def test_arguments_reach_vllm_with_their_types_and_replace_defaults():
     options = engine_options(config_of(*(f"rollout.vllm.{one}" for one in given)))
     assert options["max_num_batched_tokens"] == 4096 and options["compilation_config"] == {"mode": 0}
     assert options["cudagraph_capture_sizes"] == [1, 2]
+
+
+def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
+    def size(*overrides):
+        lengths = ("model.precision=fp32", "data.max_prompt_tokens=16", "rollout.max_response_tokens=24")
+        config = config_of(f"model.path={BUILT_IN_MODEL}", *lengths, *overrides)
+        return engine_options(config, on_gpu=False)["kv_cache_memory_bytes"]
+
+    block = 128 * 2 * 2 * 2 * 32 * 4  # tokens, keys and values, layers, heads, their size, bytes
+    assert 2049 * block <= size("rollout.max_sequences=2048") < 2 * 2048 * block
+    assert size("rollout.max_sequences=65536") == 2**30
+    assert size("rollout.max_sequences=65536", "rollout.kv_cache_gib=3") == 3 * 2**30
 
 
 @pytest.mark.parametrize(
