@@ -129,13 +129,12 @@ class RotaryAttention(MegatronModule):
         query, key, value = (heads.of_all_tokens(x) for x in (query, key, value))
         query, key = (_rotate(x, packed_seq_params.positions, self.inv_freq) for x in (query, key))
         places, sinks = packed_seq_params.positions, heads.of_own_heads(self.softmax_offset)
-        outputs = [
-            self._attend(
-                query[r.query], key[r.key], value[r.key], self._seen(places[r.query], places[r.key], r.mask), sinks
-            ).flatten(0, 1)[r.places]
-            for r in packed_seq_params.rectangles
-        ]
-        return heads.of_own_tokens(torch.cat(outputs)[packed_seq_params.order]).flatten(1)
+        outputs = []
+        for r in packed_seq_params.rectangles:
+            seen = self._seen(places[r.query], places[r.key], r.mask) if self.window else r.mask
+            padded = self._attend(_rows(query, r.query), _rows(key, r.key), _rows(value, r.key), seen, sinks)
+            outputs.append(_rows(padded.flatten(0, 1), r.places))
+        return heads.of_own_tokens(_rows(torch.cat(outputs), packed_seq_params.order)).flatten(1)
 
     def _seen(self, query: Tensor, key: Tensor, mask: Tensor | None = None) -> Tensor | None:
         """Return which keys the queries see: positions i64[B, S], i64[B, K] -> bool[B, 1, S, K]; None: causal."""
@@ -162,6 +161,11 @@ class RotaryAttention(MegatronModule):
             query, key, value, seen, is_causal=seen is None, scale=scale, enable_gqa=grouped
         )
         return output[..., -tokens:, :size].transpose(1, 2)
+
+
+def _rows(x: Tensor, index: Tensor) -> Tensor:
+    """Return x[index]. index_select and its backward pass copy whole rows, but on a GPU they add in no fixed order."""
+    return x[index] if x.is_cuda else x.index_select(0, index.flatten()).unflatten(0, index.shape)
 
 
 def _with_sinks(

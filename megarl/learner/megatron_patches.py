@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.distributed import param_and_grad_buffer
 from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
 from megatron.core.transformer.moe import moe_utils
@@ -39,6 +40,15 @@ def apply() -> None:
         random._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
         random._get_cuda_rng_state = lambda device="cuda", clone=False, graph_safe=False: torch.get_rng_state()
         logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
+        for name in ("dist_all_gather_func", "dist_reduce_scatter_func"):
+            setattr(param_and_grad_buffer, name, partial(_unless_alone, getattr(param_and_grad_buffer, name)))
+
+
+def _unless_alone(collective: Callable[..., Any], output: Tensor, source: Tensor, *, group: Any, **more: Any) -> Any:
+    """Skip a blocking in-place collective of one rank: gloo would copy the buffer out and back."""
+    if group.size() == 1 and not more["async_op"] and output.data_ptr() == source.data_ptr():
+        return None
+    return collective(output, source, group=group, **more)
 
 
 @cache

@@ -21,7 +21,7 @@ from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import write_whole
-from megarl.runtime.memory import give_back, gpu_used
+from megarl.runtime.memory import SPARE_BYTES, give_back, gpu_used
 from megarl.runtime.phases import Watch, phase
 from megarl.runtime.records import config_name
 from megarl.runtime.versions import package_versions
@@ -100,7 +100,7 @@ class RunLog:
         done."""
         with phase(name, total) as running:
             yield running.advance
-            give_back()
+            give_back(SPARE_BYTES)
         self._bars.end_phase(running)
         if (used := gpu_used()) is not None:
             self._gpu[name] = used

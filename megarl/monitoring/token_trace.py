@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numpy as np
-from torch import Tensor
 
 from megarl.batch import Kept
 from megarl.data.batching import Update
@@ -23,10 +24,13 @@ def record_tokens(learner: Learner, tokenizer: Any, kept: Kept | None, updates: 
     mesh = learner.mesh
     is_first = mesh.reports and mesh.dp_rank == 0
     everyone = mesh.collect(_values(updates, learner.recipe.old_policy) if is_first else {})
-    for number, values in (item for found in everyone or () for item in found.items()):
+    if not everyone or not any(everyone):
+        return
+    read = _reader(tokenizer)
+    for number, values in (item for found in everyone for item in found.items()):
         assert kept
         sample = kept.sample(number)
-        sample.by_token = {"text": texts(tokenizer, sample.response_ids[: len(values["ratio"])]), **values}
+        sample.by_token = {"text": _texts(read, sample.response_ids[: len(values["ratio"])]), **values}
 
 
 def _values(updates: list[Update], old_policy: str) -> dict[int, dict[str, list[float | None]]]:
@@ -42,16 +46,18 @@ def _values(updates: list[Update], old_policy: str) -> dict[int, dict[str, list[
         assert share.numbers is not None and batch.rollout_logprobs is not None
         old = update.logprobs if batch.old_logprobs is None else batch.old_logprobs
         scored = update.logprobs if old_policy == "rollout" else old
-        columns = {
+        tensors = {
             "mismatch": scored - batch.rollout_logprobs,
             "ratio": (update.logprobs - old).exp(),
             "advantage": batch.advantages,
         }
+        columns = {name: tensor.nan_to_num().numpy() for name, tensor in tensors.items()}  # JSON has no infinities
+        sampled = (batch.mask > 0).numpy()
         starts = (batch.cu_seqlens[:-1] + batch.prompt_lengths).tolist()
         for number, start, end in zip(share.numbers.tolist(), starts, batch.cu_seqlens[1:].tolist(), strict=True):
             end = min(end, start + (len(found[number]["ratio"]) if number in found else room))
-            own = batch.mask[start:end] > 0
-            if not own.any():  # the sequence was rejected, or there is no room left
+            own = sampled[start:end].tolist()
+            if not any(own):  # the sequence was rejected, or there is no room left
                 continue
             room -= 0 if number in found else end - start
             values = {name: _shown(column[start:end], own) for name, column in columns.items()}
@@ -59,24 +65,33 @@ def _values(updates: list[Update], old_policy: str) -> dict[int, dict[str, list[
     return found
 
 
-def _shown(column: Tensor, own: Tensor) -> list[float | None]:
-    """Round to three digits and replace infinities, which JSON doesn't have; None where the token isn't `own`."""
-    pairs = zip(column.nan_to_num().tolist(), own.tolist(), strict=True)
+def _shown(column: np.ndarray, own: list[bool]) -> list[float | None]:
+    """Round to three digits; None where the token isn't `own`."""
+    pairs = zip(column.tolist(), own, strict=True)
     return [float(f"{value:.3g}") if counts else None for value, counts in pairs]
 
 
 def texts(tokenizer: Any, token_ids: np.ndarray) -> list[str]:
     """Return the text that each token adds. If several tokens form one character, the last of them has it."""
-    # Decode behind another token: some tokenizers drop the space at the beginning of a text.
+    return _texts(_reader(tokenizer), token_ids)
+
+
+def _reader(tokenizer: Any) -> Callable[..., str]:
+    """Return a function from token ids to the text that they add, which decodes the same ids only once."""
+
+    @cache
+    def behind_first(*ids: int) -> str:  # some tokenizers drop the space at the beginning of a text
+        return str(tokenizer.decode([*first, *ids], skip_special_tokens=False, clean_up_tokenization_spaces=False))
+
     first = tokenizer("1", add_special_tokens=False)["input_ids"]
+    return lambda *ids: behind_first(*ids).removeprefix(behind_first())
 
-    def read(ids: list[int]) -> str:
-        return str(tokenizer.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
-    opening, found, waiting = read(first), [], []
+def _texts(read: Callable[..., str], token_ids: np.ndarray) -> list[str]:
+    found, waiting = [], []
     for token in token_ids.tolist():
         waiting.append(token)
-        text = read([*first, *waiting]).removeprefix(opening)
+        text = read(*waiting)
         is_part = text.endswith("�") and len(waiting) < PARTS
         found.append("" if is_part else text)
         waiting = waiting if is_part else []

@@ -21,7 +21,7 @@ KERNELS: dict[str, dict[str, dict[str, int]]] = {
 # tokens, up to this limit: more rows mean fewer passes over the gradient of the weight.
 TILES: dict[str, dict[str, tuple[int, int]]] = {
     "NVIDIA H100": {"forward": (1024, 32768), "backward": (8192, 8192)},
-    "cpu": {"forward": (128, 8192), "backward": (512, 4096)},
+    "cpu": {"forward": (256, 4096), "backward": (512, 4096)},
 }
 
 

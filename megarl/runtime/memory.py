@@ -23,13 +23,25 @@ if TYPE_CHECKING:
     from megarl.learner.mesh import Mesh
 
 GIB = 2**30
+SPARE_BYTES = GIB // 4  # of freed memory, which a rank or engine may keep between phases
 MEASURE_SECONDS = 10.0
 LARGE_PAGES = READ_AT_LOAD["GLIBC_TUNABLES"]
 CHILDREN = {"megarl.rollout.engines.worker": "engines", "megarl.rewards.worker": "graders"}
 
 
-def give_back() -> None:
-    """Return the freed memory of this process to the system, where the C library knows how to (glibc)."""
+class _HeapInfo(ctypes.Structure):
+    """glibc's struct mallinfo2."""
+
+    _fields_ = (("before", ctypes.c_size_t * 8), ("fordblks", ctypes.c_size_t), ("keepcost", ctypes.c_size_t))
+
+
+def give_back(above: int = 0) -> None:
+    """Return the freed memory of this process to the system, where the C library knows how to (glibc).
+
+    `above`: only if that is more than so many bytes. What is returned costs page faults when it is needed again.
+    """
+    if above and (info := _mallinfo()) and info().fordblks <= above:
+        return
     if trim := _malloc_trim():
         trim(0)
 
@@ -47,6 +59,13 @@ def gpu_used() -> float | None:
 @cache
 def _malloc_trim() -> Callable[[int], int] | None:
     return getattr(ctypes.CDLL(None), "malloc_trim", None)
+
+
+@cache
+def _mallinfo() -> Callable[[], _HeapInfo] | None:
+    if found := getattr(ctypes.CDLL(None), "mallinfo2", None):  # since glibc 2.33
+        found.restype = _HeapInfo
+    return found
 
 
 def memory_of_ranks(mesh: Mesh, lent_bytes: int = 0) -> Metrics:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 FORK = "MEGARL_FORK"  # 0: every process is a new interpreter
 # Of ranks and engines on a CPU. glibc and OpenMP read these when they are loaded, so a fork can't change them.
-# With pages of 2 MiB, blocks that are allocated and freed in every step cost far fewer page faults.
-READ_AT_LOAD = {"OMP_NUM_THREADS": "1", "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+# Against page faults: huge pages, and blocks of up to 32 MiB that stay in the heap until `memory.give_back`.
+MALLOC = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=0x2000000:glibc.malloc.trim_threshold=0x100000000"
+READ_AT_LOAD = {"OMP_NUM_THREADS": "1", "GLIBC_TUNABLES": MALLOC}
 _ADDED = "MEGARL_RESTARTED"  # names the variables that the restart has added
 added_variables: list[str] | None = None  # None: this process must not fork its ranks and engines
 

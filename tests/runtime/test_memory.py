@@ -33,6 +33,16 @@ def test_what_a_step_freed_is_given_back():
     assert all(block.min() == 1 for block in kept)
 
 
+def test_little_freed_memory_may_stay_for_the_next_phase():
+    give_back()
+    before = resident()
+    kept = fragment()
+    give_back(above=64 * GIB)
+    assert resident() - before > 0.2
+    give_back(above=GIB // 8)
+    assert resident() - before < 0.05 and len(kept) == 30
+
+
 @pytest.mark.processes
 def test_each_kind_of_process_is_counted_for_itself(mesh, monkeypatch):
     monkeypatch.setattr(memory, "MEASURE_SECONDS", 1e-3)

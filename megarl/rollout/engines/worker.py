@@ -37,7 +37,7 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.runtime.memory import give_back
+from megarl.runtime.memory import SPARE_BYTES, give_back
 from megarl.runtime.rank import end_with_parent
 
 PROGRESS_SECONDS = 1.0
@@ -72,7 +72,7 @@ class Worker:
         elif time.monotonic() - self._said > PROGRESS_SECONDS:
             self._send(Progress(engine.tokens(), engine.busy, engine.take_usage()))
         if not engine.can_step:
-            give_back()
+            give_back(SPARE_BYTES)
 
     def _handle(self, message: Any) -> None:
         if isinstance(message, FindPort):
@@ -125,7 +125,7 @@ class Worker:
         except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
             raise RuntimeError(told(error)) from error
         self._send(Done(reason, time.monotonic() - began, results or []))
-        give_back()
+        give_back(SPARE_BYTES)
 
     def _send(self, message: Any) -> None:
         self._connection.send(message)
