@@ -10,7 +10,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base docs clean
+.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -21,7 +21,8 @@ help:
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make lint         run ruff and mypy"
-	@echo "make study        compare the paper's recipes, three seeds each, with a report (CPU, about two hours)"
+	@echo "make study        compare the paper's recipes, five seeds each, with a report (CPU, about eight hours)"
+	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about half an hour)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
 
@@ -89,7 +90,7 @@ base-model: env
 	@$(VENV)/bin/python tools/build_base_model.py build runs/base_model configs/base_model_sft.yaml
 	@cp runs/base_model/run/hf/* megarl/data/base_model/
 
-# The study starts from a half-trained built-in model, whose samples are all wrong for over half of the prompts.
+# configs/study_minimal.yaml starts from a half-trained built-in model, whose samples are all wrong for over half of the prompts.
 STUDY_BASE := runs/study_base
 study-base: $(STUDY_BASE)/run/hf/config.json
 $(STUDY_BASE)/run/hf/config.json: | env
@@ -99,8 +100,12 @@ $(STUDY_BASE)/run/hf/config.json: | env
 	@$(VENV)/bin/megarl sft configs/base_model_sft.yaml run.dir=$(STUDY_BASE)/run run.steps=500 \
 		model.path=$(STUDY_BASE)/init data.train=$(STUDY_BASE)/demonstrations.jsonl
 
-study: study-base
-	@$(VENV)/bin/megarl study configs/study_minimal.yaml $(ARGS)
+study: env
+	@$(VENV)/bin/python examples/chains/task.py problems data/chains
+	@$(VENV)/bin/megarl study examples/chains/study.yaml $(ARGS)
+
+bench: env trl
+	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m --out build/bench.json $(ARGS)
 
 docs: env
 	@$(VENV)/bin/python -m megarl.algorithms.listing > docs/recipes.md

@@ -1,11 +1,11 @@
-"""Compare whole training steps of megarl and of TRL's GRPOTrainer, interleaved on this machine.
+"""Compare whole GRPO steps of megarl and of TRL's GRPOTrainer on equal work, interleaved on this machine: `make bench`.
 
-    python tools/bench/step.py --trl-env ENV [--repeats 3] [--block 10] [key=value ...]
+    python tools/bench/step.py --trl-env FOLDER [--workloads quickstart,135m] [--out FILE] [key=value ...]
 
-Both train the same model on the same task: 64 prompts x 8 samples x at most 24 tokens, fp32, GRPO, two cores. Both
-stay loaded; while one runs a block of steps the other is stopped (SIGSTOP), so neither slows the other. megarl is
-the real `megarl train`, read through its metrics.jsonl; TRL is trl_step.py (`--setup ENV` makes its environment).
-Prints medians over the repeats and writes them as JSON with --out.
+Both train the same model on the same prompts in fp32 on two cores, under a random reward that gives every sample a
+gradient. TRL first runs a pilot of each of its settings, and the fastest competes. All stay loaded; while one runs a
+block of steps, the others wait. megarl is the real `megarl train`, read through its metrics.jsonl; TRL is trl_step.py.
+A third run shows what megarl saves under the task's own reward, by skipping the samples without an advantage.
 """
 
 from __future__ import annotations
@@ -13,131 +13,301 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import platform
 import statistics
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
+from contextlib import ExitStack, closing
+from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 from typing import Any
 
-from blocks import ROOT, Megarl, Peak, median, phase_seconds
+from blocks import ROOT, Megarl, Peak, Row, median
+from roofline import Machine
 
+from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data import arithmetic
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.find_model import model_folder
+from megarl.planner.memory import parameters
+from megarl.runtime.memory import LARGE_PAGES
+from megarl.runtime.processes import cores, kill_tree
+from megarl.runtime.versions import package_versions
+from megarl.types import UserError
 
-MODEL = ROOT / "megarl/data/base_model"
-OVERRIDES = [
-    "recipe=grpo",
-    "optim.lr=2e-4",
-    "run.export=false",
-    "data.eval=null",
-    "learner.tensor_model_parallel_size=1",
-    "rollout.engines=2",
-]
+CORES, SAMPLES, PROMPT_TOKENS = 2, 8, 32
+LR = 1e-8  # the policy stays where it is, so both sides keep sampling from the same distribution
+MOST_APART = 0.1  # of the two sides' tokens per step
+PHASES = ("generation", "update", "weight_sync")
+DENSE = ["reward.name=tools.bench.trl_step:dense", "reward.grade_truncated=true"]
+STEP_BY_STEP = "Problem: {}\nLet us think step by step."
+Result = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Workload:
+    model: str
+    template: str
+    prompts: int  # per step
+    tokens: int  # of a response, at most
+    block: int  # steps
+    warmup: int  # steps
+    micro_batches: tuple[int, ...]  # samples per backward pass that TRL's pilot tries
+    processes: int  # megarl's ranks, and its engines; they divide the cores as threads
+    micro_batch_tokens: int  # megarl's
+
+
+WORKLOADS = {
+    "quickstart": Workload(str(BUILT_IN_MODEL), "{}", 64, 24, 10, 3, (512, 128), 2, 16384),
+    "135m": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", STEP_BY_STEP, 4, 64, 1, 1, (32, 8), 1, 1280),
+}
+
+
+class DoesNotRun(RuntimeError):
+    """TRL has ended; the message is the last line of its output."""
 
 
 class Trl:
     """A process of trl_step.py --serve, idle between blocks."""
 
-    def __init__(self, folder: Path, env: Path) -> None:
-        prompts = folder / "prompts.jsonl"
-        rows = [{"prompt": p.question, "answer": p.answer} for p in arithmetic.problems(0, 20_000, "train")]
-        prompts.write_text("".join(json.dumps(row) + "\n" for row in rows))
-        script = ROOT / "tools/bench/trl_step.py"
-        command = [env / "bin/python", script, "--model", MODEL, "--prompts", prompts, "--serve"]
-        self.process = subprocess.Popen(
-            [str(part) for part in command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
+    def __init__(self, env: Path, arguments: list[str], log: Path) -> None:
+        python, variables = env / "bin/python", {"GLIBC_TUNABLES": LARGE_PAGES, **os.environ}  # as megarl's processes
+        if not python.exists():  # a folder of packages, beside those of this environment
+            python, variables["PYTHONPATH"] = Path(sys.executable), str(env)
+        command = [str(python), "-P", str(ROOT / "tools/bench/trl_step.py"), "--serve", *arguments]
+        self._log = log
+        with log.open("w") as errors:
+            pipe = subprocess.PIPE
+            self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, env=variables, bufsize=0)
         self.peak = Peak(self.process)
-        self.block(0)
 
-    def block(self, steps: int) -> dict[str, Any]:
+    def block(self, steps: int) -> Result:
+        """Run `steps` steps, after the warm-up if that is still due."""
         assert self.process.stdin and self.process.stdout
         self.peak.active.set()
-        self.process.stdin.write(f"run {steps}\n")
-        self.process.stdin.flush()
+        self.process.stdin.write(f"run {steps}\n".encode())
         line = self.process.stdout.readline()
         self.peak.active.clear()
+        if not line:
+            lines = self._log.read_text().strip().splitlines() or ["it ended without a word"]
+            raise DoesNotRun(next((one for one in reversed(lines) if "Error" in one), lines[-1]).strip()[:200])
         return json.loads(line)
 
     def close(self) -> None:
-        self.process.kill()
+        kill_tree(self.process, 10)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--trl-env", type=Path, required=True, help="environment made by trl_step.py --setup")
+    parser.add_argument(
+        "--trl-env", type=Path, required=True, help="the folder of `make trl`, or of trl_step.py --setup"
+    )
+    parser.add_argument(
+        "--workloads", type=lambda text: text.split(","), default=["quickstart"], help=",".join(WORKLOADS)
+    )
     parser.add_argument("--repeats", type=int, default=3, help="interleaved blocks of each")
-    parser.add_argument("--block", type=int, default=10, help="steps per block")
+    parser.add_argument("--block", type=int, help="steps per block; default: the workload's")
     parser.add_argument("--out", type=Path, help="write the numbers as JSON")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value", help="for megarl")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        ours = Megarl(Path(folder) / "run", "configs/quickstart.yaml", [*OVERRIDES, *options.overrides])
-        theirs = None
-        try:
-            theirs = Trl(Path(folder), options.trl_env)
-            pairs = []
-            for repeat in range(options.repeats):
-                pairs.append((ours.block(options.block), theirs.block(options.block)))
-                print(f"repeat {repeat + 1}/{options.repeats} done", file=sys.stderr)
-            result = {"megarl": summarise_ours(pairs, ours.peak.mib), "trl": summarise_theirs(pairs, theirs.peak.mib)}
-        finally:
-            ours.close()
-            if theirs:
-                theirs.close()
-    result["step_ratio"] = [s / o for s, o in zip(result["trl"]["blocks"], result["megarl"]["blocks"], strict=True)]
-    report(result)
+    if unknown := [name for name in options.workloads if name not in WORKLOADS]:
+        parser.error(f"--workloads: {unknown[0]} is not one of {', '.join(WORKLOADS)}")
+    if options.repeats < 1 or (options.block is not None and options.block < 1):
+        parser.error("--repeats and --block must be at least 1")
+    if not options.trl_env.is_dir():
+        parser.error(f"--trl-env={options.trl_env} is not a folder; `make trl` installs TRL")
+    if cores() < CORES:
+        parser.error(f"this machine has {cores()} core; the benchmark needs {CORES}")
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])  # for all children too
     if options.out:
-        options.out.write_text(json.dumps(result, indent=2) + "\n")
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+    load = os.getloadavg()[0]
+    about = {"processor": processor(), "load_before": load, "versions": package_versions()}
+    document: Result = {"machine": about, "workloads": {}}
+    for name in options.workloads:
+        with tempfile.TemporaryDirectory() as folder:
+            document["workloads"][name] = compare(WORKLOADS[name], Path(folder), options)
+        if options.out:
+            options.out.write_text(json.dumps(document, indent=2) + "\n")
+    print(table(document))
+    if faults := [f"{name}: {fault}" for name, one in document["workloads"].items() for fault in one["unequal"]]:
+        sys.exit("the work was not equal, so these figures don't count:\n" + "\n".join(faults))
 
 
-def summarise_ours(pairs: list, peak: float) -> dict[str, Any]:
-    blocks = [block for block, _ in pairs]
+def compare(work: Workload, folder: Path, options: argparse.Namespace) -> Result:
+    model, prompts, steps = Path(model_folder(work.model)), folder / "prompts.jsonl", options.block or work.block
+    problems = arithmetic.problems(0, 20_000, "train")
+    rows = [{"prompt": work.template.format(problem.question), "answer": problem.answer} for problem in problems]
+    prompts.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    overrides = [*megarl_settings(work, model, prompts), *options.overrides]
+    with ExitStack() as running:
+        theirs, setting, pilot = fastest_trl(work, model, prompts, options.trl_env.resolve(), steps)
+        running.callback(theirs.close)
+        ours, skipping = (
+            running.enter_context(closing(Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup)))
+            for name, more in (("dense", DENSE), ("skipping", []))
+        )
+        turns, rates = [], []
+        for repeat in range(options.repeats):
+            rates.append(Machine.measure(CORES))  # beside each block: a virtual machine's speed drifts
+            turns.append((ours.block(steps), theirs.block(steps), skipping.block(steps)))
+            print(f"repeat {repeat + 1}/{options.repeats} done", file=sys.stderr)
+    dense, trl, skipped = zip(*turns, strict=True)
+    result = {
+        "workload": asdict(work) | {"model": Path(work.model).name},
+        "megarl": summarise_ours(dense, ours.peak.mib, folder / "dense", work.processes),
+        "trl": summarise_theirs(trl, theirs.peak.mib) | {"setting": setting, "pilot": pilot},
+        "megarl_skipping": summarise_ours(skipped, skipping.peak.mib, folder / "skipping", work.processes),
+    }
+    own, machine = result["megarl"], Machine(*map(statistics.median, zip(*map(astuple, rates), strict=True)))
+    weight_bytes = 4 * int(parameters(architecture(read_hf_config(model))).all)
+    return result | {
+        "machine": asdict(machine),
+        "rooflines": machine.rooflines(own["update_flop"], weight_bytes, own["tokens"] / own["samples"]),
+        "step_ratio": [s / o for s, o in zip(result["trl"]["blocks"], own["blocks"], strict=True)],
+        "unequal": unequal(own, result["trl"], work.prompts * SAMPLES),
+    }
+
+
+def megarl_settings(work: Workload, model: Path, prompts: Path) -> list[str]:
+    return [
+        *(f"model.path={model}", "recipe=grpo", f"optim.lr={LR}", "run.export=false"),
+        *(f"data.train={prompts}", "data.eval=null", "data.prompt_key=prompt", "data.answer_key=answer"),
+        f"data.max_prompt_tokens={PROMPT_TOKENS}",
+        *(f"schedule.prompts_per_step={work.prompts}", f"schedule.samples_per_prompt={SAMPLES}"),
+        *(f"learner.world_size={work.processes}", "learner.tensor_model_parallel_size=1"),
+        *(f"{section}.cpu_threads={CORES // work.processes}" for section in ("learner", "rollout")),
+        *(f"learner.micro_batch_tokens={work.micro_batch_tokens}", f"rollout.engines={work.processes}"),
+        *(f"rollout.max_response_tokens={work.tokens}", f"rollout.max_sequences={work.prompts * SAMPLES}"),
+    ]
+
+
+def fastest_trl(work: Workload, model: Path, prompts: Path, env: Path, steps: int) -> tuple[Trl, str, Result]:
+    """Try each way to generate, then each micro-batch size with the best. Return the fastest, still loaded, its name,
+    and each setting's seconds per step or its error."""
+    common = {"model": model, "prompts": prompts, "prompts-per-step": work.prompts, "samples": SAMPLES, "lr": LR}
+    common |= {"max-new-tokens": work.tokens, "max-prompt-tokens": PROMPT_TOKENS, "threads": CORES}
+    pilot: Result = {}
+    best: list[tuple[float, Trl, str, str]] = []
+
+    def attempt(generation: str, micro_batch: int) -> None:
+        name = f"{generation}, micro-batch {micro_batch}"
+        flags = common | {"generation": generation, "micro-batch": micro_batch, "warmup": work.warmup}
+        trl = Trl(env, ["--dense", *(f"--{flag}={value}" for flag, value in flags.items())], prompts.with_name("log"))
+        try:
+            pilot[name] = statistics.median(trl.block(-(-steps // 2))["step_seconds"])
+            best.append((pilot[name], trl, name, generation))
+            best.sort(key=lambda one: one[0])
+        except DoesNotRun as error:
+            pilot[name] = str(error)
+            trl.close()
+        print(f"TRL, {name}: {pilot[name]}", file=sys.stderr)
+        while len(best) > 1:
+            best.pop()[1].close()
+
+    for generation in ("generate", "continuous", "vllm"):
+        attempt(generation, work.micro_batches[0])
+    if not best:
+        raise UserError(f"TRL doesn't run from {env}: {next(iter(pilot.values()))}")
+    for size in work.micro_batches[1:]:
+        attempt(best[0][3], size)
+    return best[0][1], best[0][2], pilot
+
+
+def summarise_ours(blocks: tuple[list[Row], ...], peak: float, run: Path, ranks: int) -> Result:
     rows = [row for block in blocks for row in block]
-
-    phases = phase_seconds(rows)
-    tokens = median(rows, "tokens/generated")
+    phases = {"generation": "time/rollout", "update": "time/update", "weight_sync": "time/weight_sync"}
+    flop = [row.get("speed/tflops", 0) * 1e12 * row["time/update"] * ranks for row in rows]
     return {
         "step_seconds": median(rows, "time/step"),
-        "blocks": [statistics.median(row["time/step"] for row in block) for block in blocks],
-        "samples_per_second": median(rows, "samples/generated") / median(rows, "time/step"),
-        "tokens_per_step": tokens,
-        "phase_seconds": phases,
-        "tokens_per_second": {"generation": tokens / phases["rollout"], "update": tokens / phases["update"]},
+        "blocks": [median(block, "time/step") for block in blocks],
+        "phase_seconds": {phase: median(rows, key) for phase, key in phases.items()},
+        "samples": statistics.mean(row["samples/generated"] for row in rows),
+        "trained": statistics.mean(min(row["samples/kept"], with_advantage(run, int(row["step"]))) for row in rows),
+        "tokens": statistics.mean(row["tokens/generated"] for row in rows),
+        "update_flop": statistics.mean(flop),
         "peak_mib": peak,
     }
 
 
-def summarise_theirs(pairs: list, peak: float) -> dict[str, Any]:
-    blocks = [block for _, block in pairs]
-    seconds = [s for block in blocks for s in block["step_seconds"]]
-    tokens = statistics.median(t for block in blocks for t in block["generated_tokens"])
+def with_advantage(run: Path, step: int) -> int:
+    """Count a step's samples whose reward is not the mean of their group."""
+    groups = defaultdict(list)
+    for line in (run / f"samples/step_{step:06d}.jsonl").read_text().splitlines():
+        sample = json.loads(line)
+        groups[sample["prompt_id"]].append(sample["reward"])
+    return sum(reward != statistics.mean(rewards) for rewards in groups.values() for reward in rewards)
+
+
+def summarise_theirs(blocks: tuple[Result, ...], peak: float) -> Result:
+    def every(key: str) -> list[float]:
+        return [value for block in blocks for value in block[key]]
+
     phases = {k: statistics.median(block["phase_seconds"][k] for block in blocks) for k in blocks[0]["phase_seconds"]}
-    update = phases["loss_forward"] + phases["backward_and_optimizer"]
+    phases["update"] = phases["loss_forward"] + phases["backward_and_optimizer"]
     return {
-        "step_seconds": statistics.median(seconds),
+        "step_seconds": statistics.median(every("step_seconds")),
         "blocks": [statistics.median(block["step_seconds"]) for block in blocks],
-        "samples_per_second": 512 / statistics.median(seconds),
-        "tokens_per_step": tokens,
-        "phase_seconds": phases,
-        "tokens_per_second": {"generation": tokens / phases["generation"], "update": tokens / update},
+        "phase_seconds": {phase: phases[phase] for phase in PHASES},
+        "samples": statistics.mean(every("samples_per_step")),
+        "trained": statistics.mean(every("samples_per_step")),  # trl_step.py ends unless one update covers them all
+        "tokens": statistics.mean(every("generated_tokens")),
         "peak_mib": peak,
         "versions": blocks[0]["versions"],
     }
 
 
-def report(result: dict[str, Any]) -> None:
-    print(f"{'':24}{'megarl':>12}{'TRL':>12}")
-    for key in ("step_seconds", "samples_per_second", "tokens_per_step", "peak_mib"):
-        print(f"{key:24}{result['megarl'][key]:12.2f}{result['trl'][key]:12.2f}")
-    for key in ("generation", "update"):
-        row = [result[name]["tokens_per_second"][key] for name in ("megarl", "trl")]
-        print(f"{key + ' tokens/s':24}{row[0]:12.0f}{row[1]:12.0f}")
-    for name in ("megarl", "trl"):
-        print(f"{name} phases: " + ", ".join(f"{k} {v:.3f} s" for k, v in result[name]["phase_seconds"].items()))
-    print("TRL's step over megarl's, per repeat: " + ", ".join(f"{ratio:.2f}" for ratio in result["step_ratio"]))
+def unequal(ours: Result, theirs: Result, samples: int) -> list[str]:
+    """Return in what the two sides' work differed."""
+    sides = {"megarl": ours, "TRL": theirs}
+    faults = [
+        f"{name} trained on {side['trained']:g} of {samples} samples per step"
+        for name, side in sides.items()
+        if side["trained"] != samples
+    ]
+    if abs(ours["tokens"] / theirs["tokens"] - 1) > MOST_APART:
+        faults.append(f"megarl generated {ours['tokens']:.0f} tokens per step, TRL {theirs['tokens']:.0f}")
+    return faults
+
+
+def table(document: Result) -> str:
+    """Return one Markdown table of all workloads. Behind a phase's seconds: its roofline as a share of them."""
+    machine = document["machine"]
+    lines = [
+        f"{machine['processor']}, {CORES} cores; load {machine['load_before']:.1f} before the start\n",
+        "| Workload | Program | Trained | Tokens | Step | Generation | Update | Weight sync | Memory | Speed-up |",
+        "|---|---|--:|--:|--:|--:|--:|--:|--:|--:|",
+    ]
+    for name, result in document["workloads"].items():
+        bounds, ratios = result["rooflines"], result["step_ratio"]
+        skipping = result["trl"]["step_seconds"] / result["megarl_skipping"]["step_seconds"]
+        rates = "{:.0f} GFLOP/s, {:.0f} GB/s".format(*(rate / 1e9 for rate in result["machine"].values()))
+        rows = [[f"roofline ({rates})", "", "", "", *(f"{bounds[phase]:.3g} s" for phase in PHASES), "", ""]]
+        for program, key, speed_up in (
+            (f"TRL ({result['trl']['setting']})", "trl", "1"),
+            ("megarl", "megarl", f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"),
+            ("megarl, skipping zero advantages", "megarl_skipping", f"{skipping:.2f}, less work"),
+        ):
+            side, phases = result[key], []
+            for phase, seconds in side["phase_seconds"].items():
+                share = f" ({bounds[phase] / seconds:.0%})" if seconds and key != "megarl_skipping" else ""
+                phases.append(f"{seconds:.2f} s{share}" if seconds else "")
+            work = [f"{side['trained']:.0f} of {side['samples']:.0f}", f"{side['tokens']:.0f}"]
+            memory = f"{side['peak_mib'] / 1024:.1f} GiB"
+            rows.append([program, *work, f"{side['step_seconds']:.2f} s", *phases, memory, speed_up])
+        lines += ["| " + " | ".join([name, *row]) + " |" for row in rows]
+    return "\n".join(lines)
+
+
+def processor() -> str:
+    names = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
+    return names[0].partition(":")[2].strip() if names else platform.machine()
 
 
 if __name__ == "__main__":
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    main()
+    try:
+        main()
+    except (UserError, DoesNotRun) as error:
+        sys.exit(f"step.py: error: {error}")

@@ -4,6 +4,8 @@
     ENV/bin/python tools/bench/trl_step.py --model DIR --prompts FILE --steps 10    # one JSON line
     ENV/bin/python tools/bench/trl_step.py --model DIR --prompts FILE --serve       # one for each line `run N` read
 
+megarl's own Python does too, with the folder of `make trl` on PYTHONPATH; --generation vllm needs that.
+
 A step samples --samples completions for each of --prompts-per-step prompts, scores them, and does one optimizer update
 over all of them. Its time runs from the end of the previous step, so nothing that a step needs is left out. Standard
 output carries JSON only. `--serve` warms up, then answers each line `run N` with the timings of N more steps, and waits
@@ -15,6 +17,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import resource
 import subprocess
 import sys
@@ -22,6 +25,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, TextIO
@@ -29,6 +33,7 @@ from typing import Any, TextIO
 TORCH = "torch==2.13.0+cpu"  # the local version keeps pip from choosing a CUDA build
 REQUIREMENTS = ["trl==1.16.0", "transformers==5.19.0", "datasets==5.2.0", "accelerate==1.15.0"]
 PYTORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
+GENERATION = ("transformers.generate", "transformers.generate_batch", "vLLM.generate")  # names in TRL's profiler
 
 
 def set_up(env: Path) -> None:
@@ -70,12 +75,12 @@ class Step:
     phases: dict[str, float] = field(default_factory=dict)  # seconds by the names of TRL's own profiler
 
 
-def dense(response: str, answer: str) -> float:
-    """Return a reward that hardly any two responses share, so that every response has an advantage.
+def dense(completions: list[str], **_: Any) -> list[float]:
+    """Return rewards under which every response has an advantage, even if all of its group are the same text.
 
-    megarl uses it with reward.name=trl_step:dense, started in this folder.
+    megarl uses it with reward.name=tools.bench.trl_step:dense reward.grade_truncated=true.
     """
-    return sum(map(ord, response)) % 97 / 97
+    return [random.random() for _ in completions]
 
 
 class Clock:
@@ -116,7 +121,7 @@ class Clock:
         """TRL's reward function: exact match of the boxed answer, or `dense`. Also counts samples and tokens."""
         rewards = [float(boxed(text) == wanted) for text, wanted in zip(completions, answer, strict=True)]
         if self.dense:
-            rewards = [dense(text, wanted) for text, wanted in zip(completions, answer, strict=True)]
+            rewards = dense(completions)
         self.current.samples += len(rewards)
         self.current.correct += int(sum(rewards))
         self.current.tokens += sum(map(len, completion_ids))
@@ -148,7 +153,8 @@ def summary(steps: list[Step], threads: int) -> dict[str, Any]:
         "generated_tokens": [step.tokens for step in steps],
         "reward_mean": round(sum(step.correct for step in steps) / samples, 4) if samples else 0.0,
         "phase_seconds": {  # mean per step
-            "generation": mean([phase(step, "transformers.generate") for step in steps]),
+            "generation": mean([sum(phase(step, name) for name in GENERATION) for step in steps]),
+            "weight_sync": mean([phase(step, "sync_weights") for step in steps]),
             "reward": mean([phase(step, "_calculate_rewards") for step in steps]),
             "loss_forward": mean(loss),
             "backward_and_optimizer": mean(
@@ -193,6 +199,11 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
     ProfilingContext._log_metrics = record
     torch.set_num_threads(args.threads)
     samples_per_step = args.prompts_per_step * args.samples
+    if args.generation == "vllm":
+        from trl.generation import vllm_generation
+
+        # TRL passes neither: vLLM would generate in bf16, and compile the model.
+        vllm_generation.LLM = partial(vllm_generation.LLM, dtype=args.dtype, enforce_eager=True)
     config = GRPOConfig(
         output_dir=output_dir,
         use_cpu=True,
@@ -210,6 +221,10 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         learning_rate=args.lr,
         lr_scheduler_type="constant",
         beta=0.0,
+        use_vllm=args.generation == "vllm",
+        vllm_max_model_length=args.max_prompt_tokens + args.max_new_tokens,
+        vllm_importance_sampling_correction=False,  # a further pass over all samples
+        use_transformers_continuous_batching=args.generation == "continuous",
         report_to="none",
         logging_strategy="no",
         save_strategy="no",
@@ -249,6 +264,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--prompts-per-step", type=int, default=64)
     parser.add_argument("--samples", type=int, default=8, help="completions per prompt")
     parser.add_argument("--max-new-tokens", type=int, default=24)
+    parser.add_argument("--max-prompt-tokens", type=int, default=512, help="for vLLM")
+    parser.add_argument("--generation", choices=("generate", "continuous", "vllm"), default="generate")
     parser.add_argument("--micro-batch", type=int, help="completions per backward pass; default: all of a step's")
     parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32", help="of the model")
     parser.add_argument("--dense", action="store_true", help="a reward under which every response has an advantage")
@@ -275,6 +292,9 @@ def main() -> None:
         return
     # Set before torch and the Hugging Face libraries are imported.
     os.environ.update(OMP_NUM_THREADS=str(args.threads), HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
+    if args.generation == "vllm":  # as for megarl's engines, but with all threads
+        os.environ.update(VLLM_CPU_KVCACHE_SPACE="1", VLLM_CPU_OMP_THREADS_BIND="nobind", TORCH_COMPILE_DISABLE="1")
+        os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", MASTER_ADDR="127.0.0.1")
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # whatever the libraries print goes to standard error
 
