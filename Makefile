@@ -10,7 +10,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base bench docs clean
+.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base study-chains bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -21,7 +21,8 @@ help:
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make lint         run ruff and mypy"
-	@echo "make study        compare the paper's recipes, five seeds each, with a report (CPU, about eight hours)"
+	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
+	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, eight hours)"
 	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about half an hour)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
@@ -100,7 +101,10 @@ $(STUDY_BASE)/run/hf/config.json: | env
 	@$(VENV)/bin/megarl sft configs/base_model_sft.yaml run.dir=$(STUDY_BASE)/run run.steps=500 \
 		model.path=$(STUDY_BASE)/init data.train=$(STUDY_BASE)/demonstrations.jsonl
 
-study: env
+study: study-base
+	@$(VENV)/bin/megarl study configs/study_minimal.yaml $(ARGS)
+
+study-chains: env
 	@$(VENV)/bin/python examples/chains/task.py problems data/chains
 	@$(VENV)/bin/megarl study examples/chains/study.yaml $(ARGS)
 

@@ -1,5 +1,5 @@
 # A small version of the paper's comparison: the recipes of its main table and ablations, from one base model.
-#   make study-base && megarl study configs/study_minimal.yaml   # the cpu scale: 13 recipes x 3 seeds on two CPU cores
+#   make study                                               the cpu scale: 13 recipes x 3 seeds on two CPU cores
 #   megarl study configs/study_minimal.yaml --scale smoke   # minutes: shows that everything works, nothing more
 #   megarl study configs/study_minimal.yaml --report   # write the report again
 study:

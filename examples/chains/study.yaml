@@ -1,6 +1,6 @@
 # The main table and the ablations of arXiv 2504.11343 on the task of task.py: docs/results/study/README.md.
-#   make study                           # runs what study.results lacks, then writes the report
-#   make study ARGS=study.results=null   # runs everything again
+#   make study-chains                           # runs what study.results lacks, then writes the report
+#   make study-chains ARGS=study.results=null   # runs everything again
 study:
   dir: runs/study_chains
   results: docs/results/study/runs

@@ -11,7 +11,7 @@ LATER = 100  # times the usual threshold, after which a very long step has a ful
 
 @contextmanager
 def full_collections_deferred() -> Iterator[Callable[[], None]]:
-    """Defer full collections in the block; yield a function that runs one if Python would have by then."""
+    """Defer full collections in the block; yield a function that runs one once the usual threshold is passed."""
     young, middle, full = gc.get_threshold()
 
     def collect_if_due() -> None:

@@ -27,6 +27,7 @@ from typing import Any
 from blocks import ROOT, Megarl, Peak, Row, median
 from roofline import Machine
 
+from megarl.config import load_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data import arithmetic
 from megarl.models.family import architecture, read_hf_config
@@ -142,9 +143,12 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace) -> Result
     rows = [{"prompt": work.template.format(problem.question), "answer": problem.answer} for problem in problems]
     prompts.write_text("".join(json.dumps(row) + "\n" for row in rows))
     overrides = [*megarl_settings(work, model, prompts), *options.overrides]
+    if (updates := load_config("quickstart", overrides).updates_per_step) != 1:
+        raise UserError(f"these overrides make {updates} updates per step, but TRL makes one; remove them")
     with ExitStack() as running:
         theirs, setting, pilot = fastest_trl(work, model, prompts, options.trl_env.resolve(), steps)
         running.callback(theirs.close)
+        theirs.peak.mib = 0.0  # like megarl's, without loading and warm-up
         ours, skipping = (
             running.enter_context(closing(Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup)))
             for name, more in (("dense", DENSE), ("skipping", []))
@@ -273,7 +277,8 @@ def unequal(ours: Result, theirs: Result, samples: int) -> list[str]:
 
 
 def table(document: Result) -> str:
-    """Return one Markdown table of all workloads. Behind a phase's seconds: its roofline as a share of them."""
+    """Return one Markdown table of all workloads. Behind a phase's seconds: the roofline, which counts a shared
+    prompt once, as a share of them."""
     machine = document["machine"]
     lines = [
         f"{machine['processor']}, {CORES} cores; load {machine['load_before']:.1f} before the start\n",

@@ -15,6 +15,7 @@ without using a core. `run 0` answers as soon as the warm-up is over. The end of
 from __future__ import annotations
 
 import argparse
+import ctypes
 import json
 import os
 import random
@@ -101,6 +102,7 @@ class Clock:
     def end_step(self) -> bool:
         """Close the current step; after a block, report it and wait for the next. Return False if there is none."""
         step = self.current
+        ctypes.CDLL(None).malloc_trim(0)  # as megarl does, whose malloc settings this process gets
         step.seconds = time.perf_counter() - self.started
         if (step.samples, step.updates) != (self.samples_per_step, 1):
             raise RuntimeError(f"{step.updates} updates over {step.samples} samples, not one over all of a step's")
@@ -203,7 +205,9 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         from trl.generation import vllm_generation
 
         # TRL passes neither: vLLM would generate in bf16, and compile the model.
-        vllm_generation.LLM = partial(vllm_generation.LLM, dtype=args.dtype, enforce_eager=True)
+        vllm_generation.LLM = partial(
+            vllm_generation.LLM, dtype=args.dtype, enforce_eager=True, kv_cache_memory_bytes=2**28
+        )
     config = GRPOConfig(
         output_dir=output_dir,
         use_cpu=True,
@@ -293,7 +297,7 @@ def main() -> None:
     # Set before torch and the Hugging Face libraries are imported.
     os.environ.update(OMP_NUM_THREADS=str(args.threads), HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
     if args.generation == "vllm":  # as for megarl's engines, but with all threads
-        os.environ.update(VLLM_CPU_KVCACHE_SPACE="1", VLLM_CPU_OMP_THREADS_BIND="nobind", TORCH_COMPILE_DISABLE="1")
+        os.environ.update(VLLM_CPU_OMP_THREADS_BIND="nobind", TORCH_COMPILE_DISABLE="1")
         os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", MASTER_ADDR="127.0.0.1")
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # whatever the libraries print goes to standard error

@@ -36,6 +36,7 @@ KILL_SECONDS = 5  # to wait for a killed engine's end
 END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
 PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts
 CPU_BLOCK_TOKENS = 128  # vLLM's default
+SPARE_BLOCKS = 4  # for vLLM's null block, and windows that straddle blocks
 SMALLEST_CACHE = GIB // 16
 CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
@@ -301,12 +302,14 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
 def cpu_cache_bytes(config: Config) -> int:
     """Return rollout.kv_cache_gib, or less if the engine's sequences can't fill it: vLLM touches all of it at once."""
     rollout, model, limit = config.rollout, Path(config.model.path), config.rollout.kv_cache_gib * GIB
-    if not (model / "config.json").is_file() or is_recurrent(model) or "num_gpu_blocks_override" in rollout.vllm:
+    if config.environment.name or "num_gpu_blocks_override" in rollout.vllm:  # waiting episodes keep their prefixes
+        return limit
+    if not (model / "config.json").is_file() or is_recurrent(model):
         return limit
     arch, block = architecture(read_hf_config(model)), rollout.vllm.get("block_size") or CPU_BLOCK_TOKENS
     numbers = max(2 * arch.num_layers * arch.num_query_groups * arch.head_dim, int(arch.cached_numbers(1)))
-    tokens = rollout.max_sequences * (config.max_sequence_tokens // block + 1) * block
-    # A quarter more: vLLM keeps an empty block, and pads its groups of windowed and global layers to one size.
+    tokens = (rollout.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
+    # A quarter more: vLLM pads its groups of windowed and global layers to one size.
     return min(limit, max(tokens * numbers * weights_dtype(config).itemsize * 5 // 4, SMALLEST_CACHE))
 
 

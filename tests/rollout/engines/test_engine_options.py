@@ -48,6 +48,7 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
 
     block = 128 * 2 * 2 * 2 * 32 * 4  # tokens, keys and values, layers, heads, their size, bytes
     assert 2049 * block <= size("rollout.max_sequences=2048") < 2 * 2048 * block
+    assert size("rollout.max_sequences=1", "rollout.vllm.block_size=131072") >= 2 * 1024 * block  # and the null block
     assert size("rollout.max_sequences=65536") == 2**30
     assert size("rollout.max_sequences=65536", "rollout.kv_cache_gib=3") == 3 * 2**30
 
