@@ -1,0 +1,34 @@
+# GRPO on the published SmolLM2-135M-Instruct, without SFT. run.py writes the problems, runs this and reports.
+run:
+  dir: runs/stories
+  steps: 100
+  evaluate_every: 0
+  checkpoint_every: 10
+  keep_checkpoints: 1
+model:
+  path: HuggingFaceTB/SmolLM2-135M-Instruct
+  precision: fp32
+data:
+  train: data/stories/train.jsonl
+  eval: {test: data/stories/test.jsonl, unseen: data/stories/unseen.jsonl}
+  prompt_template: "Question: {problem}\nEquation:"
+  max_prompt_tokens: 56
+recipe: grpo
+reward:
+  name: examples.stories.problems:reward
+schedule:
+  prompts_per_step: 16
+  samples_per_prompt: 8
+optim:
+  lr: 5.0e-4
+learner:
+  world_size: 1
+  micro_batch_tokens: 1024
+  lora: {rank: 32, alpha: 32}
+rollout:
+  temperature: 0.7
+  stop: ["\n"]
+  max_response_tokens: 24
+  max_sequences: 128
+  vllm: {block_size: 16} # so that a group shares most of its short prompt in the prefix cache
+eval: {temperature: 0, samples_per_prompt: 1}
