@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -26,16 +27,16 @@ class Peak(threading.Thread):
         self.start()
 
     def run(self) -> None:
+        most = 0
         while self.process.poll() is None:
             self.active.wait()
-            sizes = 0
-            for member in tree(self.process.pid):
-                try:
-                    sizes += member.memory_full_info().pss
-                except psutil.Error:
-                    continue
-            self.mib = max(self.mib, sizes / 2**20)
-            time.sleep(1.0)
+            with suppress(psutil.Error):  # a member has just ended
+                members = tree(self.process.pid)
+                # A process stands still while its shared pages are counted, so only at a new peak of resident memory.
+                if (resident := sum(one.memory_info().rss for one in members)) > 1.02 * most or not self.mib:
+                    self.mib = max(self.mib, sum(one.memory_full_info().pss for one in members) / 2**20)
+                    most = resident
+            time.sleep(0.5)
 
 
 def tree(pid: int) -> list[psutil.Process]:
@@ -73,7 +74,7 @@ class Megarl:
         return [json.loads(line) for line in text.rpartition("\n")[0].splitlines()]  # without a half-written one
 
     def _wait_for(self, rows: int) -> None:
-        while len(self._rows()) < rows:
+        while not self.metrics.exists() or self.metrics.read_bytes().count(b"\n") < rows:
             if self.process.poll() is not None:
                 sys.exit("megarl ended early; run the same command by hand to see why")
             time.sleep(0.05)

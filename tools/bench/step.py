@@ -198,7 +198,7 @@ def fastest_trl(work: Workload, model: Path, prompts: Path, env: Path, steps: in
 
     def attempt(generation: str, micro_batch: int) -> None:
         name = f"{generation}, micro-batch {micro_batch}"
-        flags = common | {"generation": generation, "micro-batch": micro_batch, "warmup": work.warmup}
+        flags = common | {"generation": generation, "micro-batch": micro_batch, "warmup": work.warmup - 1}
         trl = Trl(env, ["--dense", *(f"--{flag}={value}" for flag, value in flags.items())], prompts.with_name("log"))
         try:
             pilot[name] = statistics.median(trl.block(-(-steps // 2))["step_seconds"])

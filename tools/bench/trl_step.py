@@ -89,9 +89,10 @@ class Clock:
 
     def __init__(self, blocks: Iterator[int], samples_per_step: int, report: Callable[[list[Step]], None]) -> None:
         self.blocks, self.samples_per_step, self.report = blocks, samples_per_step, report
-        self.remaining = next(blocks)
+        warmup = next(blocks)
+        self.remaining = warmup or next(blocks)
         self.steps: list[Step] = []
-        self.warm, self.dense = False, False
+        self.warm, self.dense = not warmup, False
         self.current = Step()
         self.started = 0.0
 
@@ -203,7 +204,9 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
     samples_per_step = args.prompts_per_step * args.samples
     if args.generation == "vllm":
         from trl.generation import vllm_generation
+        from vllm import _custom_ops
 
+        _custom_ops._supports_onednn = False  # vLLM would repack and drop the weights that TRL's sync writes to
         # TRL passes neither: vLLM would generate in bf16, and compile the model.
         vllm_generation.LLM = partial(
             vllm_generation.LLM, dtype=args.dtype, enforce_eager=True, kv_cache_memory_bytes=2**28
@@ -263,7 +266,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--model", type=Path, help="Hugging Face folder of a small causal model with its tokenizer")
     parser.add_argument("--prompts", type=Path, help='JSONL with the fields "prompt" and "answer"')
     parser.add_argument("--steps", type=int, default=10, help="steps to time")
-    parser.add_argument("--warmup", type=int, default=2, help="untimed steps before them, at least 1")
+    parser.add_argument("--warmup", type=int, default=2, help="untimed steps before them")
     parser.add_argument("--serve", action="store_true", help="take blocks of steps from standard input: run N")
     parser.add_argument("--prompts-per-step", type=int, default=64)
     parser.add_argument("--samples", type=int, default=8, help="completions per prompt")
@@ -282,8 +285,8 @@ def parse_arguments() -> argparse.Namespace:
     for path in (args.model, args.prompts) if args.setup is None else ():
         if not path.exists():
             parser.error(f"{path} doesn't exist")
-    if args.warmup < 1 or args.steps < 1:
-        parser.error("--warmup and --steps must be at least 1")
+    if args.warmup < 0 or args.steps < 1:
+        parser.error("--warmup must be at least 0, and --steps at least 1")
     if args.micro_batch and (args.prompts_per_step * args.samples) % args.micro_batch:
         parser.error("--micro-batch must divide the completions of a step")
     return args
