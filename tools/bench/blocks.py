@@ -66,6 +66,13 @@ class Megarl:
         self._signal(signal.SIGSTOP)
         return self._rows()[start : start + steps]
 
+    def write_samples(self, row: Row) -> None:
+        """Run on until a step's samples, which are written in the background, are in their file."""
+        file = self.metrics.with_name("samples") / f"step_{int(row['step']):06d}.jsonl"
+        self._signal(signal.SIGCONT)
+        self._wait_for(int(row["samples/generated"]), file)
+        self._signal(signal.SIGSTOP)
+
     def close(self) -> None:
         self._signal(signal.SIGKILL)
 
@@ -73,8 +80,9 @@ class Megarl:
         text = self.metrics.read_text() if self.metrics.exists() else ""
         return [json.loads(line) for line in text.rpartition("\n")[0].splitlines()]  # without a half-written one
 
-    def _wait_for(self, rows: int) -> None:
-        while not self.metrics.exists() or self.metrics.read_bytes().count(b"\n") < rows:
+    def _wait_for(self, rows: int, file: Path | None = None) -> None:
+        file = file or self.metrics
+        while not file.exists() or file.read_bytes().count(b"\n") < rows:
             if self.process.poll() is not None:
                 sys.exit("megarl ended early; run the same command by hand to see why")
             time.sleep(0.05)

@@ -158,6 +158,8 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace) -> Result
             rates.append(Machine.measure(CORES))  # beside each block: a virtual machine's speed drifts
             turns.append((ours.block(steps), theirs.block(steps), skipping.block(steps)))
             print(f"repeat {repeat + 1}/{options.repeats} done", file=sys.stderr)
+        ours.write_samples(turns[-1][0][-1])
+        skipping.write_samples(turns[-1][2][-1])
     dense, trl, skipped = zip(*turns, strict=True)
     result = {
         "workload": asdict(work) | {"model": Path(work.model).name},
