@@ -30,5 +30,5 @@ rollout:
   stop: ["\n"]
   max_response_tokens: 24
   max_sequences: 128
-  vllm: {block_size: 16} # so that a group shares most of its short prompt in the prefix cache
+  vllm: {block_size: 32} # so that a group shares most of its short prompt in the prefix cache
 eval: {temperature: 0, samples_per_prompt: 1}
