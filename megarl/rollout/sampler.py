@@ -96,7 +96,7 @@ class Sampler:
             responses = self.kept.of(requests, n)
         else:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
-        writes = Batcher[tuple[Request, Response]](self._journal, lambda batch: [self.kept.keep(*one) for one in batch])
+        writes = Batcher(self._journal, self._keep)
         for place, response in responses.items():
             arrive(place, response)
         places = [place for place in range(len(requests)) if place not in responses]
@@ -147,6 +147,10 @@ class Sampler:
             for response in [responses[i]]
         ]
         return [SampleGroup(prompt, samples[i * n : (i + 1) * n]) for i, prompt in enumerate(prompts)]
+
+    def _keep(self, batch: list[tuple[Request, Response]]) -> None:
+        for request, response in batch:
+            self.kept.keep(request, response)
 
     async def evaluate(self, prompts: Sequence[Prompt], advance: Callable[[int], object]) -> list[SampleGroup]:
         """Return eval.samples_per_prompt scored samples of each held-out prompt, always with the same random numbers.

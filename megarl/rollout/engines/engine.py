@@ -306,7 +306,8 @@ def cpu_cache_bytes(config: Config) -> int:
         return limit
     if not (model / "config.json").is_file() or is_recurrent(model):
         return limit
-    arch, block = architecture(read_hf_config(model)), rollout.vllm.get("block_size") or CPU_BLOCK_TOKENS
+    arch, given = architecture(read_hf_config(model)), rollout.vllm.get("block_size")
+    block = given if isinstance(given, int) and given > 0 else CPU_BLOCK_TOKENS
     numbers = max(2 * arch.num_layers * arch.num_query_groups * arch.head_dim, int(arch.cached_numbers(1)))
     tokens = (rollout.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
     # A quarter more: vLLM pads its groups of windowed and global layers to one size.
