@@ -1,7 +1,7 @@
 # GRPO on the published SmolLM2-135M-Instruct, without SFT. run.py writes the problems, runs this and reports.
 run:
   dir: runs/stories
-  steps: 60
+  steps: 40
   evaluate_every: 0
   checkpoint_every: 10
   keep_checkpoints: 1
