@@ -22,6 +22,7 @@ from megarl.plugins.snapshot import Snapshot, import_as_they_were
 from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit, start_child
 from megarl.runtime.rank import end_with_parent
+from megarl.runtime.startup import MALLOC
 from megarl.types import UserError
 
 START_SECONDS = 120.0  # for a process to import the user's code
@@ -80,8 +81,11 @@ class ProcessGroup:
     """A child of this process, and all that it starts."""
 
     def __init__(self, command: Command, connected: socket.socket) -> None:
+        # A rank's malloc settings are for processes that give their memory back.
+        plain = {"GLIBC_TUNABLES": ""} if os.environ.get("GLIBC_TUNABLES") == MALLOC else {}
+        variables = plain | command.variables
         self._process = start_child(
-            command.module, connected=connected, log=command.log, variables=command.variables, start_new_session=True
+            command.module, connected=connected, log=command.log, variables=variables, start_new_session=True
         )
         self.pid = self._process.pid
 

@@ -17,7 +17,6 @@ import psutil
 
 from megarl.runtime.rank import LAUNCHER_VARIABLES
 from megarl.runtime.standby import take_standby
-from megarl.runtime.startup import MALLOC
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
@@ -49,8 +48,6 @@ def start_child(
     """Start a Python process whose last argument is the file descriptor of its end of a socket. `log` gets its output.
     `variables` are added to its environment, from which those of a launcher are removed."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
-    if inherited.get("GLIBC_TUNABLES") == MALLOC:  # only for processes that give their memory back
-        del inherited["GLIBC_TUNABLES"]
     connected.setblocking(True)
     if log:
         log.parent.mkdir(parents=True, exist_ok=True)

@@ -11,6 +11,7 @@ from megarl.config import DataConfig, RewardConfig, parse_config
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_reward
 from megarl.rewards.pool import RewardPool
+from megarl.runtime.startup import MALLOC
 from megarl.types import Prompt, UserError
 
 pytestmark = pytest.mark.processes
@@ -23,6 +24,10 @@ print("imported", flush=True)
 
 def ends_with(response: str, answer: str) -> bool:
     return response.endswith(answer)
+
+
+def inherits_malloc(response, answer):
+    return "trim_threshold" in os.environ.get("GLIBC_TUNABLES", "")
 
 
 def moods(response, answer):
@@ -134,6 +139,13 @@ def test_a_users_function_sees_the_response_and_the_reference(folder):
         verdicts = grade(pool, [("it is 5", "5", False), ("it is 5", "6", False), ("it is 5", "5", True)])
     assert statuses(verdicts) == ["correct", "wrong", "truncated"]
     assert [verdict.extracted for verdict in verdicts] == [None] * 3
+
+
+def test_a_worker_gets_the_users_malloc_settings_but_not_those_of_ranks(folder, monkeypatch):
+    for tunables, status in ((MALLOC, "wrong"), ("glibc.malloc.trim_threshold=0x100000", "correct")):
+        monkeypatch.setenv("GLIBC_TUNABLES", tunables)
+        with RewardPool(reward="grader:inherits_malloc") as pool:
+            assert statuses(grade(pool, [("5", "5", False)])) == [status]
 
 
 def test_whatever_it_does_costs_its_own_verdict_only(folder):
