@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from megarl.commands.prove_resume import TIMED
+from megarl.runtime.memory import GIB, SPARE_BYTES
 
 pytestmark = pytest.mark.processes
 
@@ -93,9 +94,9 @@ def test_every_step_agrees_with_the_engine_and_is_recorded(uninterrupted):
         assert times[f"time/{phase}"] > 0
     assert times["speed/tflops"] > 0 and "speed/mfu" not in times
     held = [json.loads(line) for line in (uninterrupted / "metrics.jsonl").read_text().splitlines()[1:]]
-    for processes in ("ranks", "engines"):  # after each step as after the first two
+    for processes in ("ranks", "engines"):  # a process may keep SPARE_BYTES of what it has freed
         gib = [row[f"memory/{processes}"] for row in held]
-        assert 0.1 < gib[-1] < 1.05 * max(gib[:2]), (processes, gib)
+        assert 0.1 < gib[-1] < 1.05 * max(gib[:2]) + SPARE_BYTES / GIB, (processes, gib)
     assert {"config.yaml", "versions.json", "tensorboard", "hf", "checkpoints"} <= {
         p.name for p in uninterrupted.iterdir()
     }

@@ -6,6 +6,8 @@ import psutil
 import pytest
 import torch
 
+from megarl.config import load_config
+from megarl.monitoring.logger import RunLog
 from megarl.rewards.pool import RewardPool
 from megarl.runtime import memory
 from megarl.runtime.memory import GIB, give_back, memory_of_ranks
@@ -41,6 +43,16 @@ def test_little_freed_memory_may_stay_for_the_next_phase():
     assert resident() - before > 0.2
     give_back(above=GIB // 8)
     assert resident() - before < 0.05 and len(kept) == 30
+
+
+def test_a_phase_gives_back_what_it_freed_beyond_the_spare_memory(tmp_path):
+    with RunLog(load_config("quickstart", [f"run.dir={tmp_path}"]), leads=False) as log:
+        give_back()
+        before = resident()
+        with log.phase("update"):
+            kept = fragment()
+            assert resident() - before > 0.2
+        assert resident() - before < 0.05 and len(kept) == 30
 
 
 @pytest.mark.processes
