@@ -31,8 +31,8 @@ BUGS = {
         "gradients: policy lm_head.weight",
     ),
     "fused RoPE keeps Megatron's default frequencies": Bug(
-        "megarl.learner.model:_build_chunk",
-        "config.rotary_inv_freq.to(mesh.device)",
+        "megarl.learner.families.builder:Builder.finish",
+        "model.config.rotary_inv_freq.to(device)",
         "model.rotary_pos_emb.inv_freq",
         "llama 1",
         "log-probs",
@@ -88,14 +88,20 @@ BUGS = {
 }
 
 
-def plant(name):
-    """Give the function its edited code, wherever it has been imported to."""
+def edit(name):
+    """Return the bug's function and its edited source."""
     bug = BUGS[name]
     module, _, qualified = bug.function.partition(":")
     function = inspect.unwrap(reduce(getattr, qualified.split("."), importlib.import_module(module)))
     source = textwrap.dedent(inspect.getsource(function))
     if source.count(bug.old) != 1:
         raise LookupError(f"can't plant the bug: {bug.function} must contain {bug.old!r} once")
+    return function, source.replace(bug.old, bug.new)
+
+
+def plant(name):
+    """Give the function its edited code, wherever it has been imported to."""
+    function, source = edit(name)
     edited = {}
-    exec("from __future__ import annotations\n" + source.replace(bug.old, bug.new), function.__globals__, edited)
+    exec("from __future__ import annotations\n" + source, function.__globals__, edited)
     function.__code__ = inspect.unwrap(edited[function.__name__]).__code__

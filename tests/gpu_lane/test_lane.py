@@ -4,7 +4,7 @@ import re
 
 import pytest
 from lane_cases import FULL, QUICK
-from planted_bugs import BUGS
+from planted_bugs import BUGS, edit
 
 pytestmark = pytest.mark.processes
 QUICK_BUG = "the output layer's gradient is overwritten"
@@ -22,3 +22,7 @@ def test_the_emulated_gpu_learns_what_the_cpu_does(lane, case):
 def test_a_planted_gpu_only_bug_fails_the_lane(lane, bug):
     failure = lane(BUGS[bug].case, bug).get("failure", "nothing failed")
     assert re.search(BUGS[bug].caught_by, failure.strip().splitlines()[-1]), failure
+
+
+def test_every_planted_bug_still_has_its_text():
+    assert all(edit(bug) for bug in BUGS)
