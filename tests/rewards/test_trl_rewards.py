@@ -1,9 +1,13 @@
 """Each reward function that TRL ships gives the same values through megarl as when it is called directly.
 
-TRL is no dependency: pip install --no-deps --target FOLDER trl, and put FOLDER on PYTHONPATH.
+TRL is no dependency: `make trl` installs it beside the environment.
 """
 
+import importlib
+import os
 import runpy
+import sys
+from importlib.machinery import PathFinder
 
 import numpy as np
 import pytest
@@ -32,9 +36,19 @@ SOLUTIONS = [r"\frac{1}{3}", r"$\frac{1}{2}$", "no formula here"]
 TURNS = ({"role": "user", "content": "Which fraction?"},)
 
 
-def test_all_of_trls_rewards_give_the_same_values(tmp_path, monkeypatch):
-    names = pytest.importorskip("trl.rewards", reason="TRL is not installed").__all__
-    names = [name for name in names if not name.endswith("_rewards")]
+@pytest.fixture
+def shipped(request, monkeypatch):
+    """The module trl.rewards, which the workers find too."""
+    folder = os.path.join(sys.prefix, "trl")
+    if not PathFinder.find_spec("trl", [folder, *sys.path]):
+        (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs TRL: make trl")
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
+    return importlib.import_module("trl.rewards")
+
+
+def test_all_of_trls_rewards_give_the_same_values(shipped, tmp_path, monkeypatch):
+    names = [name for name in shipped.__all__ if not name.endswith("_rewards")]
     assert len(names) >= 6
     (tmp_path / "shipped.py").write_text(MODULE)
     monkeypatch.chdir(tmp_path)
