@@ -34,7 +34,7 @@ env: $(READY)
 $(READY): requirements-cpu.lock requirements-emulated.lock pyproject.toml
 	@$(or $(PYTHON),false) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
 		|| { echo "megarl needs Python 3.12 or 3.11 with venv: set PYTHON=/path/to/python3.12"; exit 1; }
-	@echo "Setting up $(VENV) (about 3 minutes, 3 GB; once)"
+	@echo "Setting up $(VENV) (about 3 minutes, 4 GB; once)"
 	@$(PYTHON) -m venv $(VENV)
 	@$(VENV)/bin/pip install -q --no-deps $(TORCH) 2>/dev/null \
 		|| $(VENV)/bin/pip install -q --no-deps $(TORCH) --index-url https://download.pytorch.org/whl/cpu 2>/dev/null \

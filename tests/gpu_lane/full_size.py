@@ -106,7 +106,7 @@ def check_collectives(config):
 
 
 def repeat_h100_run(size, precision):
-    """Return the peak GiB of the updates that docs/results/gpu records from an H100, which had no fusions."""
+    """Return the peak GiB of the updates that docs/results/gpu records from an H100, which fused only RoPE."""
     from emulated_gpu.device import native, state
     from gpu.models import SIZES, make_batch, make_config, make_learner, only_update
 
