@@ -22,7 +22,7 @@ help:
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make lint         run ruff and mypy"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
-	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, eight hours)"
+	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
 	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about half an hour)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
