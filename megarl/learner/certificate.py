@@ -71,15 +71,20 @@ def certificate(
 
 def _compare(model: Any, arch: Architecture, precision: Precision, hf_folder: Path, mesh: Mesh, to_hf: bool) -> Any:
     """Compare log-probs with transformers' on a probe, if there is enough memory for transformers to hold the model."""
-    if sum(param.nbytes for param in model.parameters()) > memory_left():
+    count, dtype = sum(param.numel() for param in model.parameters()), params_dtype(precision)
+    if count * dtype.itemsize > memory_left():
         return "not compared: the model doesn't fit the memory that is left here"
     probe = torch.randint(arch.vocab_size, (PROBE_TOKENS,), generator=torch.Generator().manual_seed(0))
-    ours, dtype = read_by_megarl(model, arch, mesh, probe), params_dtype(precision)
-    (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
-    difference = (ours.logprobs - theirs.logprobs).abs()
-    own_dtype = model.config.params_dtype
+    ours, own_dtype = read_by_megarl(model, arch, mesh, probe), model.config.params_dtype
     coarser = own_dtype if own_dtype.itemsize < dtype.itemsize else dtype
-    if not difference.mean() <= LIMITS["fp32" if coarser == torch.float32 else "bf16"]:
+    limit = LIMITS["fp32" if coarser == torch.float32 else "bf16"]
+    (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
+    agree = (ours.logprobs - theirs.logprobs).abs().mean() <= limit
+    if not agree and dtype != torch.float32 and count * torch.float32.itemsize <= memory_left():
+        dtype = torch.float32  # transformers' own bf16 rounding can exceed the limit
+        (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
+    difference = (ours.logprobs - theirs.logprobs).abs()
+    if not difference.mean() <= limit:
         where, _ = first_parted(ours, theirs, coarser) or ("output layer", 0.0)
         raise UserError(
             f"log-probs differ from those of transformers by {difference.mean():.2g} on average, from the {where} on; "

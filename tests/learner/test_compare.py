@@ -1,6 +1,7 @@
 """megarl's model against transformers', part by part, and the certificate of a conversion."""
 
 import json
+from dataclasses import replace
 
 import pytest
 import torch
@@ -78,3 +79,24 @@ def test_no_certificate_for_a_tensor_that_lost_a_bit_or_a_model_that_computes_so
         layer.self_attention.core_attention.inv_freq = layer.self_attention.core_attention.inv_freq * 2
     with pytest.raises(UserError, match=r"log-probs differ .* from the attention of layer 0 on; nothing was written"):
         certificate(model, arch, "fp32", qwen2, qwen2, mesh)
+
+
+def test_the_bf16_rounding_of_transformers_refuses_no_conversion(mesh, qwen2, monkeypatch):
+    def noisy_in_bf16(folder, dtype, sequences):
+        readings = read_by_transformers(folder, dtype, sequences)
+        return [replace(one, logprobs=one.logprobs - 0.2 * (dtype == torch.bfloat16)) for one in readings]
+
+    monkeypatch.setattr("megarl.learner.certificate.read_by_transformers", noisy_in_bf16)
+    model, arch = make(qwen2, mesh, "bf16")
+    found = json.loads(certificate(model, arch, "bf16", qwen2, qwen2, mesh))["logprobs_against_transformers"]
+    assert found["compared"].endswith("in torch.float32") and found["mean_difference"] < 0.05
+
+    with monkeypatch.context() as patch:  # no room for fp32
+        patch.setattr("megarl.learner.certificate.memory_left", lambda: sum(p.nbytes for p in model.parameters()))
+        with pytest.raises(UserError, match="log-probs differ"):
+            certificate(model, arch, "bf16", qwen2, qwen2, mesh)
+
+    for layer in model.layers:  # a real mismatch remains in fp32
+        layer.self_attention.core_attention.inv_freq = layer.self_attention.core_attention.inv_freq * 2
+    with pytest.raises(UserError, match="log-probs differ"):
+        certificate(model, arch, "bf16", qwen2, qwen2, mesh)
