@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from small_runs import metrics_of, write_config
-from tiny_models import make_model, served_in
+from tiny_models import make_served_model, served_in
 from transformers import AutoModelForCausalLM
 
 TWO_RANKS = {
@@ -27,13 +27,10 @@ RESUMED = ("deepseek_v3", "qwen3_5")  # after their second step
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize("family", TWO_RANKS)
-def test_engine_and_learner_agree_after_updates(family, request, without_torchvision, tmp_path):
-    model = request.getfixturevalue(family)
-    if family == "qwen3_5_moe_text":  # in bf16, routes that flip would put this random model over the product's limit
-        model = make_model(tmp_path / "model", family, num_experts_per_tok=4)
+def test_engine_and_learner_agree_after_updates(family, without_torchvision, tmp_path):
     config = write_config(
         tmp_path,
-        model,
+        make_served_model(tmp_path / family, family),
         steps=3,
         run={"steps": 3, "dir": str(tmp_path / "run")},
         recipe="reinforce",

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 import torch
 from small_runs import rows_of, write_config
-from tiny_models import TIED, make_model, served_in
+from tiny_models import TIED, make_model, make_served_model, served_in
 
 from megarl.learner.convert import certificate_of, convert
 from megarl.models.find_model import find_model
@@ -139,13 +139,13 @@ def test_adapters_are_merged_only_into_the_model_that_they_were_trained_on(run_o
 
 @pytest.mark.full
 @pytest.mark.parametrize("family", TIED)
-def test_eval_accepts_the_checkpoint_of_a_run(family, model_of, mesh, without_torchvision, tmp_path):
+def test_eval_accepts_the_checkpoint_of_a_run(family, mesh, without_torchvision, tmp_path):
     """The commands themselves, with engines."""
     turn = [*TIED].index(family)
     layout = "EP" if family in WITH_EXPERTS else ("TP", "PP", "one")[turn % 3]
     config = write_config(
         tmp_path,
-        model_of(family, ("tied", "untied")[turn % 2]),
+        make_served_model(tmp_path / family, family, tie_word_embeddings=turn % 2 == 0),
         steps=1,
         run={"steps": 1, "checkpoint_format": ("dp_reshardable", "fully_reshardable")[turn // 2 % 2]},
         recipe="reinforce",

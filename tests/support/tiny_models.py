@@ -38,6 +38,13 @@ def served_in(family: str) -> str:
     return "bf16" if family.startswith("qwen3_5") else "fp32"
 
 
+def make_served_model(folder: Path, family: str, **changes: object) -> Path:
+    """A model on which engine and learner agree in the precision of `served_in`. In bf16 it uses all experts: routes
+    that flip would put a random model over the product's limit."""
+    all_experts = {"num_experts_per_tok": 4} if family == "qwen3_5_moe_text" else {}
+    return make_model(folder, family, **all_experts | changes)
+
+
 def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> Path:
     """A random model with 4 layers (qwen3: 5, which no pipeline divides), 4 query heads, 2 key-value heads; every
     parameter differs from its neighbours."""
