@@ -70,6 +70,8 @@ CASES += [
     for recipe in OF_EACH_KIND
 ]
 QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
+# A config refuses routing replay under the others.
+PACKED = {name for layouts in LAYOUTS.values() for name, layout in layouts.items() if layout.packing}
 COVERING = covering([case for case in CASES if case[1] in QUICK_LAYOUTS and case[2] in (*OF_EACH_KIND, *EXTRA)])
 COVERING |= {(BIASED_EXPERTS, "TP=2 SP padded", "reinforce"), (BIASED_EXPERTS, "TP=2 SP EP=2 ETP=1", "reinforce")}
 LEGAL = [(layout, name) for ranks in LAYOUTS for name, layout in legal(ranks).items()]
@@ -133,7 +135,7 @@ def others(*kinds: str) -> pytest.MarkDecorator:
         for j, what in enumerate(kinds):
             models = sorted({case[0] for case in CASES if case[1] == layout})
             if what == "replay":
-                models = [] if "padded" in layout else [model for model in models if model not in (*MODELS, SCALED)]
+                models = [model for model in models if layout in PACKED and model not in (*MODELS, SCALED)]
             for k, model in enumerate(models):
                 is_quick = layout in QUICK_LAYOUTS and (i + j) % 3 == 1 and (i + j) // 3 % len(models) == k
                 is_quick |= (model, layout, j) == ("qwen2", "DP=2", 0)  # where the optimizer is sharded
