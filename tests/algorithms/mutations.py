@@ -317,7 +317,7 @@ MUTATIONS = [
         "advantages",
     ),
     Mutation("covariance without its log-prob", "tokens.py", '(logprobs - sums.mean("logprob")) * ', ""),
-    Mutation("a negative covariance costs, too", "tokens.py", "(covariance > 0) & ", ""),
+    Mutation("a covariance of zero costs, too", "tokens.py", "(covariance > 0) & ", ""),
     Mutation("tokens of little covariance", "tokens.py", "covariance >= _largest", "covariance <= _largest"),
     Mutation(
         "covariance clip: they alone are learned from",

@@ -673,6 +673,7 @@ PROXIMAL = [
 ]
 LOSSES = [
     *OBJECTIVES,
+    {"ratio": "token", "clip": "dppo_kl"},
     *({**OBJECTIVES[5], "aggregation": aggregation} for aggregation in AGGREGATIONS),
     *({**kind, **m} for kind in (OBJECTIVES[0], OBJECTIVES[4], OBJECTIVES[17]) for m in MISMATCHES),
     *({**OBJECTIVES[6], **m} for m in MISMATCHES if not m.get("mismatch", "").startswith("token")),
@@ -775,6 +776,8 @@ def cases() -> list[Case]:
     found += [LossCase(f"loss {named(fields)}, far off", fields, far_off_policy()) for fields in OBJECTIVES[1:]]
     fields = {**OBJECTIVES[0], "kl_coef": 1.0, "kl_estimator": "k3"}
     found.append(LossCase("loss k3, far off", fields, far_off_policy()))
+    equal = ragged([token(i, 0.1) for i in range(9)], 1.0)  # as in RAFT: every covariance is 0
+    found.append(LossCase("loss, equal advantages", {**OBJECTIVES[3], "covariance_clip": 0.1}, equal))
     fields = {"rejection": "geometric"}
     rejected = [Row([token(i, 0.1, 3.0), token(i, 0.1, 3.0)], [1.0, 1.0], i) for i in range(3)]
     found.append(LossCase("loss, all rejected", fields, rejected))
