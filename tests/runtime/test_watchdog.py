@@ -62,7 +62,7 @@ def test_a_run_ends_so_too(qwen2, tmp_path):
     assert done.returncode == 1
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("megarl: error:")]
     assert re.search(
-        r"rank 0 [a-z ]+ made no progress for 5[45] s; no answer from rank 1; stack traces of all ranks", line
+        r"rank 0: [a-z ]+ made no progress for 5[45] s; no answer from rank 1; stack traces of all ranks", line
     )
 
 
