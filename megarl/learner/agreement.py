@@ -13,6 +13,7 @@ from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
+from megarl.config.rollout import EvalConfig, RolloutConfig
 from megarl.data.batching import Deal, Plan, Update
 from megarl.learner.learner import Learner
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
@@ -26,17 +27,24 @@ class MismatchError(Untrustworthy):
     """Engine and learner disagree: the engine serves other weights, or computes another function."""
 
 
-def check_agreement(config: Config, metrics: Metrics) -> Metrics:
-    """Check and return mismatch_metrics of samples by the learner's weights. Raises MismatchError over the limit."""
+def is_truncated(sampling: RolloutConfig | EvalConfig) -> bool:
+    """Whether the engine renormalises over the likeliest tokens, so that its log-probs aren't the policy's."""
+    return sampling.top_p < 1 or sampling.top_k > 0
+
+
+def check_agreement(config: Config, metrics: Metrics, sampling: RolloutConfig | EvalConfig | None = None) -> Metrics:
+    """Check and return mismatch_metrics of samples by the learner's weights. Raises MismatchError over the limit.
+
+    `sampling`: the section by which they were sampled; None: `rollout`. If it truncates, no limit applies.
+    """
     precision = "fp8" if config.rollout.fp8_setting else config.model.precision
     limit = config.rollout.max_logprob_difference or LIMITS[precision]
-    renormalised = config.rollout.top_p < 1 or config.rollout.top_k > 0  # only by the engine, so log-probs differ
     if metrics and math.isnan(metrics["mismatch/mean"]):
         raise MismatchError(
             "log-probs of the rollout engine or of the learner are NaN or Inf: the weights have diverged, or a "
             "GPU is faulty; start another run from an earlier checkpoint with a lower optim.lr"
         )
-    if metrics and not renormalised and not metrics["mismatch/mean"] <= limit:
+    if metrics and not is_truncated(sampling or config.rollout) and not metrics["mismatch/mean"] <= limit:
         raise MismatchError(
             f"log-probs of rollout engine and learner differ by {metrics['mismatch/mean']:.2g} on average, over the "
             f"limit of {limit:g} (rollout.max_logprob_difference): the engine does not serve the learner's weights"
@@ -147,7 +155,8 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
     """Return eval/* of the policy on some evaluation samples: entropy, agreement with the engine, KL to the reference.
 
     The KL, if there is a reference, is k1 and k3 per token, and kl_sequence, the log-ratio of whole responses. Empty if
-    the sampling temperature differs from the one that the policy is trained at. Collective; only rank 0 has the groups.
+    the sampling temperature differs from the one that the policy is trained at; without the agreement if the evaluation
+    truncates. Collective; only rank 0 has the groups.
     """
     if config.eval.temperature != config.rollout.temperature:
         return {}
@@ -162,7 +171,8 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
         for estimator in ("k1", "k3"):
             sums.add(f"kl_{estimator}", kl_estimate(estimator, logprobs, reference)[response])
         sums.add("kl_sequence", deal.batch.of_sequences((logprobs - reference).double() * deal.batch.mask))
-    agreement = check_agreement(config, mismatch_metrics(sums.reduce()))
+    checked = check_agreement(config, mismatch_metrics(sums.reduce()), config.eval)
+    agreement = {} if is_truncated(config.eval) else checked
     means = [name for name in ("entropy", "kl_k1", "kl_k3", "kl_sequence") if name in sums]
     return {f"eval/{name}": value for name, value in agreement.items()} | {f"eval/{n}": sums.mean(n) for n in means}
 

@@ -183,6 +183,26 @@ def test_the_probe_refuses_an_engine_with_other_weights(moved):
         probe_policy(learner.config, learner, stale)
 
 
+@pytest.mark.parametrize("sampling", [{"top_p": 0.9}, {"top_k": 5}])
+def test_the_sampling_of_the_evaluation_alone_decides_whether_it_must_agree(moved, sampling):
+    learner, config = moved[0], moved[0].config
+    groups = scored(learner, make_groups(3))
+    whole = probe_policy(config, learner, groups)
+    for sample in (sample for group in groups for sample in group.samples):
+        sample.rollout_logprobs = sample.rollout_logprobs - np.float32(math.log(0.9))  # renormalised
+
+    def truncating(section):
+        return config.model_copy(update={section: getattr(config, section).model_copy(update=sampling)})
+
+    of_policy = {name: whole[name] for name in ("eval/entropy", "eval/kl_k1", "eval/kl_k3", "eval/kl_sequence")}
+    assert probe_policy(truncating("eval"), learner, groups) == of_policy
+    with pytest.raises(MismatchError, match="does not serve"):
+        probe_policy(truncating("rollout"), learner, groups)
+    groups[0].samples[0].rollout_logprobs[0] = np.nan
+    with pytest.raises(MismatchError, match="NaN"):
+        probe_policy(truncating("eval"), learner, groups)
+
+
 def test_samples_of_another_temperature_say_nothing_of_the_policy(moved):
     learner, groups = moved
     greedy = learner.config.model_copy(update={"eval": learner.config.eval.model_copy(update={"temperature": 0.0})})
