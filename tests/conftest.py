@@ -4,10 +4,13 @@ import os
 import shutil
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 
 import pytest
 import torch
+from filelock import FileLock
+from model_families import FAMILIES
 from tiny_models import make_model
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -23,86 +26,43 @@ os.environ["NO_VCS_VERSION"] = "1"  # or Megatron asks git for one as it is firs
 
 
 @pytest.fixture(scope="session")
-def qwen2(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen2", "qwen2")
+def shared_folder(tmp_path_factory) -> Path:
+    """Of all workers of this run."""
+    own = tmp_path_factory.getbasetemp()
+    return own.parent if "PYTEST_XDIST_WORKER" in os.environ else own
 
 
 @pytest.fixture(scope="session")
-def llama(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "llama", "llama")
+def tiny_model(shared_folder):
+    """tiny_model(family, name=family, **changes) -> a folder of that name, made once in a run: don't change it."""
+
+    def get(family: str, name: str | None = None, **changes: object) -> Path:
+        folder = shared_folder / f"model-{zlib.crc32(repr((family, name, changes)).encode()):x}"
+        with FileLock(f"{folder}.lock"):
+            if not folder.exists():
+                make_model(folder.with_suffix(".new") / (name or family), family, **changes).parent.rename(folder)
+        return folder / (name or family)
+
+    return get
+
+
+def fixture_of(family: str):
+    return pytest.fixture(scope="session", name=family)(lambda tiny_model: tiny_model(family))
+
+
+globals().update({family: fixture_of(family) for family in FAMILIES})
 
 
 @pytest.fixture(scope="session")
-def qwen3(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen3", "qwen3")
-
-
-@pytest.fixture(scope="session")
-def qwen3_moe(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen3_moe", "qwen3_moe")
-
-
-@pytest.fixture(scope="session")
-def glm4_moe(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "glm4_moe", "glm4_moe")
-
-
-@pytest.fixture(scope="session")
-def gpt_oss(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "gpt_oss", "gpt_oss")
-
-
-@pytest.fixture(scope="session")
-def gemma3_text(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "gemma3_text", "gemma3_text")
-
-
-@pytest.fixture(scope="session")
-def gemma3(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "gemma3", "gemma3")
-
-
-@pytest.fixture(scope="session")
-def deepseek_v3(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "deepseek_v3", "deepseek_v3")
-
-
-@pytest.fixture(scope="session")
-def moonlight(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "moonlight", "moonlight")
-
-
-@pytest.fixture(scope="session")
-def qwen3_5_text(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5_text", "qwen3_5_text")
-
-
-@pytest.fixture(scope="session")
-def qwen3_5_moe_text(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5_moe_text", "qwen3_5_moe_text")
-
-
-@pytest.fixture(scope="session")
-def qwen3_5(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "qwen3_5", "qwen3_5")
+def deep(tiny_model) -> Path:
+    """Enough layers for virtual pipeline stages, which they don't divide; experts; tied."""
+    return tiny_model("qwen3_moe", "deep", num_hidden_layers=7, tie_word_embeddings=True)
 
 
 @pytest.fixture
 def without_torchvision(monkeypatch):
     """Engines that the test starts can serve every family, whether torchvision is installed or not."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent / "support/without_torchvision"), prepend=os.pathsep)
-
-
-@pytest.fixture(scope="session")
-def deep(tmp_path_factory) -> Path:
-    """Enough layers for virtual pipeline stages, which they don't divide; experts; tied."""
-    folder = tmp_path_factory.mktemp("models") / "deep"
-    return make_model(folder, "qwen3_moe", num_hidden_layers=7, tie_word_embeddings=True)
-
-
-@pytest.fixture(scope="session")
-def mistral(tmp_path_factory) -> Path:
-    return make_model(tmp_path_factory.mktemp("models") / "mistral", "mistral")
 
 
 @pytest.fixture(scope="module")

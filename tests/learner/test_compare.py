@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from tiny_models import TIED
+from model_families import DISTINCT
 
 from megarl.config import LearnerConfig
 from megarl.learner.certificate import certificate
@@ -26,7 +26,7 @@ def make(folder, mesh, precision="fp32"):
     return model, arch
 
 
-@pytest.mark.parametrize("family", list(TIED))
+@pytest.mark.parametrize("family", DISTINCT)
 def test_every_part_puts_out_what_transformers_does(request, mesh, family):
     folder = request.getfixturevalue(family)
     model, arch = make(folder, mesh)

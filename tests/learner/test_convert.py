@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from model_families import families_with
 from safetensors.torch import load_file
 
 from megarl.learner.convert import convert
@@ -54,7 +55,7 @@ def test_too_little_room_is_one_line_and_leaves_nothing(qwen2, mesh, tmp_path, l
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.parametrize("family", ["deepseek_v3", "moonlight"])
+@pytest.mark.parametrize("family", families_with(latent=True))
 def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, request, mesh, tmp_path):
     source = request.getfixturevalue(family)
     convert("to-megatron", source, tmp_path / "checkpoint", None, mesh, certify=True)

@@ -5,8 +5,9 @@ import torch
 from dealing import collected, learn, only_update, score
 from experts import as_saved
 from layout_ranks import config_for, gradients_of, make_batch, unsettle
+from model_families import DISTINCT
 from multimodal import unwrapped
-from tiny_models import TIED, make_model
+from tiny_models import make_model
 from transformers import AutoModelForCausalLM
 from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss_func
 
@@ -58,7 +59,7 @@ def test_logits_are_rounded_only_where_the_config_says_so(mesh, qwen2, monkeypat
 
 @pytest.mark.parametrize(
     ("family", "precision", "bound"),
-    [(family, "fp32", 2e-5) for family in TIED]
+    [(family, "fp32", 2e-5) for family in DISTINCT]
     + [(family, "bf16", 0.05) for family in ("llama", "qwen2", "qwen3")],  # which sends some tokens to other experts
 )
 def test_gradients_are_those_of_transformers(mesh, request, family, precision, bound):

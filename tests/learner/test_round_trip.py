@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 import pytest
 import torch
+from model_families import DISTINCT, families_with
 from small_runs import rows_of, write_config
-from tiny_models import TIED, make_model, make_served_model, served_in
+from tiny_models import make_model, make_served_model, served_in
 
 from megarl.learner.convert import certificate_of, convert
 from megarl.models.find_model import find_model
@@ -21,7 +22,7 @@ from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
 
-WITH_EXPERTS = ("qwen3_moe", "glm4_moe", "gpt_oss", "deepseek_v3", "moonlight", "qwen3_5_moe_text")
+WITH_EXPERTS = families_with(experts=True)
 LAYOUTS = {
     "one": {"world_size": 1},
     "TP": {"world_size": 2, "tensor_model_parallel_size": 2},
@@ -43,7 +44,7 @@ class Case(NamedTuple):
 
 CASES = [
     Case(*values)
-    for values in product(TIED, ("train", "sft"), ("tied", "untied"), LAYOUTS)
+    for values in product(DISTINCT, ("train", "sft"), ("tied", "untied"), LAYOUTS)
     if values[3] != "EP" or values[0] in WITH_EXPERTS
 ]
 ADAPTERS = Case("qwen2", "sft", "tied", "TP", lora=True)
@@ -55,7 +56,7 @@ SAMPLE = [Case("qwen3_moe", "train", "untied", "EP"), ADAPTERS]
 
 def config_of(case, model, folder):
     """Precision and checkpoint format alternate, so that each layout and family meets both."""
-    turn = [*LAYOUTS].index(case.layout) + [*TIED].index(case.family)
+    turn = [*LAYOUTS].index(case.layout) + [*DISTINCT].index(case.family)
     return {
         "run": {
             "dir": str(folder / str(case)),
@@ -138,10 +139,10 @@ def test_adapters_are_merged_only_into_the_model_that_they_were_trained_on(run_o
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("family", TIED)
+@pytest.mark.parametrize("family", DISTINCT)
 def test_eval_accepts_the_checkpoint_of_a_run(family, mesh, without_torchvision, tmp_path):
     """The commands themselves, with engines."""
-    turn = [*TIED].index(family)
+    turn = [*DISTINCT].index(family)
     layout = "EP" if family in WITH_EXPERTS else ("TP", "PP", "one")[turn % 3]
     config = write_config(
         tmp_path,

@@ -12,6 +12,7 @@ import pytest
 import torch
 from dealing import learn
 from layout_ranks import config_for, make_batch
+from model_families import families_with
 from multimodal import PROCESSOR, is_untrained
 from safetensors.torch import load_file, save_file
 from tiny_models import make_model
@@ -23,18 +24,17 @@ from megarl.learner.checkpoint import CheckpointStore
 from megarl.learner.convert import certificate_of, convert
 from megarl.learner.learner import Learner
 from megarl.models.carried import CARRIED, compare_carried
-from megarl.models.family import FAMILIES, architecture, read_hf_config
+from megarl.models.family import architecture, read_hf_config
 from megarl.models.generation import generation_settings
 from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weight_files import SINGLE
 from megarl.models.weights import stored_shapes, to_store
-from megarl.models.wrappers import WRAPPERS
 from megarl.planner.memory import parameters
 from megarl.rollout.engines.engine import engine_options
 from megarl.types import UserError
 
 RECIPE, LAYOUT = RECIPES["reinforce"], (1, 1, 200, True, "none", True)
-TRAINABLE = [name for name, wrapper in WRAPPERS.items() if wrapper.text_type in FAMILIES]
+TRAINABLE = families_with(wraps=True)
 TIE = "tie_word_embeddings"
 GEMMA_4B = {
     "architectures": ["Gemma3ForConditionalGeneration"],

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tiny_models import REMOTE_CODE
+from model_families import REMOTE_CODE
 
 from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config

@@ -4,13 +4,14 @@ import json
 from pathlib import Path
 
 import pytest
-from tiny_models import TIED, make_model
+from model_families import DISTINCT
+from tiny_models import make_model
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 TP, PP, EP = ({f"{kind}_model_parallel_size": 2} for kind in ("tensor", "pipeline", "expert"))
 LORA = {"lora": {"rank": 4}}
-LAYOUTS = dict.fromkeys(TIED, [TP, PP, TP | LORA]) | {
+LAYOUTS = dict.fromkeys(DISTINCT, [TP, PP, TP | LORA]) | {
     "qwen2": [TP, PP, TP | LORA, {}],
     "qwen3_moe": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
     "qwen3_5_moe_text": [TP, PP, EP],
@@ -18,7 +19,7 @@ LAYOUTS = dict.fromkeys(TIED, [TP, PP, TP | LORA]) | {
     "gpt_oss": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
 }
 ENGINES = {"tp1": {}, "tp2": {"tensor_parallel_size": 2}}
-CASES = [pytest.param(family, ENGINES[name], id=f"{family}-{name}") for family in TIED for name in ENGINES]
+CASES = [pytest.param(family, ENGINES[name], id=f"{family}-{name}") for family in DISTINCT for name in ENGINES]
 CASES += [pytest.param("qwen3_moe", ENGINES["tp2"] | {"placement": "disaggregated"}, id="qwen3_moe-tp2-disaggregated")]
 
 

@@ -1,0 +1,118 @@
+"""The model families that tests run. A row gives a family its tiny model, a fixture of its name, and its cases in every
+test that goes through the families."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from multimodal import as_gemma_is_published
+from safetensors.torch import load_file, save_file
+
+
+@dataclass(frozen=True)
+class Family:
+    tied: bool = False  # embeddings
+    keys: dict[str, Any] = field(default_factory=dict)  # of config.json, over tiny_models.SHAPE
+    model_type: str | None = None  # where that isn't the row's name
+    experts: bool = False
+    latent: bool = False  # MLA
+    hybrid: bool = False  # with gated delta nets
+    wraps: str | None = None  # of a multimodal checkpoint, the row of its text model
+    served_in: str = "fp32"  # the most exact precision in which vLLM's CPU build runs it
+    served_keys: dict[str, Any] = field(default_factory=dict)  # with which engine and learner agree in that precision
+    finish: Callable[[Path], object] | None = None  # makes the saved folder like a published one
+
+    @property
+    def parallelism(self) -> tuple[str, ...]:
+        """The ways in which two ranks can shard its weights."""
+        return ("TP", "PP", "EP") if self.experts else ("TP", "PP")
+
+
+def with_mtp_layer(folder: Path) -> None:
+    """transformers doesn't save one."""
+    from transformers import AutoConfig
+
+    file, layer = folder / "model.safetensors", f"model.layers.{AutoConfig.from_pretrained(folder).num_hidden_layers}."
+    mtp = {layer + "eh_proj.weight": torch.randn(128, 256), layer + "shared_head.norm.weight": torch.randn(128)}
+    save_file({name: t.clone() for name, t in load_file(file).items()} | mtp, file, metadata={"format": "pt"})
+
+
+def with_remote_code(folder: Path) -> None:
+    for name in REMOTE_CODE.values():
+        (folder / f"{name.partition('.')[0]}.py").write_text("raise SystemExit('remote code was run')\n")
+
+
+NO_WINDOW = {"head_dim": 32, "sliding_window": None}
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+# A layer without experts, then three with a bias that decides.
+GLM = {"head_dim": 32, "n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+GLM |= {"use_qk_norm": True, "attention_bias": True, "routed_scaling_factor": 1.5}
+YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 128}
+# A window shorter than the sequences, and positions that are scaled.
+GPT_OSS = {"head_dim": 32, "num_local_experts": 4, "num_experts_per_tok": 2, "sliding_window": 8}
+GPT_OSS["rope_parameters"] = YARN | {"rope_theta": 150000.0, "beta_fast": 32.0, "beta_slow": 1.0, "truncate": False}
+# A layer of four sees more than eight tokens.
+GEMMA = {"head_dim": 32, "sliding_window": 8, "sliding_window_pattern": 4, "query_pre_attn_scalar": 24}
+# vLLM's kernel for CPUs needs the published sizes of the latent and of the rotated features.
+MLA = {"num_key_value_heads": 4, "qk_nope_head_dim": 32, "v_head_dim": 48, "first_k_dense_replace": 1}
+MLA |= {"n_routed_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 32, "topk_group": 1}
+# As transformers saves it: without the routing keys that vLLM needs.
+DEEPSEEK = MLA | {"q_lora_rank": 64, "n_group": 2}
+DEEPSEEK["rope_parameters"] = YARN | {"rope_theta": 10000.0, "mscale": 1.0, "mscale_all_dim": 0.7}
+REMOTE_CODE = {
+    "AutoConfig": "configuration_deepseek.DeepseekV3Config",
+    "AutoModel": "modeling_deepseek.DeepseekV3Model",
+    "AutoModelForCausalLM": "modeling_deepseek.DeepseekV3ForCausalLM",
+}
+# As published, but with an epsilon that would show in the latent's norm.
+MOONLIGHT = MLA | {"q_lora_rank": None, "n_group": 1, "n_shared_experts": 2, "rms_norm_eps": 1e-3}
+MOONLIGHT |= {"scoring_func": "sigmoid", "topk_method": "noaux_tc", "auto_map": REMOTE_CODE}
+# Three delta nets, the smallest that vLLM serves on a CPU, then attention; with experts, the two in turns.
+QWEN3_5 = {"head_dim": 32, "linear_num_key_heads": 4, "linear_num_value_heads": 8}
+QWEN3_5 |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}
+MROPE = {"mrope_interleaved": True, "mrope_section": [2, 1, 1]}
+QWEN3_5["rope_parameters"] = {"rope_type": "default", "rope_theta": 100.0} | MROPE
+QWEN3_5_MOE = QWEN3_5 | EXPERTS | {"shared_expert_intermediate_size": 96, "full_attention_interval": 2}
+QWEN3_5_MOE["intermediate_size"] = ...  # it has no such key
+
+FAMILIES = {
+    "llama": Family(tied=True),
+    "mistral": Family(keys=NO_WINDOW),
+    "qwen2": Family(),
+    "qwen3": Family(tied=True, keys=NO_WINDOW | {"num_hidden_layers": 5}),  # which no pipeline divides
+    "qwen3_moe": Family(keys=NO_WINDOW | EXPERTS | {"norm_topk_prob": True}, experts=True),
+    "glm4_moe": Family(keys=GLM, experts=True),
+    "gpt_oss": Family(keys=GPT_OSS, experts=True),
+    "gemma3_text": Family(tied=True, keys=GEMMA),
+    "deepseek_v3": Family(keys=DEEPSEEK, experts=True, latent=True, finish=with_mtp_layer),
+    "moonlight": Family(keys=MOONLIGHT, model_type="deepseek_v3", experts=True, latent=True, finish=with_remote_code),
+    "qwen3_5_text": Family(tied=True, keys=QWEN3_5, hybrid=True, served_in="bf16"),
+    # Served with all experts: in bf16, routes that flip would put a random model over the product's limit.
+    "qwen3_5_moe_text": Family(
+        keys=QWEN3_5_MOE, experts=True, hybrid=True, served_in="bf16", served_keys={"num_experts_per_tok": 4}
+    ),
+}
+
+
+def wrapped(text: str, finish: Callable[[Path], object] | None = None, **keys: Any) -> Family:
+    """A text model beside a vision tower, whose own keys are in multimodal.OUTER."""
+    return replace(FAMILIES[text], wraps=text, keys=keys, finish=finish)
+
+
+FAMILIES |= {
+    # From 4B up: one layer of six sees all tokens, with scaled RoPE.
+    "gemma3": wrapped("gemma3_text", as_gemma_is_published, num_hidden_layers=6, sliding_window_pattern=6),
+    "qwen3_5": wrapped("qwen3_5_text"),
+    "qwen3_5_moe": wrapped("qwen3_5_moe_text"),
+}
+
+
+def families_with(**traits: bool) -> list[str]:
+    """families_with(experts=True, wraps=False): the names of the rows that have and lack these traits."""
+    return [name for name, row in FAMILIES.items() if all(bool(getattr(row, k)) == v for k, v in traits.items())]
+
+
+# One of each learner: a wrapper changes only folders, unless its row has keys of its own.
+DISTINCT = [name for name, row in FAMILIES.items() if not row.wraps or row.keys]
