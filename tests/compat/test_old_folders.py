@@ -25,11 +25,11 @@ from megarl.study.config import load_study
 from megarl.study.study import study
 from megarl.types import UserError
 
-FORMATS = {"a33da4c": 1, "3eeac77": 2}
+FORMATS = {"a33da4c": 1, "3eeac77": 2, "f13e57b": 3}
 TOOLS = Path(__file__).parents[2] / "tools"
 only = lambda release: pytest.mark.parametrize("release", [release], indirect=True)  # noqa: E731
 oldest_in_ci = pytest.mark.parametrize(
-    "release", ["a33da4c", pytest.param("3eeac77", marks=pytest.mark.full)], indirect=True
+    "release", ["a33da4c", *(pytest.param(name, marks=pytest.mark.full) for name in [*FORMATS][1:])], indirect=True
 )
 
 
@@ -115,8 +115,8 @@ def test_the_inputs_of_a_run_are_recognised(release):
             check_inputs(load_config("run.yaml"))
 
 
-@only("3eeac77")
-def test_the_pickled_responses_of_an_unfinished_step_are_read(release):
+@pytest.mark.parametrize("release", [*FORMATS][1:], indirect=True)
+def test_the_journaled_responses_of_an_unfinished_step_are_read(release):
     with Path("run/rollouts/step_000004").open("r+b") as file:
         responses = _read(file).values()
     recorded = rows_of(Path("run/samples/step_000004.jsonl"))
