@@ -1,5 +1,6 @@
 """Shared by all tests: tiny models made on the spot, a way to run a rank program, and what is quick."""
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import zlib
 from pathlib import Path
 
+import forks
 import pytest
 import torch
 from filelock import FileLock
@@ -114,6 +116,9 @@ def pytest_configure(config):
 
     ours = os.getpid()
     sys.addaudithook(watch)
+    held = contextlib.ExitStack()
+    held.enter_context(forks.serving())
+    config.add_cleanup(held.close)
 
 
 def pytest_collection_modifyitems(items):
@@ -127,8 +132,10 @@ MAY_START = {"processes", "launch"}
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    item.config.running = item
+    item.config.running, servers = item, os.environ[forks.FOLDER]
+    if item.get_closest_marker("fresh"):
+        os.environ[forks.FOLDER] = "0"
     try:
         return (yield)
     finally:
-        item.config.running = None
+        item.config.running, os.environ[forks.FOLDER] = None, servers

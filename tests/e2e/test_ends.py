@@ -43,6 +43,7 @@ def test_a_rank_that_dies_during_a_weight_sync_ends_the_run_before_any_sample(qw
     assert not [file for kind in ("samples", "rollouts") for file in (tmp_path / "run").glob(f"{kind}/*")]
 
 
+@pytest.mark.fresh
 @pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.full)])
 def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     config = write_config(tmp_path, qwen2, 10_000, learner={"world_size": 2}, rollout={"max_response_tokens": 24})

@@ -79,6 +79,7 @@ def check_tokens(samples):
     assert set(first[1]["ratio"]) == {1} != set(second[1]["ratio"])
 
 
+@pytest.mark.fresh  # for its memory; the runs that are compared with it are forks
 def test_every_step_agrees_with_the_engine_and_is_recorded(uninterrupted):
     rows = metrics(uninterrupted)
     assert sorted(rows) == [0, 1, 2, 3, 4]
