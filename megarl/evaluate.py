@@ -13,6 +13,7 @@ from rich.table import Table
 from torch import Tensor
 
 from megarl.config import Config
+from megarl.config.rollout import used_temperature
 from megarl.config.sections import ALONE
 from megarl.data.prompts import PromptSet, load_prompts
 from megarl.data.tokenizer import load_tokenizer
@@ -76,7 +77,7 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
     report = {
         "model": config.model.path,
         "samples_per_prompt": n,
-        "temperature": config.eval.temperature,
+        "temperature": used_temperature(config.eval.temperature),
         "max_response_tokens": config.eval.max_response_tokens or config.rollout.max_response_tokens,
         "prompts_dropped": prompts.dropped,
         "sets": _as_json(found),

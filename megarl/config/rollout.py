@@ -10,6 +10,13 @@ from megarl.config.section import Section
 from megarl.config.vllm_arguments import VllmArguments, check_not_owned
 from megarl.types import UserError
 
+LOWEST_TEMPERATURE = 0.01  # vLLM raises lower ones, except 0, to this
+
+
+def used_temperature(given: float) -> float:
+    """Return the temperature of engines and learner for one that the config gives."""
+    return given and max(given, LOWEST_TEMPERATURE)
+
 
 class RolloutConfig(Section):
     """Generation with vLLM."""
@@ -44,7 +51,9 @@ class RolloutConfig(Section):
         description="mixture of experts: the learner routes each token to the experts that the engine chose (R3; GPU "
         "only)",
     )
-    temperature: float = Field(1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs")
+    temperature: float = Field(
+        1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
+    )
     top_p: float = Field(1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
     allow_truncated_sampling: bool = Field(False, description="allow top_p < 1 or top_k > 0 with importance ratios")
@@ -131,7 +140,8 @@ class EvalConfig(Section):
         1.0,
         ge=0,
         le=2,
-        description="sampling temperature; 0: the likeliest token; rollout.temperature, top_p and top_k don't apply",
+        description="sampling temperature; 0: the likeliest token; others are raised to at least 0.01; "
+        "rollout.temperature, top_p and top_k don't apply",
     )
     top_p: float = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")

@@ -13,7 +13,7 @@ from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
-from megarl.config.rollout import EvalConfig, RolloutConfig
+from megarl.config.rollout import EvalConfig, RolloutConfig, used_temperature
 from megarl.data.batching import Deal, Plan, Update
 from megarl.learner.learner import Learner
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
@@ -158,7 +158,7 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
     the sampling temperature differs from the one that the policy is trained at; without the agreement if the evaluation
     truncates. Collective; only rank 0 has the groups.
     """
-    if config.eval.temperature != config.rollout.temperature:
+    if used_temperature(config.eval.temperature) != used_temperature(config.rollout.temperature):
         return {}
     deal = learner.deal(None if groups is None else _all_of(groups[:PROBE_GROUPS]))
     logprobs, entropy = learner.score(deal.whole())

@@ -22,6 +22,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
 from megarl.batch import Batch, Samples, Sequences
 from megarl.config import Config
+from megarl.config.rollout import used_temperature
 from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out
 from megarl.learner.fast_paths import free_fp8_weights
@@ -69,7 +70,7 @@ class Learner:
         temperature: float = 1.0,
         shard_optimizer: bool = True,
     ) -> None:
-        self.config, self.recipe, self.mesh, self.temperature = config, recipe, mesh, temperature
+        self.config, self.recipe, self.mesh, self.temperature = config, recipe, mesh, used_temperature(temperature)
         self.arch = architecture(hf_config)
         precision = config.model.precision
         check_options(config.learner, precision, hf_config)

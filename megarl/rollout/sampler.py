@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from megarl.config import Config, RewardConfig
+from megarl.config.rollout import used_temperature
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
@@ -195,12 +196,11 @@ def reward_pool(reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[
 
 
 def training_sampling(config: Config) -> Sampling:
-    rollout = config.rollout
-    return Sampling(rollout.temperature, rollout.top_p, rollout.top_k, rollout.max_response_tokens, tuple(rollout.stop))
+    rollout, temperature = config.rollout, used_temperature(config.rollout.temperature)
+    return Sampling(temperature, rollout.top_p, rollout.top_k, rollout.max_response_tokens, tuple(rollout.stop))
 
 
 def evaluation_sampling(config: Config) -> Sampling:
     max_tokens = config.eval.max_response_tokens or config.rollout.max_response_tokens
-    return Sampling(
-        config.eval.temperature, config.eval.top_p, config.eval.top_k, max_tokens, tuple(config.rollout.stop)
-    )
+    temperature = used_temperature(config.eval.temperature)
+    return Sampling(temperature, config.eval.top_p, config.eval.top_k, max_tokens, tuple(config.rollout.stop))

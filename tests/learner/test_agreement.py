@@ -209,6 +209,14 @@ def test_samples_of_another_temperature_say_nothing_of_the_policy(moved):
     assert probe_policy(greedy, learner, groups) == {}
 
 
+def test_below_the_lowest_temperature_of_vllm_the_learner_uses_that(qwen2, mesh):
+    config = config_with("fp32", path=qwen2, rollout={"temperature": 0.001}, eval={"temperature": 0.01})
+    engine, learner = (
+        Learner(config, RECIPES["raft"], read_hf_config(qwen2), mesh, temperature=given) for given in (0.01, 0.001)
+    )
+    assert probe_policy(config, learner, scored(engine, make_groups(2)))["eval/mismatch/mean"] == 0
+
+
 def test_the_probe_is_of_the_first_groups(moved):
     learner, _ = moved
     groups = scored(learner, make_groups(PROBE_GROUPS + 1, samples=1))

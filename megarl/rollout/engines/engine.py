@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import torch
 
 from megarl.config import Config
+from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import check_known
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
 from megarl.models.wrappers import engine_overrides
@@ -30,6 +31,7 @@ from megarl.runtime.memory import GIB, LARGE_PAGES
 from megarl.runtime.phases import PROCESS
 from megarl.runtime.processes import describe_exit, kill_tree, socket_folder, start_child
 from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 KILL_SECONDS = 5  # to wait for a killed engine's end
@@ -319,6 +321,9 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
     rollout = config.rollout
     if rollout.vllm:
         check_known(rollout.vllm)
+    for section, given in (("rollout", rollout.temperature), ("eval", config.eval.temperature)):
+        if (used := used_temperature(given)) != given:
+            warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}")
     if on_gpu:
         return
     if setting := rollout.fp8_setting:

@@ -21,6 +21,7 @@ from megarl.rollout.engines.engine import engine_environment, engine_options, lo
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.vllm_engine import routes_of
+from megarl.rollout.sampler import evaluation_sampling, training_sampling
 from megarl.types import UserError
 
 CORRECTED = "recipe.mismatch=token_tis"
@@ -85,6 +86,15 @@ def test_what_would_not_work_is_refused_in_one_line_before_anything_starts(overr
     assert "\n" not in str(refusal.value)
 
 
+@pytest.mark.parametrize(("given", "used"), [(1e-7, 0.01), (0.001, 0.01), (0.01, 0.01), (0.6, 0.6)])
+def test_a_temperature_below_the_lowest_of_vllm_is_raised_with_a_warning(capsys, given, used):
+    config = config_of(f"rollout.temperature={given:.7f}", f"eval.temperature={given:.7f}")
+    check_machine(config)
+    assert training_sampling(config).temperature == evaluation_sampling(config).temperature == used
+    assert capsys.readouterr().err.count("is below vLLM's lowest; using 0.01") == 2 * (given != used)
+    assert evaluation_sampling(config_of("eval.temperature=0")).temperature == 0
+
+
 def every_option():
     rollout = ("quantization=fp8_per_block", "kv_cache_dtype=fp8", "routing_replay=true", "expert_parallel=true")
     more = ("model.precision=bf16", "rollout.tensor_parallel_size=2", "run.profile_steps=[1, 1]", *IN_FLIGHT)
@@ -109,13 +119,14 @@ def test_every_argument_that_megarl_sets_exists_and_is_owned_or_harmless():
 @pytest.mark.full
 @pytest.mark.processes
 def test_vllm_reads_the_gpu_only_options_as_they_are_meant():
-    from vllm import EngineArgs
+    from vllm import EngineArgs, SamplingParams
     from vllm.config.cache import CacheDType
     from vllm.config.quantization import resolve_quantization_config
 
-    from megarl.config.rollout import RolloutConfig
+    from megarl.config.rollout import LOWEST_TEMPERATURE, RolloutConfig
 
     assert engine_arguments() == [field.name for field in fields(EngineArgs)]
+    assert SamplingParams(temperature=1e-7).temperature == LOWEST_TEMPERATURE
     assert "fp8" in CacheDType.__args__
     for scheme in RolloutConfig.model_fields["quantization"].annotation.__args__[1:]:
         online = resolve_quantization_config(scheme, None)  # quantizes bf16 weights as they are loaded
