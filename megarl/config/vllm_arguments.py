@@ -42,7 +42,7 @@ OWNED = {
         convert *revision tokenizer tokenizer_mode skip_tokenizer_init trust_remote_code""",
     "the engine would sample from another distribution than the learner's; remove it": """
         logprobs_mode logits_processors *generation_config watermark_config disable_sliding_window
-        kv_sharing_fast_prefill""",
+        kv_sharing_fast_prefill diffusion_config""",
     "weight sync relies on megarl's value; remove it": """
         load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
         pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* enable_lora cpu_offload_* offload_*
@@ -58,6 +58,11 @@ def check_not_owned(arguments: VllmArguments) -> None:
         raise UserError(
             "rollout.vllm.speculative_config: weight sync doesn't load a draft model; use a method without one: "
             f"{', '.join(WITHOUT_DRAFT_MODEL)}"
+        )
+    if isinstance(speculation, dict) and speculation.get("rejection_sample_method") == "synthetic":
+        raise UserError(
+            "rollout.vllm.speculative_config.rejection_sample_method=synthetic accepts drafts at random, so the engine "
+            "would sample from another distribution than the learner's; remove it"
         )
     if arguments.get("moe_backend") == "cutlass":
         raise UserError("rollout.vllm.moe_backend=cutlass keeps GPU state that a weight sync invalidates; use triton")

@@ -40,6 +40,9 @@ PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a ti
 CPU_BLOCK_TOKENS = 128  # vLLM's default
 SPARE_BLOCKS = 4  # for vLLM's null block, and windows that straddle blocks
 SMALLEST_CACHE = GIB // 16
+# Arguments that only change speed on GPUs. The rejection sampler of every speculative method divides logits by
+# uninitialised memory on CPUs: its fallback for Triton's kernel writes the temperatures into an integer copy.
+WRONG_ON_CPUS = ("speculative_config",)
 CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
 
@@ -298,7 +301,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["kv_cache_memory_bytes"] = cpu_cache_bytes(config)
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
-    return options | {"hf_overrides": engine_overrides(model, changes)} | rollout.vllm
+    given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
+    return options | {"hf_overrides": engine_overrides(model, changes)} | given
 
 
 def cpu_cache_bytes(config: Config) -> int:
@@ -326,6 +330,8 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
             warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}")
     if on_gpu:
         return
+    for name in filter(rollout.vllm.get, WRONG_ON_CPUS):
+        warn(f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
     if setting := rollout.fp8_setting:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
     if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights

@@ -12,7 +12,7 @@ import torch
 from megarl.config import parse_config
 from megarl.config.overrides import apply_overrides
 from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.config.vllm_arguments import OWNED, check_not_owned, engine_arguments
+from megarl.config.vllm_arguments import OWNED, WITHOUT_DRAFT_MODEL, check_not_owned, engine_arguments
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
@@ -62,6 +62,7 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.logprobs_mode=raw_logits"], "another distribution"),
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
+        (["rollout.vllm.speculative_config={method: ngram, rejection_sample_method: synthetic}"], "at random"),
         (["rollout.vllm.quantization_config={ignore: [x]}"], "rollout.quantization, which is none"),
         (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
         (["rollout.vllm.max-num-batched-token=1"], "did you mean max_num_batched_tokens?"),
@@ -93,6 +94,15 @@ def test_a_temperature_below_the_lowest_of_vllm_is_raised_with_a_warning(capsys,
     assert training_sampling(config).temperature == evaluation_sampling(config).temperature == used
     assert capsys.readouterr().err.count("is below vLLM's lowest; using 0.01") == 2 * (given != used)
     assert evaluation_sampling(config_of("eval.temperature=0")).temperature == 0
+
+
+@pytest.mark.parametrize("method", WITHOUT_DRAFT_MODEL)
+def test_only_engines_on_gpus_decode_speculatively(capsys, method):
+    config = config_of(f"rollout.vllm.speculative_config={{method: {method}}}")
+    assert engine_options(config, on_gpu=True)["speculative_config"] == {"method": method}
+    assert engine_options(config, on_gpu=False) == engine_options(config_of(), on_gpu=False)
+    check_machine(config)
+    assert "rollout.vllm.speculative_config is ignored" in capsys.readouterr().err
 
 
 def every_option():
