@@ -31,7 +31,12 @@ SHARED = (
 IMPORTS = {  # besides their main modules, what such processes import as they go
     "command": (*SHARED, "megarl.evaluate"),
     "rank": ("megarl.learner", *SHARED, "megarl.train", "megarl.sft", "torch.utils.tensorboard"),
-    "engine": ("megarl.rollout.engines.worker",),
+    "engine": (
+        "megarl.rollout.engines.worker",
+        "vllm.entrypoints.launchers.cli_args",
+        "vllm.v1.worker.cpu_worker",
+        "vllm.model_executor.models.qwen2",
+    ),
 }
 
 
