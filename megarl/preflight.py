@@ -203,6 +203,8 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             raise UserError(
                 f"learner.router_aux_loss={learner.router_aux_loss:g}, but this model has no experts; use 0"
             )
+        if learner.router_aux_loss and learner.share_prompts is True:
+            warn("learner.share_prompts=true has no effect: learner.router_aux_loss counts each response's prompt")
         if arch.experts and learner.sequence_parallel is False and learner.tensor_model_parallel_size > 1:
             raise UserError(
                 "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"

@@ -101,6 +101,23 @@ def freeze_expert_bias(router: Any) -> None:
     router._apply_expert_bias = lambda *args, **kwargs: None
 
 
+def sum_balance_over_tokens(router: Any) -> None:
+    """Make the router's load-balancing loss that of the micro-batch's real tokens, times their number on all ranks.
+
+    With a padding mask, Megatron's own weighs each rank's tokens by how many of them that rank has, and divides by zero
+    in a micro-batch of padding alone.
+    """
+
+    def attach(probs: Tensor, scores: Tensor, routing_map: Tensor, **_: Any) -> Tensor:  # [S, experts]; 0 on padding
+        counts = routing_map.sum(0)
+        torch.distributed.all_reduce(counts, group=router.tp_cp_group)
+        shares = counts / counts.sum().clamp(min=1)
+        loss = router.config.moe_aux_loss_coeff * len(shares) * (scores.sum(0) * shares).sum()
+        return moe_utils.MoEAuxLossAutoScaler.apply(probs, loss)
+
+    router._apply_aux_loss = attach
+
+
 def tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
     """Return an async save request's own lists of the tensors that this rank writes, one for each file."""
     return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []

@@ -16,7 +16,13 @@ from megarl.config.attention import has_fused_layers, missing_here
 from megarl.learner.experts import group_experts
 from megarl.learner.families import builder_of
 from megarl.learner.fast_paths import check_attention_backend, fast_paths
-from megarl.learner.megatron_patches import forget_routing, freeze_expert_bias, has_apex, without_apex_check
+from megarl.learner.megatron_patches import (
+    forget_routing,
+    freeze_expert_bias,
+    has_apex,
+    sum_balance_over_tokens,
+    without_apex_check,
+)
 from megarl.learner.mesh import Mesh
 from megarl.learner.pass_through import megatron_config
 from megarl.learner.update_configs import ddp_config, optimizer_config
@@ -112,9 +118,10 @@ def token_multiple(config: TransformerConfig) -> int:
 
 
 def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Architecture | None = None) -> bool:
-    """Return whether several responses may continue one shared prompt: not under context parallelism, and in
-    Transformer Engine's attention only if learner.share_prompts=true asks for it."""
-    if arch is not None and not arch.shares_prompts:
+    """Return whether several responses may continue one shared prompt: not under context parallelism, nor with a
+    load-balancing loss, which counts a micro-batch's tokens; and in Transformer Engine's attention only if
+    learner.share_prompts=true asks for it."""
+    if learner.router_aux_loss or arch is not None and not arch.shares_prompts:
         return False
     dtype = params_dtype(precision)
     fused = uses_transformer_engine(dtype) if arch is None else has_fused_layers(arch, learner, dtype)
@@ -291,6 +298,7 @@ def _build_chunk(
     for module in model.modules():
         if hasattr(module, "token_dispatcher"):
             forget_routing(module.token_dispatcher)
+            sum_balance_over_tokens(module.router)
         if getattr(module, "expert_bias", None) is not None:
             freeze_expert_bias(module)
     return model

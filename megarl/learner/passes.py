@@ -14,7 +14,7 @@ from megarl.batch import Batch
 from megarl.data.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
 from megarl.learner.packed import PackedSequences
-from megarl.learner.routing import Routes, of_micro_batch, weigh_balance
+from megarl.learner.routing import Routes, of_micro_batch, padding_mask, weigh_balance
 from megarl.ops.transfer import upload
 from megarl.runtime.phases import get_on
 
@@ -41,6 +41,7 @@ def run_pass(
     """
     result = torch.zeros(width, len(batch.tokens), device=mesh.device)
     total = torch.zeros(1, dtype=torch.float64, device=mesh.device)
+    balances = loss is not None and chunks[0].config.router_aux_loss
 
     def forward_step(iterator: Iterator[MicroBatch], model: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
         micro = next(iterator)
@@ -49,8 +50,9 @@ def run_pass(
         packed = _packed(micro, mesh.device)
         if packed and batch.routes is not None:
             packed.routes = upload(of_micro_batch(batch.routes, own, mesh, model.config), mesh.device)
+        padding = upload(padding_mask(own, mesh, model.module).contiguous(), mesh.device) if balances else None
         # No positions: only learned position embeddings need them, and no model family has these.
-        output = model(upload(own.inputs, mesh.device), None, None, packed_seq_params=packed)
+        output = model(upload(own.inputs, mesh.device), None, None, packed_seq_params=packed, padding_mask=padding)
         if packed and routes:
             routes.keep(own, packed)
 
@@ -65,8 +67,8 @@ def run_pass(
 
         return output, loss_function
 
-    if loss is not None and chunks[0].config.router_aux_loss:
-        weigh_balance(chunks[0].config, mesh, sum(micro.inputs.numel() for micro in micros))
+    if balances:
+        weigh_balance(chunks[0].config, mesh, sum(int((micro.token >= 0).sum()) for micro in micros))
     with torch.set_grad_enabled(loss is not None):
         get_forward_backward_func()(
             forward_step_func=forward_step,

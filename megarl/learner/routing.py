@@ -59,13 +59,20 @@ def watch_routers(model: Stage) -> None:
 def weigh_balance(config: TransformerConfig, mesh: Mesh, tokens: int) -> None:
     """Set the auxiliary loss's coefficient for a backward pass over `tokens` on this data-parallel rank. Collective.
 
-    For each layer and micro-batch Megatron adds the loss of Switch Transformers (arXiv 2101.03961, equation 4) times
+    For each layer and micro-batch the router adds the loss of Switch Transformers (arXiv 2101.03961, equation 4) times
     the micro-batch's tokens on all ranks. It doesn't divide by the tokens of the whole update, so the coefficient does.
-    These tokens include padding: up to 2 x context_parallel_size - 1 tokens per sequence.
+    Padding counts nowhere.
     """
     total = float(mesh.sum(torch.tensor([float(tokens * mesh.reports)])))
     layers = sum(config.layers_with_experts)
     config.moe_aux_loss_coeff = config.router_aux_loss * config.moe_router_topk / (layers * total)
+
+
+def padding_mask(micro: MicroBatch, mesh: Mesh, chunk: Any) -> Tensor:
+    """Return bool[B, S] for a chunk's routers, true on padding. Under sequence parallelism, Megatron divides it over
+    the ranks only in the chunk that has the embedding."""
+    padding = micro.token < 0
+    return padding if chunk.pre_process else _own_part(padding.T, mesh, chunk.config).T
 
 
 def mixtures(model: Stage) -> list[Any]:
