@@ -12,7 +12,8 @@ from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.config.sections import RolloutConfig
 from megarl.data.loading import Splits, load_splits
-from megarl.models.family import architecture, config_corrections, read_hf_config
+from megarl.model_checks import check_model, check_reference
+from megarl.models.family import architecture, read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, try_reward
@@ -137,122 +138,6 @@ def check_precision(config: Config) -> None:
             "megarl: warning: model.precision=bf16: this CPU has no native bf16 matmul (AMX or AVX-512) and "
             "emulates it: fp32 is as fast here, and more exact",
             file=sys.stderr,
-        )
-
-
-def check_model(config: Config, command: str, *, weights: bool = True) -> None:
-    import torch
-
-    from megarl.config.attention import missing_here
-    from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
-    from megarl.models.hugging_face import HuggingFaceFiles, model_files
-    from megarl.planner.memory import adapter_parameters
-
-    path, learner = config.model.path, config.learner
-    hf_config = read_hf_config(path)
-    arch, files = architecture(hf_config), HuggingFaceFiles(path) if weights else None
-    if files is not None:
-        files.check_names(arch, path)
-    if config_corrections(path).get("tie_word_embeddings") is False:
-        print(
-            f"megarl: model.path={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
-            "values; like transformers, megarl does not tie them",
-            file=sys.stderr,
-        )
-    if files is not None and files.unread:
-        print(f"megarl: model.path={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
-    for file in model_files(path):
-        if not os.access(file, os.R_OK):
-            raise UserError(f"{file} can't be read, so it can't be saved with the trained model; check its permissions")
-    tokenizer = load_tokenizer(path)
-    check_vocabulary(tokenizer, arch.vocab_size, path)
-    if command != "sft":
-        check_stop_tokens(tokenizer, hf_config, path)
-    if command != "eval":
-        arch.check_layout(
-            learner.tensor_model_parallel_size,
-            learner.pipeline_model_parallel_size,
-            learner.expert_model_parallel_size,
-            learner.virtual_pipeline_model_parallel_size,
-        )
-        arch.check_training(config)
-        options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
-        if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
-            from megarl.learner.model import check_options  # only then, as it imports Megatron
-
-            check_options(learner, config.model.precision, hf_config)
-        if config.model.precision == "bf16" and (reason := missing_here(arch, learner)):
-            print(f"megarl: warning: training without Transformer Engine's faster layers: {reason}", file=sys.stderr)
-        if learner.lora and not adapter_parameters(arch, learner.lora.rank, tuple(learner.lora.targets)):
-            raise UserError(
-                f"learner.lora.targets={learner.lora.targets} are only in this model's experts, which get no adapters; "
-                "add linear_qkv and linear_proj"
-            )
-        if learner.lora and config.optim.lr < 1e-5:
-            print(
-                f"megarl: warning: optim.lr={config.optim.lr:g} is too low for LoRA adapters (learner.lora), "
-                "which need about "
-                "ten times the rate of full training; 1e-4 is usual",
-                file=sys.stderr,
-            )
-        if learner.replay_routes and not arch.experts:
-            raise UserError("learner.replay_routes=true, but this model has no experts; use false")
-        if config.rollout.routing_replay and not arch.experts:
-            raise UserError("rollout.routing_replay=true, but this model has no experts; use false")
-        if learner.router_aux_loss and not arch.experts:
-            raise UserError(
-                f"learner.router_aux_loss={learner.router_aux_loss:g}, but this model has no experts; use 0"
-            )
-        if learner.router_aux_loss and learner.share_prompts is True:
-            warn("learner.share_prompts=true has no effect: learner.router_aux_loss counts each response's prompt")
-        if arch.experts and learner.sequence_parallel is False and learner.tensor_model_parallel_size > 1:
-            raise UserError(
-                "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"
-            )
-    if command != "sft":  # a Ray cluster's engines count as having GPUs
-        arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
-    if config.rollout.expert_parallel and not arch.experts and command != "sft":
-        raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
-    if config.max_sequence_tokens > arch.max_position_embeddings:
-        rope = getattr(hf_config, "rope_parameters", None) or {}
-        longer = int(rope.get("factor", 1) * rope.get("original_max_position_embeddings", 0))
-        if rope.get("rope_type") == "yarn" and longer > arch.max_position_embeddings:
-            raise UserError(
-                f"model.path={config.model.path}: config.json has RoPE scaling to {longer}, but says "
-                f"max_position_embeddings={arch.max_position_embeddings}; write {longer} there"
-            )
-        raise UserError(
-            f"data.max_prompt_tokens + max_response_tokens (of rollout or eval) = {config.max_sequence_tokens} is more "
-            f"than this model's {arch.max_position_embeddings} positions; lower one of them"
-        )
-
-
-def check_reference(config: Config, *, weights: bool = True) -> None:
-    """Raise UserError if the KL's reference model can't score what the policy samples."""
-    from megarl.data.tokenizer import load_tokenizer
-    from megarl.models.hugging_face import HuggingFaceFiles
-
-    path, learner = config.model.reference, config.learner
-    if path is None:
-        return
-    try:
-        arch = architecture(read_hf_config(path))
-        if weights:
-            HuggingFaceFiles(path).check_names(arch, path)
-        arch.check_layout(
-            learner.tensor_model_parallel_size,
-            learner.pipeline_model_parallel_size,
-            learner.expert_model_parallel_size if arch.experts else 1,
-            learner.virtual_pipeline_model_parallel_size,
-        )
-        arch.check_training(config)
-    except UserError as error:
-        raise UserError(f"model.reference={path}: {error}") from None
-    own, others = (load_tokenizer(folder, "").get_vocab() for folder in (config.model.path, path))
-    if odd := [token for token, number in own.items() if others.get(token) != number]:
-        raise UserError(
-            f"model.reference={path} has another tokenizer: {odd[0]!r} and {len(odd) - 1} more tokens differ; use "
-            "a model of the same family"
         )
 
 

@@ -26,7 +26,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
     {"planner", "run"},
     {"learner"},
     {"monitoring"},
-    {"rollout"},
+    {"model_checks", "rollout"},
     {"preflight"},
     {"loop"},
     {"evaluate", "sft", "study", "train"},

@@ -51,6 +51,8 @@ from megarl.ops.linear import linear_logprob
 from megarl.ops.transfer import upload
 from megarl.types import Metrics
 
+UNKNOWN_LOGPROB = -20.0  # stands for a probability of 0: the KL penalises the token, and stays finite
+
 
 class Learner:
     """The policy and, if the recipe needs them, the critic and the frozen reference (the policy it starts from).
@@ -281,17 +283,26 @@ class Learner:
         """Return (log-probs f32[T], entropy f32[T]) of the share's response tokens by the current policy or reference.
 
         Both are 0 on other tokens, and on ranks that don't hold the last stage. `routes` records the chosen experts.
+
+        A reference may have fewer padding rows than the policy. It gives a token that it lacks the log-prob
+        UNKNOWN_LOGPROB, and reads its own last row in place of it.
         """
         module = self.reference if reference else self.policy.module
         assert module is not None, "no reference was asked for"
+        given, last = share.batch, self.reference_arch.vocab_size - 1
         if reference:  # it chooses its own experts, also where it is the policy without its adapters
-            share = replace(share, batch=replace(share.batch, routes=None))
+            inputs = None if given.inputs is None else given.inputs.clamp(max=last)
+            share = replace(
+                share, batch=replace(given, tokens=given.tokens.clamp(max=last), inputs=inputs, routes=None)
+            )
         chunks = list(module.chunks) if reference else self.policy.chunks
         with without_adapters(module) if reference else nullcontext():
             head = self._policy_head(module, share.batch, self.reference_arch if reference else self.arch)
             (logprobs, entropy), _ = self._run(chunks, share, head, 2, routes=routes)
         if module is not self.policy.module:
             free_fp8_weights(module)
+        if reference and self.mesh.is_last_stage:
+            logprobs[(given.tokens > last) & (given.mask > 0)] = UNKNOWN_LOGPROB
         return logprobs, entropy
 
     def update(self, share: Share, step: int, max_norm: float = math.inf) -> Update:

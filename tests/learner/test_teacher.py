@@ -1,50 +1,71 @@
 """A KL to another model than the policy was: a teacher of another architecture."""
 
 import math
+from pathlib import Path
 
 import pytest
-import torch
-from dealing import score
-from layout_ranks import config_for, make_batch
+from layout_ranks import Layout, config_for, make_batch
+from teacher_ranks import check, config_of
+from tiny_models import make_model
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.model_checks import check_model, check_reference
 from megarl.models.family import read_hf_config
-from megarl.preflight import check_reference
 from megarl.types import UserError
 
-RECIPE = RECIPES["on_policy_distillation"]
-LAYOUT = (1, 1, 200, True, "none", True)
+LAYOUT = Layout()
 
 
-def config_of(policy, teacher):
-    config = config_for(str(policy), LAYOUT)
-    model = config.model.model_copy(update={"reference": str(teacher)})
-    return config.model_copy(update={"model": model, "recipe": RECIPE})
+@pytest.fixture(scope="module")
+def fewer_rows(tmp_path_factory):
+    return make_model(tmp_path_factory.mktemp("models") / "fewer_rows", "qwen3_moe", vocab_size=40)
 
 
-@pytest.mark.parametrize("teacher", ["qwen3", "qwen3_moe"])
-def test_each_token_is_worth_what_the_teacher_gives_it_over_the_policy(request, qwen2, teacher):
-    from transformers import AutoModelForCausalLM
+@pytest.mark.parametrize(
+    ("policy", "teacher", "options"),
+    [
+        ("qwen2", "qwen3", {}),
+        ("qwen2", "qwen3_moe", {}),
+        ("qwen2", "fewer_rows", {"lora": {"rank": 4}}),
+        ("fewer_rows", "qwen2", {"router_aux_loss": 0.1, "replay_routes": True}),
+    ],
+)
+def test_each_token_is_worth_what_the_teacher_gives_it_over_the_policy(request, policy, teacher, options):
+    check(request.getfixturevalue(policy), request.getfixturevalue(teacher), LAYOUT, **options)
 
-    config = config_of(qwen2, request.getfixturevalue(teacher))
-    check_reference(config)
-    mesh = Mesh(config.learner)
-    learner = Learner(config, RECIPE, read_hf_config(qwen2), mesh, temperature=0.8)
-    batch = make_batch(RECIPE)
-    batch.advantages = torch.zeros_like(batch.advantages)  # as reward_coef=0 leaves them
-    batch.rollout_logprobs, _ = score(learner, batch)
-    deal = learner.annotate(learner.deal(batch))
-    model = AutoModelForCausalLM.from_pretrained(config.model.reference, dtype=torch.float32)
-    for i in range(len(deal.batch)):
-        one = deal.batch.between(i, i + 1)
-        logits = model(one.tokens[None]).logits[0, :-1] / 0.8
-        theirs = logits.log_softmax(-1).gather(1, one.tokens[1:, None]).squeeze(1)
-        expected = (theirs - one.rollout_logprobs[1:]) * one.mask[1:]
-        assert (one.advantages[1:] - expected).abs().max() < 1e-4
-    mesh.close(last=False)
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_so_it_is_in_parallel_layouts(run_ranks, qwen2, fewer_rows):
+    run_ranks(Path(__file__).with_name("teacher_ranks.py"), 2, qwen2, fewer_rows)
+
+
+@pytest.mark.parametrize(
+    ("changes", "layout", "said"),
+    [
+        ({"vocab_size": 8}, LAYOUT, "the tokenizer needs"),
+        ({"max_position_embeddings": 32}, LAYOUT, "more than this model's 32 positions"),
+        ({}, Layout(tp=2, sequence_parallel=False), "learner.sequence_parallel=false"),
+        ({"num_hidden_layers": 1}, Layout(pp=2), "more than this model's 1 layers"),
+    ],
+)
+def test_a_teacher_is_refused_for_what_a_policy_is(qwen2, tmp_path, changes, layout, said):
+    model = make_model(tmp_path / "model", "qwen3_moe", **changes)
+    with pytest.raises(UserError, match=said):
+        check_model(config_of(model, qwen2, layout), "train")
+    with pytest.raises(UserError, match=f"^model.reference={model}: .*{said}") as refusal:
+        check_reference(config_of(qwen2, model, layout))
+    assert "model.path" not in str(refusal.value)
+
+
+def test_a_run_that_has_begun_with_too_short_a_teacher_goes_on(qwen2, tmp_path, capsys):
+    config = config_of(qwen2, make_model(tmp_path / "model", "qwen2", max_position_embeddings=32))
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')
+    check_reference(config.model_copy(update={"run": config.run.model_copy(update={"dir": str(tmp_path)})}))
+    assert "more than this model's 32 positions" in capsys.readouterr().err
 
 
 def test_a_teacher_that_reads_other_tokens_is_refused(qwen2, qwen3, tmp_path):

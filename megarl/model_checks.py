@@ -1,0 +1,146 @@
+"""The checks of a run's models before a rank starts. The policy and its reference pass the same ones."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from megarl.config import Config
+from megarl.config.attention import missing_here
+from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
+from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
+from megarl.models.hugging_face import HuggingFaceFiles, model_files
+from megarl.planner.memory import adapter_parameters
+from megarl.run.resume import held_by
+from megarl.runtime.machine import usable_gpus
+from megarl.runtime.terminal import warn
+from megarl.types import UserError
+
+
+def check_model(config: Config, command: str, *, weights: bool = True) -> None:
+    """Raise UserError if `command` can't run the policy. Without `weights`, its weight files are not needed."""
+    path = config.model.path
+    hf_config, arch = _checked_folder("model.path", path, weights)
+    tokenizer = load_tokenizer(path)
+    check_vocabulary(tokenizer, arch.vocab_size, path)
+    if command != "sft":
+        check_stop_tokens(tokenizer, hf_config, path)
+    if command != "eval":
+        _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size)
+        _check_updates(config, arch)
+    if command != "sft":  # a Ray cluster's engines count as having GPUs
+        arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
+        if config.rollout.expert_parallel and not arch.experts:
+            raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
+    if too_long := _too_long(config, hf_config, arch):
+        raise UserError(too_long)
+
+
+def check_reference(config: Config, *, weights: bool = True) -> None:
+    """Raise UserError if the KL's reference model can't score what the policy samples."""
+    path = config.model.reference
+    if path is None:
+        return
+    key, tokenizer = f"model.reference={path}", load_tokenizer(config.model.path)
+    try:
+        hf_config, arch = _checked_folder("model.reference", path, weights)
+        others = load_tokenizer(path).get_vocab()
+        if odd := [token for token, number in tokenizer.get_vocab().items() if others.get(token) != number]:
+            raise UserError(
+                f"{key} has another tokenizer: {odd[0]!r} and {len(odd) - 1} more tokens differ; use a model of the "
+                "same family"
+            )
+        check_vocabulary(tokenizer, arch.vocab_size, path)
+        _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
+        if too_long := _too_long(config, hf_config, arch):
+            if held_by(Path(config.run.dir)) is None:
+                raise UserError(too_long)
+            warn(f"{key}: {too_long}")  # earlier releases began such runs, and a resume can't change lengths
+    except UserError as error:  # the readers of a model's files call it model.path
+        words = str(error).replace(f"model.path={path}", key)
+        raise UserError(words if words.startswith(key) else f"{key}: {words}") from None
+
+
+def _checked_folder(key: str, path: str, weights: bool) -> tuple[Any, Architecture]:
+    """Check a model's files; return its transformers configuration and its architecture."""
+    hf_config = read_hf_config(path)
+    arch, files = architecture(hf_config), HuggingFaceFiles(path) if weights else None
+    if files is not None:
+        files.check_names(arch, path)
+    if config_corrections(path).get("tie_word_embeddings") is False:
+        print(
+            f"megarl: {key}={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
+            "values; like transformers, megarl does not tie them",
+            file=sys.stderr,
+        )
+    if files is not None and files.unread:
+        print(f"megarl: {key}={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
+    for file in model_files(path):
+        if not os.access(file, os.R_OK):
+            raise UserError(f"{file} can't be read; check its permissions")
+    return hf_config, arch
+
+
+def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_parallel_size: int) -> None:
+    """Check that the learner can build and run a model in its layout, precision and options."""
+    learner = config.learner
+    arch.check_layout(
+        learner.tensor_model_parallel_size,
+        learner.pipeline_model_parallel_size,
+        expert_parallel_size,
+        learner.virtual_pipeline_model_parallel_size,
+    )
+    arch.check_training(config)
+    if arch.experts and learner.sequence_parallel is False and learner.tensor_model_parallel_size > 1:
+        raise UserError("learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto")
+    options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
+    if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
+        from megarl.learner.model import check_options  # only then, as it imports Megatron
+
+        check_options(learner, config.model.precision, hf_config)
+    if config.model.precision == "bf16" and (reason := missing_here(arch, learner)):
+        warn(f"running {hf_config.model_type} without Transformer Engine's faster layers: {reason}")
+
+
+def _check_updates(config: Config, arch: Architecture) -> None:
+    """Check the options that apply only to the model that is trained."""
+    learner = config.learner
+    if learner.lora and not adapter_parameters(arch, learner.lora.rank, tuple(learner.lora.targets)):
+        raise UserError(
+            f"learner.lora.targets={learner.lora.targets} are only in this model's experts, which get no adapters; "
+            "add linear_qkv and linear_proj"
+        )
+    if learner.lora and config.optim.lr < 1e-5:
+        warn(
+            f"optim.lr={config.optim.lr:g} is too low for LoRA adapters (learner.lora), which need about ten times the "
+            "rate of full training; 1e-4 is usual"
+        )
+    if learner.replay_routes and not arch.experts:
+        raise UserError("learner.replay_routes=true, but this model has no experts; use false")
+    if config.rollout.routing_replay and not arch.experts:
+        raise UserError("rollout.routing_replay=true, but this model has no experts; use false")
+    if learner.router_aux_loss and not arch.experts:
+        raise UserError(f"learner.router_aux_loss={learner.router_aux_loss:g}, but this model has no experts; use 0")
+    if learner.router_aux_loss and learner.share_prompts is True:
+        warn("learner.share_prompts=true has no effect: learner.router_aux_loss counts each response's prompt")
+
+
+def _too_long(config: Config, hf_config: Any, arch: Architecture) -> str | None:
+    """Return one line if the config's longest sequence has more tokens than the model has positions."""
+    if config.max_sequence_tokens <= arch.max_position_embeddings:
+        return None
+    rope = getattr(hf_config, "rope_parameters", None) or {}
+    longer = int(rope.get("factor", 1) * rope.get("original_max_position_embeddings", 0))
+    if rope.get("rope_type") == "yarn" and longer > arch.max_position_embeddings:
+        return (
+            f"model.path={hf_config.name_or_path}: config.json has RoPE scaling to {longer}, but says "
+            f"max_position_embeddings={arch.max_position_embeddings}; write {longer} there"
+        )
+    return (
+        f"data.max_prompt_tokens + max_response_tokens (of rollout or eval) = {config.max_sequence_tokens} is more "
+        f"than this model's {arch.max_position_embeddings} positions; lower one of them"
+    )
