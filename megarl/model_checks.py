@@ -36,7 +36,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
-    if too_long := _too_long(config, hf_config, arch):
+    if too_long := _too_long(config, arch):
         raise UserError(too_long)
 
 
@@ -56,7 +56,7 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
             )
         check_vocabulary(tokenizer, arch.vocab_size, path)
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
-        if too_long := _too_long(config, hf_config, arch):
+        if too_long := _too_long(config, arch):
             if held_by(Path(config.run.dir)) is None:
                 raise UserError(too_long)
             warn(f"{key}: {too_long}")  # earlier releases began such runs, and a resume can't change lengths
@@ -129,17 +129,10 @@ def _check_updates(config: Config, arch: Architecture) -> None:
         warn("learner.share_prompts=true has no effect: learner.router_aux_loss counts each response's prompt")
 
 
-def _too_long(config: Config, hf_config: Any, arch: Architecture) -> str | None:
+def _too_long(config: Config, arch: Architecture) -> str | None:
     """Return one line if the config's longest sequence has more tokens than the model has positions."""
     if config.max_sequence_tokens <= arch.max_position_embeddings:
         return None
-    rope = getattr(hf_config, "rope_parameters", None) or {}
-    longer = int(rope.get("factor", 1) * rope.get("original_max_position_embeddings", 0))
-    if rope.get("rope_type") == "yarn" and longer > arch.max_position_embeddings:
-        return (
-            f"model.path={hf_config.name_or_path}: config.json has RoPE scaling to {longer}, but says "
-            f"max_position_embeddings={arch.max_position_embeddings}; write {longer} there"
-        )
     return (
         f"data.max_prompt_tokens + max_response_tokens (of rollout or eval) = {config.max_sequence_tokens} is more "
         f"than this model's {arch.max_position_embeddings} positions; lower one of them"

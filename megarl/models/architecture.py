@@ -77,7 +77,7 @@ class Architecture:
             num_query_groups=groups,
             head_dim=head_dim,
             vocab_size=hf_config.vocab_size,
-            max_position_embeddings=hf_config.max_position_embeddings,
+            max_position_embeddings=_positions(hf_config),
             norm_eps=hf_config.rms_norm_eps,
             qkv_bias=_says(hf_config, family.qkv_bias),
             qk_norm=_says(hf_config, family.qk_norm),
@@ -255,6 +255,13 @@ class Architecture:
             mlp += (1 + more) * self.experts.per_token * self.hidden_size
         attention = (4 + 2 * more) * self.hidden_size + (2 + more) * queries + 2 * keys
         return attention + (1 + more) * (queries + keys) * self.qk_norm, mlp
+
+
+def _positions(hf_config: Any) -> int:
+    """Return the context length. Model cards add YaRN to config.json and leave max_position_embeddings as it was."""
+    rope = getattr(hf_config, "rope_parameters", None) or {}
+    scaled = (rope.get("factor") or 1) * rope.get("original_max_position_embeddings", 0)
+    return max(hf_config.max_position_embeddings, int(scaled) if rope.get("rope_type") == "yarn" else 0)
 
 
 def _says(hf_config: Any, either: bool | str) -> bool:

@@ -15,6 +15,7 @@ from megarl.types import UserError
 ORIGIN = "origin.json"
 # The checkpoint's tensors and optimizer state depend on these.
 FIXED = ("learner.lora", "model.precision", "optim.beta1", "optim.beta2", "optim.eps", "optim.weight_decay")
+ANEW = "remove run.init_from, and set model.path to its export (hf/, or the output of megarl convert to-hf)"
 
 
 def find_origin(config: Config) -> Path | None:
@@ -31,17 +32,19 @@ def find_origin(config: Config) -> Path | None:
     checkpoint = checkpoint.absolute()
     run = checkpoint.parent.parent
     if not STEP.fullmatch(checkpoint.name) or not (run / "inputs.json").is_file():
-        raise UserError(f"{key} is not a checkpoint in its run folder; to start from weights alone, use model.path")
+        raise UserError(f"{key} is not a checkpoint in its run folder; {ANEW}")
     if config.run.steps <= (step := step_of(checkpoint)):
         raise UserError(f"run.steps={config.run.steps}, but {key} is at step {step}, and steps count on; use more")
     check_changes(config, recorded_config(run))
     for name, expected in read_json(run / "inputs.json").items():
         file = Path(config.model.path) / Path(name).name
         if name.startswith("model.path/") and not (file.is_file() and fingerprint(file) == expected):
-            raise UserError(f"{key} began with another {file.name} than model.path has; name that run's model.path")
+            raise UserError(
+                f"{key} began with another {file.name} than model.path has; use that run's model unchanged, or {ANEW}"
+            )
     for part, needed in (("critic", config.recipe.needs_critic), ("reference", config.schedule.reference_every)):
         if needed and not (checkpoint / part).is_dir():
-            raise UserError(f"{key} holds no {part}, which this run needs; start from its weights by model.path")
+            raise UserError(f"{key} holds no {part}, which this run needs; {ANEW}")
     return checkpoint
 
 
@@ -51,7 +54,7 @@ def check_changes(config: Config, first: Config) -> None:
     changes = {name: (now, old) for name, now, old in differing(config, first, ())}
     for name, (now, old) in changes.items():
         if name in FIXED:
-            fix = "keep it, or start from its weights by model.path"
+            fix = f"keep it, or {ANEW}"
         elif name == "schedule.prompts_per_step" and not changes.keys() & {"run.seed", "data.train"}:
             fix = "the data position would jump, so keep it, or reshuffle with another run.seed"
         else:

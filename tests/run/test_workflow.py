@@ -1,6 +1,7 @@
 """Hub ids, the engine count, checkpoint retention, staged runs and the Python entry point."""
 
 import json
+import shutil
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -10,6 +11,8 @@ from small_runs import rows_of
 
 from megarl.commands.api import launch
 from megarl.config import dump_config, engine_count, load_config
+from megarl.config.shipped import BUILT_IN_MODEL
+from megarl.model_checks import check_model
 from megarl.models.find_model import find_model
 from megarl.run.models import pinned_models
 from megarl.run.retention import check_metric, spared_steps
@@ -88,6 +91,17 @@ def test_a_stage_may_change_its_batch_size_only_with_a_new_data_order():
         check_changes(load_config("quickstart", [larger]), first)
     with pytest.raises(UserError, match="^optim.beta2=0.5, but"):
         check_changes(load_config("quickstart", ["optim.beta2=0.5", "run.seed=1"]), first)
+
+
+def test_yarn_lengthens_the_context_without_a_change_of_the_models_files(tmp_path):
+    model = shutil.copytree(BUILT_IN_MODEL, tmp_path / "model")
+    rope = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 2.0, "original_max_position_embeddings": 128}
+    keys = json.loads((model / "config.json").read_text()) | {"rope_parameters": rope, "max_position_embeddings": 128}
+    (model / "config.json").write_text(json.dumps(keys))
+    given = [f"model.path={model}", "data.max_prompt_tokens=16"]
+    check_model(load_config("quickstart", [*given, "rollout.max_response_tokens=240"]), "train")
+    with pytest.raises(UserError, match="= 257 is more than this model's 256 positions"):
+        check_model(load_config("quickstart", [*given, "rollout.max_response_tokens=241"]), "train")
 
 
 @pytest.mark.full

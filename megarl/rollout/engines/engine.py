@@ -164,6 +164,7 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_LOGGING_COLOR": "0",
+        "VLLM_ALLOW_LONG_MAX_MODEL_LEN": "1",  # its check of the context length ignores YaRN's factor; megarl's doesn't
         "VLLM_HOST_IP": LOOPBACK,  # a multi-node engine replaces it when it starts
         **(loopback_interfaces() if config.rollout.nodes_per_engine == 1 else {}),
         "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
