@@ -26,7 +26,7 @@ from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
 from megarl.run.resume import run_folder
 from megarl.run.retention import best_step, spared_steps
-from megarl.run.stages import find_origin, record_origin
+from megarl.run.stages import find_origin, inherited, record_origin
 from megarl.run.stopping import Stop
 from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.memory import memory_of_ranks
@@ -90,7 +90,7 @@ class Job:
         elif self.origin:
             self.log.say(f"starting from {self.origin}")
             open_verified(self.origin, self.mesh)
-            self.store.load(self.origin, learner.stored)
+            self.store.load(self.origin, inherited(self.origin, learner.stored))
 
     def steps(self, save: Callable[[], None], profile: Callable[[bool], None] = lambda on: None) -> Iterator[int]:
         """Yield the remaining steps, from 0, until one is to stop; then checkpoint the last complete one.

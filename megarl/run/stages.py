@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import TypeVar
 
 from megarl.config import Config
 from megarl.models.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
@@ -12,6 +13,7 @@ from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.outputs import check_own
 from megarl.types import UserError
 
+Model = TypeVar("Model")
 ORIGIN = "origin.json"
 # The checkpoint's tensors and optimizer state depend on these.
 FIXED = ("learner.lora", "model.precision", "optim.beta1", "optim.beta2", "optim.eps", "optim.weight_decay")
@@ -42,10 +44,17 @@ def find_origin(config: Config) -> Path | None:
             raise UserError(
                 f"{key} began with another {file.name} than model.path has; use that run's model unchanged, or {ANEW}"
             )
-    for part, needed in (("critic", config.recipe.needs_critic), ("reference", config.schedule.reference_every)):
-        if needed and not (checkpoint / part).is_dir():
-            raise UserError(f"{key} holds no {part}, which this run needs; {ANEW}")
+    if config.recipe.needs_critic and not (checkpoint / "critic").is_dir():
+        raise UserError(f"{key} holds no critic, which this run needs; {ANEW}")
     return checkpoint
+
+
+def inherited(checkpoint: Path, models: dict[str, Model]) -> dict[str, Model]:
+    """Return those of a stage's models that it loads from the checkpoint that it starts from.
+
+    A run with a fixed reference stores none. The stage's then stays model.path until its first reset.
+    """
+    return {name: model for name, model in models.items() if name != "reference" or (checkpoint / name).is_dir()}
 
 
 def check_changes(config: Config, first: Config) -> None:

@@ -4,6 +4,7 @@ import json
 import shutil
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import pytest
 from huggingface_hub import constants
@@ -15,8 +16,9 @@ from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.model_checks import check_model
 from megarl.models.find_model import find_model
 from megarl.run.models import pinned_models
+from megarl.run.resume import run_folder
 from megarl.run.retention import check_metric, spared_steps
-from megarl.run.stages import check_changes
+from megarl.run.stages import check_changes, find_origin, inherited
 from megarl.types import UserError
 
 
@@ -91,6 +93,29 @@ def test_a_stage_may_change_its_batch_size_only_with_a_new_data_order():
         check_changes(load_config("quickstart", [larger]), first)
     with pytest.raises(UserError, match="^optim.beta2=0.5, but"):
         check_changes(load_config("quickstart", ["optim.beta2=0.5", "run.seed=1"]), first)
+
+
+def finished(config, step, command="train", problems=None):
+    """Write the records of a run with a checkpoint at this step; return the checkpoint."""
+    checkpoint = Path(config.run.dir) / f"checkpoints/step_{step:06d}"
+    with run_folder(config, command, True, problems):
+        (checkpoint.parent.parent / "config.yaml").write_text(dump_config(config))
+        checkpoint.mkdir(parents=True)
+        (checkpoint / "metadata.json").write_text("{}")
+        (checkpoint / "state.json").write_text(json.dumps({"step": step, "targets": "template"}))
+        (checkpoint.parent / "LATEST").write_text(checkpoint.name)
+    return checkpoint
+
+
+def test_a_stage_that_begins_to_reset_its_reference_inherits_all_but_that(tmp_path):
+    given = ["data.train_limit=64", "recipe.kl_coef=0.01"]
+    checkpoint = finished(load_config("quickstart", [*given, f"run.dir={tmp_path / 'a'}"]), 2)
+    given += [f"run.dir={tmp_path / 'b'}", f"run.init_from={tmp_path / 'a'}", "schedule.reference_every=2"]
+    assert find_origin(load_config("quickstart", given)) == checkpoint
+    models = {"policy": 1, "reference": 2}
+    assert inherited(checkpoint, models) == {"policy": 1}
+    (checkpoint / "reference").mkdir()
+    assert inherited(checkpoint, models) == models
 
 
 def test_yarn_lengthens_the_context_without_a_change_of_the_models_files(tmp_path):
