@@ -5,6 +5,8 @@ endif
 VENV   := .venv
 READY  := $(VENV)/.ready
 WORKERS := 2  # of pytest; each runs whole test files
+SHARDS  := all
+RESUME  := yes
 # megatron-core requires Python 3.12, but the parts that megarl uses run with 3.11.
 INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
@@ -15,7 +17,9 @@ help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
 	@echo "make test         set up, then run the test suite"
-	@echo "make test-full    run all tests, also the slowest: every recipe in every layout, mutations, benchmarks"
+	@echo "make test-full    run all tests, in shards; leaves out what has passed on this tree, unless RESUME=no"
+	@echo "                  SHARDS=a,b runs some of numerics, families, rollout, faults, gpu, launchers, configs, commands"
+	@echo "                  ARGS=--record-durations writes tests/durations.json, for the order of files and for CI"
 	@echo "make test-faults  cause every fault that megarl promises to survive, with a table of the results"
 	@echo "make test-gpu-emulated   run the learner's GPU branch on an emulated H100, in all layouts"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
@@ -58,7 +62,7 @@ test: env
 	@$(PYTEST) -m "not full" $(ARGS)
 
 test-full: env programs trl
-	@CI=true $(PYTEST) --require-programs $(ARGS)
+	@CI=true $(PYTEST) --require-programs --shards=$(SHARDS) $(if $(filter yes,$(RESUME)),--resume) $(ARGS)
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.
 PROGRAMS := bwrap:bubblewrap chromium:chromium slurmctld:slurm-wlm munged:munge ip:iproute2

@@ -15,6 +15,8 @@ from filelock import FileLock
 from model_families import FAMILIES
 from tiny_models import make_model
 
+pytest_plugins = ["shards_plugin"]
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 torch.set_num_threads(1)
 if not torch.cuda.is_available():
@@ -119,12 +121,6 @@ def pytest_configure(config):
     held = contextlib.ExitStack()
     held.enter_context(forks.serving())
     config.add_cleanup(held.close)
-
-
-def pytest_collection_modifyitems(items):
-    """Files that start processes first: they take longest, and no worker should begin with one at the end."""
-    files = {item.path for item in items if MAY_START & {mark.name for mark in item.iter_markers()}}
-    items.sort(key=lambda item: item.path not in files)
 
 
 MAY_START = {"processes", "launch"}
