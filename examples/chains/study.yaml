@@ -30,6 +30,10 @@ study:
       schedule.samples_per_prompt: 8
       schedule.minibatch_prompts: 32
       schedule.epochs: 2
+  untestable:
+    kl: >-
+      Each prompt has one correct response, so any recipe that becomes accurate must move its probability to the same
+      response. That sets most of the KL, and leaves recipes of similar accuracy little room to differ.
   scales:
     smoke: # minutes: shows that everything works, nothing more
       dir: runs/study_chains_smoke

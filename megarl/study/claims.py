@@ -1,22 +1,26 @@
 """The claims of arXiv 2504.11343, in a form that a study can check, and the verdict on each.
 
-A claim compares a quantity (of `results.QUANTITIES`) of two recipes. The verdict depends on the 95% interval of the
-difference left - right, or of the ratio left / right if the claim is about a ratio. It is about this study's model and
-task, never about the paper's.
+A claim compares a quantity (of `results.QUANTITIES`) of two recipes, by the interval of the difference left - right, or
+of the ratio left / right if the claim is about a ratio. Its p-value is the least p at which the interval of confidence
+1 - p decides it. A study decides those claims whose p-value is below 0.05 after Holm's correction. A verdict is about
+this study's model and task, never about the paper's.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal, get_args
 
 from megarl.study.results import Results
-from megarl.study.statistics import Interval, difference, ratio
+from megarl.study.statistics import CONFIDENCE, Interval, difference, holm, ratio
 
 Relation = Literal["greater", "less", "tie", "no_gain", "a_third"]
-Verdict = Literal["supports", "contradicts", "can't tell", "not measured"]
+Verdict = Literal["supports", "contradicts", "can't tell", "not measured", "untestable"]
 TIE_MARGIN = 0.02  # in avg@k: less than this is no difference
 A_THIRD = (1 / 6, 2 / 3)  # "about a third": within a factor of two of it
+LEAST_P = 1e-6  # smaller p-values are given as this
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,9 @@ class Judgement:
     claim: Claim
     verdict: Verdict
     observed: Interval | None
+    p: float | None = None  # None if there was nothing to test
+    p_holm: float | None = None  # adjusted for all claims that have a p-value
+    reason: str | None = None  # why it is untestable
 
 
 MAIN, RAFT, PARTS = "main table", "section on RAFT++ and GRPO", "component figure"
@@ -81,18 +88,51 @@ CLAIMS: tuple[Claim, ...] = (
 )
 
 
+def judge_all(results: Results) -> list[Judgement]:
+    """Judge all claims together, with Holm's correction.
+
+    Claims that the study declares untestable count in the correction, so that declaring one never decides another.
+    """
+    alone = [judge(claim, results) for claim in CLAIMS]
+    adjusted = iter(holm([one.p for one in alone if one.p is not None]))
+    judgements = []
+    for one in alone:
+        if one.p is not None:
+            p_holm = next(adjusted)
+            one = replace(one, p_holm=p_holm, verdict=one.verdict if p_holm < 1 - CONFIDENCE else "can't tell")
+        if one.verdict != "not measured" and (reason := results.study.untestable.get(one.claim.quantity)):
+            one = replace(one, verdict="untestable", reason=reason)
+        judgements.append(one)
+    return judgements
+
+
 def judge(claim: Claim, results: Results) -> Judgement:
+    """Judge a claim by its 95% interval, as if it were the only one."""
     left, right = (results.scores(claim.quantity, recipe) for recipe in (claim.left, claim.right))
     if left is None or right is None:
         return Judgement(claim, "not measured", None)
     if claim.relation == "a_third" and min(left.min(), right.min()) <= 0:
         return Judgement(claim, "can't tell", None)
     compare = ratio if claim.relation == "a_third" else difference
-    found = compare(left, right, results.are_paired(claim.left, claim.right))
+    at = partial(compare, left, right, results.are_paired(claim.left, claim.right))
+    found = at(CONFIDENCE)
     if claim.relation == "tie" and not (left.any() or right.any()):
         return Judgement(claim, "can't tell", None)  # without any right answer, all recipes are equal
-    several = min(len(left), len(right)) > 1  # one run says nothing about how much runs differ
-    return Judgement(claim, verdict(claim.relation, found) if several else "can't tell", found)
+    if min(len(left), len(right)) == 1:  # one run says nothing about how much runs differ
+        return Judgement(claim, "can't tell", found)
+    return Judgement(claim, verdict(claim.relation, found), found, p_value(claim.relation, at))
+
+
+def p_value(relation: Relation, interval_at: Callable[[float], Interval]) -> float:
+    """Return the least p for which the interval of confidence 1 - p supports or contradicts the relation."""
+    undecided, decided = LEAST_P, 1.0
+    for _ in range(24):  # bisection of log p
+        middle = (undecided * decided) ** 0.5
+        if verdict(relation, interval_at(1 - middle)) == "can't tell":
+            undecided = middle
+        else:
+            decided = middle
+    return float(f"{decided:.4g}")
 
 
 def tally(judgements: list[Judgement]) -> dict[str, int]:

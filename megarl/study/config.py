@@ -78,6 +78,7 @@ class Study:
     trials: list[Row] = field(default_factory=list)  # of the learning-rate search; they run first
     searching: frozenset[str] = frozenset()  # recipes whose rows await their rate from `search.with_rates`
     published: str | None = None
+    untestable: dict[str, str] = field(default_factory=dict)  # quantity -> why its claims get no verdict
 
     @property
     def all_rows(self) -> list[Row]:
@@ -140,7 +141,7 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
         raise UserError(f"study.published needs the sets of the paper in data.eval: {', '.join(SETS)}")
     trials = _trials(values, section)
     searching = frozenset(trial.recipe for trial in trials)
-    return _as_begun(Study(Path(section.dir), scale, rows, trials, searching, section.published))
+    return _as_begun(Study(Path(section.dir), scale, rows, trials, searching, section.published, section.untestable))
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -6,7 +6,6 @@ import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
 from megarl.runtime.versions import package_versions
-from megarl.study.claims import CLAIMS
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.results import Results
 
@@ -37,7 +36,8 @@ def method(results: Results) -> str:
         "entropy, KL and lengths, over runs alone, for these prompts. Differences are paired by problem, and by seed "
         "if both recipes have finished the same seeds (else Welch's t). "
         f"megarl/study/statistics.py has the formula. {len(study.seeds)} seeds say little about the spread between "
-        f"seeds, which is why intervals are wide, and they are not corrected for making {len(CLAIMS)} comparisons.",
+        "seeds, and no interval is narrower than the t interval over seeds alone. Each interval holds by itself; only "
+        "the verdicts are corrected for multiple comparisons.",
         f"Versions: {versions}.",
     ]
     return "## How it was measured\n\n" + "\n".join(f"- {fact}" for fact in facts)

@@ -13,7 +13,7 @@ import numpy as np
 from megarl.plugins.loader import gives_scores
 from megarl.runtime.files import write_whole
 from megarl.runtime.records import check_records
-from megarl.study.claims import A_THIRD, CLAIMS, TIE_MARGIN, Claim, Judgement, judge, tally
+from megarl.study.claims import A_THIRD, TIE_MARGIN, Claim, Judgement, judge_all, tally
 from megarl.study.method import method, model_name, model_size
 from megarl.study.plots import PLOTS, write_plots
 from megarl.study.published import SETS, SOURCE, START, TABLES
@@ -35,7 +35,7 @@ def write_report(results: Results) -> Path:
     folder = results.study.folder
     first = next(iter(results.runs))
     found = {recipe: _intervals(results, recipe, first) for recipe in results.runs}
-    judgements = [judge(claim, results) for claim in CLAIMS]
+    judgements = judge_all(results)
     write_whole(folder / "results.json", json.dumps(_numbers(results, found, judgements), indent=1) + "\n")
     plots = write_plots(results, folder / "plots")
     parts = [_head(results), _published(results), _table(results, found), _claims(judgements), _search(results)]
@@ -172,27 +172,35 @@ def _cell(value: Interval | None, form: Any) -> str:
 
 def _claims(judgements: list[Judgement]) -> str:
     count = tally(judgements)
-    undecided = count["claims"] - count["decided"] - count["not measured"]
+    undecided, tested = count["can't tell"], sum(judgement.p is not None for judgement in judgements)
+    reasons = {one.claim.quantity: one.reason for one in judgements if one.reason}
     lines = [
         "## The paper's claims",
         "",
         f"**{count['decided']} of {count['claims']} claims are decided:** {count['supports']} supported and "
-        f"{count['contradicts']} contradicted. Undecided: {undecided}; not measured: {count['not measured']}.",
+        f"{count['contradicts']} contradicted. Undecided: {undecided}; not measured: {count['not measured']}"
+        + (f"; untestable on this task: {count['untestable']}." if reasons else "."),
         "",
-        "What the 95% interval of the difference says about each claim of arXiv 2504.11343, in this study. "
+        "What this study says about each claim of arXiv 2504.11343. "
         f"`=`: within ±{TIE_MARGIN:g} of avg@k; `≤`: not more than {TIE_MARGIN:g} above; `≈ ⅓`: the ratio, here of the "
-        f"geometric means over seeds, lies between {A_THIRD[0]:.2f} and {A_THIRD[1]:.2f}. With few seeds, expect "
-        "*can't tell*.",
+        f"geometric means over seeds, lies between {A_THIRD[0]:.2f} and {A_THIRD[1]:.2f}. p is the least value at "
+        "which the interval of confidence 1 - p lies wholly inside or outside the claim. A claim is decided if p is "
+        f"below 0.05 after Holm's correction for {tested} comparisons. With few seeds, expect *can't tell*.",
         "",
-        "| claim | difference or ratio | observed [95%] | this study |",
-        "|---|---|---:|---|",
+        "| claim | difference or ratio | observed [95%] | p | p, Holm | this study |",
+        "|---|---|---:|---:|---:|---|",
     ]
     for judgement in judgements:
         claim, found = judgement.claim, judgement.observed
         form = "{:.2f}" if claim.relation == "a_third" else "{:+.3f}"
-        numbers = found.shown(form) if found else "–"
+        numbers = " | ".join([found.shown(form) if found else "–", _p(judgement.p), _p(judgement.p_holm)])
         lines.append(f"| {claim.text} ({claim.source}) | {_compared(claim)} | {numbers} | {judgement.verdict} |")
+    lines += [f"\n**The claims about `{quantity}` are untestable here.** {why}" for quantity, why in reasons.items()]
     return "\n".join(lines)
+
+
+def _p(value: float | None) -> str:
+    return "–" if value is None else "<0.001" if value < 0.001 else f"{value:.3f}"
 
 
 def _compared(claim: Claim) -> str:

@@ -12,6 +12,7 @@ from megarl.study.published import TABLES
 
 Settings = dict[str, Any]  # "section.key" -> value
 MAPPINGS = ("data.train", "data.eval", "data.chat_template_kwargs")  # values with keys that the user chooses
+CLAIMED = ("avg", "early", "entropy", "kl")  # the quantities of claims.CLAIMS
 
 
 def _each_once(values: list[Any]) -> list[Any]:
@@ -62,6 +63,9 @@ class StudySection(Section):
         None, description="folder for a small file of each finished run, which then stands for the run; null: none"
     )
     published: str | None = Field(None, description="a model of the paper's main table, to report beside; null: none")
+    untestable: dict[str, Annotated[str, Field(min_length=1)]] = Field(
+        {}, description="quantity: why this task can't test the claims about it, which then get no verdict"
+    )
     scale: str | None = Field(None, description="the scale used when --scale names none; null: none")
     scales: dict[str, Scale] = {}
 
@@ -73,6 +77,13 @@ class StudySection(Section):
         if name is not None and name not in TABLES:
             raise ValueError(f"the table has {' and '.join(TABLES)}")
         return name
+
+    @field_validator("untestable")
+    @classmethod
+    def _claims_are_about_them(cls, reasons: dict[str, str]) -> dict[str, str]:
+        if not reasons.keys() <= set(CLAIMED):
+            raise ValueError(f"the claims are about {', '.join(CLAIMED)}")
+        return reasons
 
     @field_validator("overrides")
     @classmethod

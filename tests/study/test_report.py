@@ -103,7 +103,7 @@ def test_the_report_states_results_claims_and_how_they_were_measured(study, few_
     (claim,) = [line for line in text.splitlines() if line.startswith("| RAFT++ is better than RAFT ")]
     assert "+0.600 [" in claim and claim.endswith("| supports |")
     assert "**Incomplete:** 1 of 9 rows have not finished: grpo seed 2." in text
-    for words in ("One task (`arithmetic`)", "0.3M parameters", "Seeds 0, 1, 2", "40 problems", "not corrected"):
+    for words in ("One task (`arithmetic`)", "0.3M parameters", "Seeds 0, 1, 2", "40 problems", "Holm"):
         assert words in text
     assert "**2 of 17 claims are decided:** 1 supported and 1 contradicted. Undecided: 2; not measured: 13." in text
     assert [text.count(f"| {verdict} |") for verdict in ("supports", "contradicts", "can't tell")] == [1, 1, 2]

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from megarl.study.statistics import difference, interval, ratio, t_quantile
+from megarl.study.statistics import difference, holm, interval, ratio, t_quantile
 
 Z = 1.96  # half a 95% interval of a normal distribution, in standard deviations
 
@@ -121,10 +121,29 @@ def test_intervals_hold_the_truth_about_19_times_in_20(world, runs, paired):
     assert 0.92 <= differences / REPETITIONS <= 0.99, differences
 
 
-def test_runs_that_do_not_differ_widen_the_interval_of_a_mean_little():
-    _, _, shared, own, noise = WORLDS["problems alone"]
-    widths = [half_width(interval(left)) for left, _ in studies(np.random.default_rng(5), 3, "problems alone")]
-    assert np.mean(widths) < 1.15 * Z * np.sqrt((shared**2 + own**2 + noise**2 / 3) / 100)
+@pytest.mark.parametrize("world", WORLDS)
+def test_no_interval_is_narrower_than_that_of_five_seeds_or_of_the_problems_alone(world):
+    for left, right in studies(np.random.default_rng(7), 5, world):
+        scores, found = left - right, half_width(difference(left, right, paired=True))
+        assert found >= 2.776 * scores.mean(axis=1).std(ddof=1) / np.sqrt(5)
+        if scores.shape[1] > 1:
+            assert found >= 1.984 * scores.mean(axis=0).std(ddof=1) / np.sqrt(100)
+
+
+def test_the_randomness_of_samples_counts_once():
+    scores = np.random.default_rng(8).normal(size=(200, 200))
+    assert half_width(interval(scores)) == pytest.approx(Z / 200, rel=0.15)  # twice would be 41% more
+
+
+@pytest.mark.parametrize("confidence", [0.5, 0.99, 0.9999])
+def test_quantiles_of_any_confidence_are_those_of_the_closed_forms(confidence):
+    assert t_quantile(1, confidence) == pytest.approx(np.tan(np.pi / 2 * confidence), rel=1e-3)
+    assert t_quantile(2, confidence) == pytest.approx(confidence * np.sqrt(2 / (1 - confidence**2)), rel=1e-3)
+
+
+def test_holm_multiplies_the_kth_largest_p_by_k_and_keeps_the_order():
+    assert holm([0.04, 0.01, 0.6, 0.011, 0.7]) == pytest.approx([0.12, 0.05, 1.0, 0.05, 1.0])
+    assert holm([]) == []
 
 
 def test_equal_scores_tell_little_one_number_nothing_and_repeating_changes_nothing():
