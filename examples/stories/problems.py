@@ -74,3 +74,15 @@ def final_number(response: str) -> str | None:
 def reward(response: str, answer: str) -> bool:
     """Whether the last number is the answer. No box or wording is asked for, which leaves little format to learn."""
     return final_number(response) == answer
+
+
+def always_adding(split: str) -> float:
+    """Return the accuracy of adding a story's last two numbers without reading it: the baseline to beat."""
+    rows = problems(split, SIZES[split])
+    sums = [sum(map(int, re.findall(r"\d+", row["question"])[-2:])) for row in rows]
+    return sum(reward(str(total), row["answer"]) for total, row in zip(sums, rows, strict=True)) / len(rows)
+
+
+if __name__ == "__main__":
+    for held_out in ("test", "unseen"):
+        print(f"always adding scores {always_adding(held_out):.3f} on {held_out}")

@@ -67,6 +67,11 @@ def test_held_out_stories_differ_from_training_in_more_than_names(stories, tmp_p
     assert load_config(ROOT / stories.CONFIG).eval.temperature == 0
 
 
+def test_the_page_of_the_stories_has_the_baseline_of_todays_problems(stories):
+    scores = " | ".join(f"{sys.modules['problems'].always_adding(split):.3f}" for split in ("test", "unseen"))
+    assert f"| always adding the story's two numbers | {scores} |" in (ROOT / "docs/results/stories.md").read_text()
+
+
 def test_a_gain_after_a_response_out_of_format_is_credited_to_format(stories):
     def samples(*responses):
         return [
