@@ -1,8 +1,9 @@
 """Keeps programs working that were written for earlier releases. Nothing is loaded until an old path or name is used.
 
 paths.py      the tables of moved modules and restored names, which the import hook here serves
-adapters.py   removed functions, written over today's (logprob.py has a larger one)
+adapters.py   removed functions, written over today's (logprob.py has the larger ones)
 arguments.py  old arguments of classes and functions that still exist
+ops.py        old arguments of the functions in megarl/ops
 """
 
 import importlib

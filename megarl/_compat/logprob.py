@@ -10,6 +10,7 @@ from torch import Tensor
 
 from megarl.ops.implementation import implementation
 from megarl.ops.linear import VocabularySlice
+from megarl.ops.tuning import tile
 
 
 def logprob_and_entropy(
@@ -42,6 +43,19 @@ def logprob_and_entropy(
         for value in values
     )
     return logprobs, entropies
+
+
+def linear_stats(
+    hidden: Tensor, weight: Tensor, targets: Tensor, start: int, valid: int, inv_temperature: float
+) -> Tensor:
+    """f32[T, 4]: `logit_stats` of hidden @ weight[:valid].T, with one tile of float32 logits in memory at a time."""
+    ops, (rows, columns) = implementation(hidden), tile("forward", hidden.device)
+    slices = []
+    for number, part in enumerate(weight.detach()[:valid].split(columns)):
+        matrix, first = part.float().T, start + number * columns
+        tiles = zip(hidden.detach().split(rows), targets.split(rows), strict=True)
+        slices.append(torch.cat([ops.logit_stats(h.float() @ matrix, ids, first, inv_temperature) for h, ids in tiles]))
+    return ops.merge_stats(torch.stack(slices), inv_temperature)
 
 
 class _FromLogits(torch.autograd.Function):

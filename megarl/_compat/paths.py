@@ -100,6 +100,7 @@ RESTORED = {
     "megarl.monitoring.logger": {"PACKAGES": "megarl.runtime.versions"},
     "megarl.monitoring.metrics": {"mismatch_metrics": ADAPTERS},
     "megarl.monitoring.reward_alarms": {"ALARM_SHARE": "megarl.monitoring.alarm_rules:FAILED_VERDICTS"},
+    "megarl.ops.kernels": {"linear_stats": "megarl._compat.logprob"},
     "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
     "megarl.planner.search": dict.fromkeys(("COPIED", "HOST"), ADAPTERS)
     | dict.fromkeys(("ALL_REDUCE", "EXPERT", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"),
@@ -113,6 +114,7 @@ RESTORED = {
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.rank"),
     "megarl.sft": {"load_demonstrations": ADAPTERS},
+    "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
     "megarl.types": {"Batch": ADAPTERS},
 }

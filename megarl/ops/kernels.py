@@ -15,6 +15,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from megarl._compat.ops import also_keep
 from megarl.ops import rules
 from megarl.ops.reference import normalise
 from megarl.ops.rules import Rule
@@ -200,6 +201,7 @@ def policy_epilogue_kernel(
     tl.store(BY_LOG_RATIO + i, by_log_ratio * scale, mask=known)
 
 
+@also_keep
 def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: float) -> Tensor:
     assert logits.stride(1) == 1, "rows must be contiguous"
     stats = torch.empty(len(logits), 4, dtype=torch.float32, device=logits.device)
@@ -225,6 +227,7 @@ def merge_stats(stats: Tensor, inv_temperature: float) -> Tensor:
     return out
 
 
+@also_keep
 def logit_grad(
     logits: Tensor,
     targets: Tensor,

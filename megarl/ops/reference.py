@@ -5,9 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from megarl._compat.ops import also_keep
 from megarl.ops.rules import Rule, clipped_objective, kl_estimate
 
 
+@also_keep
 def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: float) -> Tensor:
     """f[T, 4]: the statistics (m, s, t, z) of a slice of the vocabulary, for each token.
 
@@ -46,6 +48,7 @@ def merge_stats(stats: Tensor, inv_temperature: float) -> Tensor:
     return torch.stack([top, (factor * s).sum(0), (factor * (t + s * shift)).sum(0), z.amax(0)], dim=-1)
 
 
+@also_keep
 def normalise(stats: Tensor, inv_temperature: float) -> tuple[Tensor, Tensor, Tensor]:
     """Return (log-prob, entropy, log s), f[T] each, in nats, from the merged statistics."""
     m, s, t, z = stats.unbind(-1)
@@ -53,6 +56,7 @@ def normalise(stats: Tensor, inv_temperature: float) -> tuple[Tensor, Tensor, Te
     return (z - m) * inv_temperature - log_s, log_s - t / s, log_s
 
 
+@also_keep
 def logit_grad(
     logits: Tensor,
     targets: Tensor,
