@@ -18,7 +18,8 @@ from pydantic import ValidationError, model_validator
 from megarl._compat.arguments import with_rejection
 from megarl.algorithms.definitions import DEFINITIONS, VARIANTS, variant_fields
 from megarl.algorithms.fields import RecipeFields, clipped
-from megarl.algorithms.validation import ACTS, CLIP_BOUNDS, contradictions
+from megarl.algorithms.validation import ACTS, CLIP_BOUNDS, contradictions, effective
+from megarl.runtime.rank import warn_for_job
 from megarl.types import UserError
 
 # Field -> the bounds that depend on it, which no longer apply when it changes.
@@ -51,11 +52,14 @@ class Recipe(RecipeFields):
 
     @model_validator(mode="before")
     @classmethod
-    def _old_spellings(cls, fields: Any) -> Any:
-        return with_rejection(fields) if isinstance(fields, dict) else fields
+    def _fields_that_act(cls, fields: Any) -> Any:
+        if isinstance(fields, dict):
+            fields, warnings = effective(with_rejection(fields))
+            warn_for_job(warnings)
+        return fields
 
     @model_validator(mode="after")
-    def _every_field_acts(self) -> Recipe:
+    def _fields_agree(self) -> Recipe:
         for problem in contradictions(self):
             raise UserError(problem)
         return self
@@ -67,19 +71,19 @@ RECIPES: dict[str, Recipe] = {fields["name"]: Recipe(**fields) for fields in DEF
 def compose(base: Recipe, changes: Mapping[str, Any], variant: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a recipe based on another: `base`'s, overridden by `variant`, then by its own `changes`.
 
-    Fields that have no effect after the changes return to their defaults. So do clip_low and clip_high if the clip
-    changes: ScaleRL's 4 is no bound for PPO.
+    Inherited fields that have no effect after the changes return to their defaults. So do clip_low and clip_high if the
+    clip changes: ScaleRL's 4 is no bound for PPO. All `changes` stay, for `effective` to warn of those without effect.
     """
     inherited = base.model_dump(exclude_unset=True)
     values = {**inherited, **variant, **changes}
     if clipped(values) != clipped(inherited):
         values = {field: value for field, value in values.items() if field in changes or field not in CLIP_BOUNDS}
     for field, (_, acts) in ACTS.items():
-        if field not in changes and not acts(Recipe.model_construct(**values)):
-            values.pop(field, None)
+        if field in values and not acts(Recipe.model_construct(**values)):
+            del values[field]
     if "dropped" in variant and "dropped" not in changes and values.get("backfill") == "resample":
-        del values["dropped"]
-    return values
+        values.pop("dropped", None)
+    return values | dict(changes)
 
 
 def nearest(key: str, known: Iterable[str]) -> str:

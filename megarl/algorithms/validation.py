@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from pydantic import ValidationError
 
 from megarl.algorithms.fields import CENTRED, RecipeFields
 
@@ -65,11 +68,27 @@ ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
 }
 
 
+def effective(fields: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return a recipe's fields without those that have no effect, and a warning for each that wasn't at its default.
+
+    Invalid fields are returned as they are, for validation to name the mistake.
+    """
+    kept, warnings = dict(fields), list[str]()
+    try:
+        recipe = RecipeFields.model_validate(kept)
+    except ValidationError:
+        return kept, warnings
+    for field, (condition, acts) in ACTS.items():
+        if field in kept and not acts(recipe):
+            value = kept.pop(field)
+            recipe = RecipeFields.model_validate(kept)
+            if value != getattr(recipe, field):
+                warnings.append(f"recipe.{field}={value} is ignored: it acts only with {condition}")
+    return kept, warnings
+
+
 def contradictions(r: RecipeFields) -> Iterable[str]:
     """Yield each contradiction as one line that names the fields and the fix."""
-    for field, (condition, acts) in ACTS.items():
-        if (value := getattr(r, field)) != (usual := r.default(field, dict(r))) and not acts(r):
-            yield f"recipe.{field}={value} acts only with {condition}; use that, or leave it at {usual}"
     for field, off in (("covariance_clip", 0), ("proximal_share", 1)):
         same = r.sample_filter == "positive" and r.baseline == "none" and not r.advantage
         if (value := getattr(r, field)) != off and same:

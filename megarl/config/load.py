@@ -15,8 +15,10 @@ from typing import Any, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from megarl._compat.arguments import with_rejection
 from megarl.algorithms.recipe import Recipe, compose, nearest
 from megarl.algorithms.recipes import RECIPES, variant_fields
+from megarl.algorithms.validation import effective
 from megarl.config import yaml12
 from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.old_defaults import with_old_defaults
@@ -25,8 +27,8 @@ from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
+from megarl.runtime.rank import warn_for_job
 from megarl.runtime.records import config_file, recorded_in
-from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -55,7 +57,7 @@ def _read_config(path: str | Path) -> dict[str, Any]:
     return migrate_config(read_yaml(path, "sections such as model, data and recipe"))
 
 
-def parse_as_begun(values: dict[str, Any], runs: Iterable[Path]) -> Config:
+def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = False) -> Config:
     """Like `parse_config`, but with an earlier release's defaults if they give the algorithm of one of these runs."""
 
     def algorithm(config: Config) -> tuple[dict[str, Any], int]:
@@ -64,24 +66,35 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path]) -> Config:
     for run in runs:
         with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
             if (run / "metrics.jsonl").stat().st_size:
-                then = parse_config(with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE))))
-                if algorithm(then) == algorithm(parse_config(_read_config(config_file(run)))):
-                    return then
-    return parse_config(values)
+                old = with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE)))
+                if algorithm(_parse(old)[0]) == algorithm(_parse(_read_config(config_file(run)))[0]):
+                    values = old
+                    break
+    return _parse(values)[0] if quiet else parse_config(values)
 
 
 def parse_config(values: dict[str, Any]) -> Config:
-    """Validate nested plain values, as YAML gives them, and return the Config. Raises UserError."""
+    """Validate nested plain values, as YAML gives them, and return the Config. Raises UserError.
+
+    A field of the recipe that has no effect returns to its default, with a warning.
+    """
+    config, warnings = _parse(values)
+    warn_for_job(warnings)
+    return config
+
+
+def _parse(values: dict[str, Any]) -> tuple[Config, list[str]]:
     values = migrate_config(values)
     setting = values.get("setting", "none")
     published = setting if isinstance(setting, str) and setting in SETTINGS else None
     base, changes = _base_and_changes(values.get("recipe", DEFAULT_RECIPE))
     variant = variant_fields(published or "paper", base)
     try:
-        recipe = values["recipe"] = compose(RECIPES.get(base, Recipe()), changes, variant)
+        recipe, warnings = effective(with_rejection(compose(RECIPES.get(base, Recipe()), changes, variant)))
     except (TypeError, AttributeError):  # composing reads fields before they are validated: name the mistyped one
         validated(Recipe, changes, ("recipe",))
         raise
+    values["recipe"] = recipe
     if published:
         for section, keys in published_values(published, recipe).items():
             if isinstance(own := values.get(section, {}), dict):
@@ -89,7 +102,7 @@ def parse_config(values: dict[str, Any]) -> Config:
     if is_auto(values):
         one = validated(Config, values | {"rollout": values["rollout"] | {"engines": 1}})
         values["rollout"] = values["rollout"] | {"engines": engine_count(one)}
-    return validated(Config, values)
+    return validated(Config, values), warnings
 
 
 def dump_config(config: Config) -> str:
@@ -123,7 +136,7 @@ def _check_comment(path: Path, key: Any, line: int, comment: str) -> None:
         words = f"{path}, line {line}: YAML takes {comment.strip():.40} for a comment, not for a part of {key}"
         if comment.startswith(" ##"):
             raise UserError(f"{words}; put the text in single quotes")
-        warn(f"{words}; to keep it, put the text in single quotes")
+        warn_for_job([f"{words}; to keep it, put the text in single quotes"])
 
 
 def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:

@@ -8,12 +8,12 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megarl.runtime.terminal import error_lines, printable
+from megarl.runtime.terminal import error_lines, printable, warn
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -104,6 +104,14 @@ def leave_launcher() -> None:
 
 def launched_by_megarl() -> bool:
     return LAST_WORDS in os.environ
+
+
+def warn_for_job(warnings: Iterable[str]) -> None:
+    """Print warnings that every process of a job arrives at: in `launch`, or on rank 0 of another launcher."""
+    rank = os.environ.get("RANK")
+    if not rank or rank == "0" and not launched_by_megarl():
+        for warning in warnings:
+            warn(warning)
 
 
 def check_rendezvous(environment: Mapping[str, str]) -> None:

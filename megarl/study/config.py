@@ -185,7 +185,8 @@ def _row(values: dict[str, Any], section: StudySection, recipe: str, seed: int, 
     own = deepcopy(values) | {"recipe": {"name": recipe}}
     _set(own, section.overrides.get(recipe, {}))
     _set(own, {**(trial or {}), "run.dir": str(Path(section.dir) / recipe / name), "run.seed": seed})
-    config = parse_as_begun(own, sorted((Path(section.dir) / recipe).glob("seed_*")))
+    begun = sorted((Path(section.dir) / recipe).glob("seed_*"))
+    config = parse_as_begun(own, begun, quiet=bool(trial) or seed != section.seeds[0])  # one row warns for its recipe
     record = Path(section.results, recipe, f"{name}.json") if section.results else None
     return Row(recipe, seed, config, record, is_trial=bool(trial))
 

@@ -112,10 +112,10 @@ def test_what_cannot_be_part_of_a_recipe_is_refused_in_one_line(fields, words):
     assert "\n" not in str(refused.value)
 
 
-def test_a_field_that_it_stands_in_for_is_refused_and_none_where_it_comes_of_the_base():
-    with pytest.raises(ValueError, match="recipe.baseline=mean acts only with .* no custom advantage"):
-        Recipe(advantage="a:b", baseline="mean")
-    with pytest.raises(ValueError, match="recipe.ratio=token acts only with .* no token_objective"):
-        Recipe(token_objective="a:b", ratio="token")
+def test_a_field_that_it_stands_in_for_is_ignored_and_none_where_it_comes_of_the_base(capsys):
+    assert Recipe(advantage="a:b", baseline="mean").baseline == "none"
+    assert "recipe.baseline=mean is ignored" in capsys.readouterr().err
+    assert Recipe(token_objective="a:b", ratio="token").ratio == "none"
+    assert "recipe.ratio=token is ignored" in capsys.readouterr().err
     own = Recipe.named("grpo", advantage="a:b", token_objective="a:c")
     assert (own.baseline, own.scale, own.ratio, own.clip) == ("none", "none", "none", "none")

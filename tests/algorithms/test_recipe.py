@@ -212,7 +212,6 @@ REFUSED = [
     ({"mismatch_high": 1.0}, "greater than 1"),
     ({"rejection_low": 1.0}, "less than 1"),
     ({"rejection_high": 1.0}, "greater than 1"),
-    ({"mismatch": "seq_tis", "mismatch_low": 0.1}, "recipe.mismatch_low=0.1 acts only with mismatch=token_icepop"),
     ({"ratio_cap": 1.0}, "greater than 1"),
     ({"gamma": 1.5}, "less than or equal to 1"),
     ({"label_smoothing": 0.5}, "less than 0.5"),
@@ -222,20 +221,11 @@ REFUSED = [
     ({"kl_coef": float("inf")}, "finite"),
     ({"entropy_coef": float("nan")}, "finite"),
     # Fields that can't act together.
-    ({"clip": "token_log"}, "recipe.clip=token_log acts only with ratio=token or sequence; .*leave it at none"),
     ({"clip": "token_log", "ratio": "token"}, "clip=token_log .*recipe.ratio=token; use ratio=sequence"),
-    ({"clip": "cispo"}, "recipe.clip=cispo acts only with ratio=token or sequence"),
     ({"clip": "sapo", "ratio": "sequence"}, "recipe.clip=sapo .*recipe.ratio=sequence; use ratio=token"),
     ({"clip": "dppo_tv", "ratio": "sequence"}, "recipe.clip=dppo_tv .*recipe.ratio=sequence; use ratio=token"),
-    ({"clip": "ppo"}, "recipe.clip=ppo acts only with ratio=token or sequence"),
     ({"clip_low": 1.0, **PPO}, "recipe.clip_low=1 .*clip=ppo.*use less than 1"),
     ({"clip_low": 1.5, "clip": "dppo_tv", "ratio": "token"}, "recipe.clip_low=1.5 .*clip=dppo_tv.*use less than 1"),
-    ({"dual_clip": 3.0, "ratio": "token"}, "recipe.dual_clip=3.0 acts only with clip=ppo; .*leave it at None"),
-    ({"dual_clip": 3.0, "ratio": "token", "clip": "cispo"}, "recipe.dual_clip=3.0 acts only with clip=ppo"),
-    (
-        {"old_policy": "rollout"},
-        "recipe.old_policy=rollout acts only with ratio=token or sequence, or a prox.*leave it at trainer",
-    ),
     (
         {"old_policy": "rollout", "mismatch": "token_tis", "ratio": "token"},
         "recipe.mismatch=token_tis .*recipe.old_policy=rollout .*use one of them",
@@ -280,38 +270,44 @@ REFUSED = [
     ({**GRPO, "kl_coef": 1.0, "kl_in": "reward"}, "recipe.scale=group_std .*kl_in=reward .*use scale=none"),
     ({**IN_REWARD, "advantage_clip": 2.0}, "scale=batch_token_std with kl_in=reward .*recipe.advantage_clip=2 can't"),
     ({**IN_REWARD, "group_filter": "both", "dropped": "zero"}, "recipe.kl_in=reward .*use dropped=remove"),
-    ({"proximal": "absolute_log_ratio", "proximal_share": 0.1}, "recipe.proximal_share=0.1 .*proximal_level=token"),
     ({"baseline": "critic", "kl_coef": 1.0, "kl_in": "reward"}, "recipe.kl_in=reward .*with baseline=critic use loss"),
     ({"baseline": "critic", "advantage_clip": 2.0}, "recipe.baseline=critic .*recipe.advantage_clip=2 can't apply"),
     ({"reward_coef": 0.0}, "recipe.reward_coef=0 leaves nothing to learn; .*kl_in=advantage"),
     ({"baseline": "mean", "scale": "group_mean", "length_penalty": 0.5}, "recipe.scale=group_mean .*length_penalty"),
     # Fields without a meaning for pairs.
-    ({"objective": "dpo", "sample_filter": "positive"}, "recipe.sample_filter=positive .*leave it at none"),
-    ({"objective": "dpo", "group_filter": "both"}, "recipe.group_filter=both .*leave it at none"),
-    ({"objective": "dpo", "backfill": "adaptive"}, "recipe.backfill=adaptive .*leave it at none"),
-    (
-        {"objective": "dpo", "baseline": "mean"},
-        "recipe.baseline=mean acts only with objective=policy_gradient",
-    ),
-    ({"objective": "dpo", "scale": "group_std"}, "recipe.scale=group_std .*leave it at none"),
-    ({"objective": "dpo", "ratio": "token"}, "recipe.ratio=token .*leave it at none"),
-    ({"objective": "dpo", "dropped": "zero"}, "recipe.dropped=zero .*leave it at remove"),
-    ({"objective": "dpo", "wrong_reward": -1.0}, "recipe.wrong_reward=-1.*leave it at 0"),
-    ({"objective": "dpo", "aggregation": "token_mean"}, "recipe.aggregation=token_mean .*leave it at seq_mean"),
     ({"objective": "dpo", "overlong": "soft"}, "recipe.overlong=soft .*use overlong=mask"),
     ({"baseline": "critic", "group_filter": "both", "dropped": "zero"}, "baseline=critic .*use dropped=remove"),
     ({"baseline": "critic", "sample_filter": "positive"}, "compares what recipe.sample_filter=positive keeps"),
-    ({"objective": "dpo", "clip": "ppo"}, "recipe.clip=ppo .*leave it at none"),
-    ({"objective": "dpo", "old_policy": "rollout"}, "recipe.old_policy=rollout .*leave it at trainer"),
     (
         {"baseline": "critic", "ratio": "sequence"},
         "recipe.baseline=critic .*recipe.ratio=sequence .*use ratio=sequence_token",
     ),
-    ({"objective": "dpo", "mismatch": "seq_tis"}, "recipe.mismatch=seq_tis .*leave it at none"),
-    ({"objective": "dpo", "rejection": "sequence"}, "recipe.rejection=sequence .*leave it at none"),
-    ({"objective": "dpo", "proximal": "squared_log_ratio"}, "recipe.proximal=squared_log_ratio .*leave it at none"),
-    ({"objective": "dpo", "kl_coef": 0.1}, "recipe.kl_coef=0.1 .*leave it at 0.0"),
-    ({"objective": "dpo", "entropy_coef": 0.1}, "recipe.entropy_coef=0.1 .*leave it at 0.0"),
+]
+IGNORED = [
+    ({"mismatch": "seq_tis", "mismatch_low": 0.1}, "mismatch_low"),
+    ({"clip": "token_log"}, "clip"),
+    ({"clip": "cispo"}, "clip"),
+    ({"clip": "ppo"}, "clip"),
+    ({"dual_clip": 3.0, "ratio": "token"}, "dual_clip"),
+    ({"dual_clip": 3.0, "ratio": "token", "clip": "cispo"}, "dual_clip"),
+    ({"old_policy": "rollout"}, "old_policy"),
+    ({"proximal": "absolute_log_ratio", "proximal_share": 0.1}, "proximal_share"),
+    ({"objective": "dpo", "sample_filter": "positive"}, "sample_filter"),
+    ({"objective": "dpo", "group_filter": "both"}, "group_filter"),
+    ({"objective": "dpo", "backfill": "adaptive"}, "backfill"),
+    ({"objective": "dpo", "baseline": "mean"}, "baseline"),
+    ({"objective": "dpo", "scale": "group_std"}, "scale"),
+    ({"objective": "dpo", "ratio": "token"}, "ratio"),
+    ({"objective": "dpo", "dropped": "zero"}, "dropped"),
+    ({"objective": "dpo", "wrong_reward": -1.0}, "wrong_reward"),
+    ({"objective": "dpo", "aggregation": "token_mean"}, "aggregation"),
+    ({"objective": "dpo", "clip": "ppo"}, "clip"),
+    ({"objective": "dpo", "old_policy": "rollout"}, "old_policy"),
+    ({"objective": "dpo", "mismatch": "seq_tis"}, "mismatch"),
+    ({"objective": "dpo", "rejection": "sequence"}, "rejection"),
+    ({"objective": "dpo", "proximal": "squared_log_ratio"}, "proximal"),
+    ({"objective": "dpo", "kl_coef": 0.1}, "kl_coef"),
+    ({"objective": "dpo", "entropy_coef": 0.1}, "entropy_coef"),
 ]
 
 
@@ -327,10 +323,21 @@ WITHOUT_EFFECT = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("field", "value"), WITHOUT_EFFECT.items())
-def test_a_field_that_would_have_no_effect_is_refused(field, value):
-    with pytest.raises(ValidationError, match=rf"recipe\.{field}=.* acts only with .*leave it at"):
-        Recipe(**{field: value})
+@pytest.mark.parametrize(
+    ("fields", "field"), [*IGNORED, *(({field: value}, field) for field, value in WITHOUT_EFFECT.items())], ids=str
+)
+def test_a_field_without_effect_is_ignored_with_a_warning(fields, field, capsys):
+    assert Recipe(**fields) == Recipe(**{key: value for key, value in fields.items() if key != field})
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"megarl: warning: recipe.{field}={fields[field]} is ignored: it acts only with ")
+
+
+def test_what_depends_on_an_ignored_field_is_ignored_too(capsys):
+    assert Recipe.named("raft", clip="ppo", dual_clip=3.0) == RECIPES["raft"]
+    assert [line.split()[2] for line in capsys.readouterr().err.splitlines()] == [
+        "recipe.clip=ppo",
+        "recipe.dual_clip=3.0",
+    ]
 
 
 def test_every_field_that_depends_on_another_is_tested():
@@ -354,8 +361,9 @@ def test_every_field_that_depends_on_another_is_tested():
         ("grpo", {"clip_high": 0.28}, set()),
     ],
 )
-def test_what_a_change_leaves_without_effect_falls_back_to_its_default(base, changes, fallen_back):
+def test_what_a_change_leaves_without_effect_falls_back_to_its_default(base, changes, fallen_back, capsys):
     made = Recipe.named(base, **changes)
+    assert capsys.readouterr().err == ""
     assert differences(made, RECIPES[base]) == fallen_back | changes.keys()
     assert all(getattr(made, field) == DEFAULTS[field] for field in fallen_back)
 

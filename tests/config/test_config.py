@@ -93,7 +93,7 @@ def test_an_unknown_key_is_refused_with_the_nearest_known_one(tmp_path, text, wo
         ("optim: {lr_schedule: linear}", "optim.lr_schedule='linear': should be 'constant' or 'cosine'"),
         ("rollout: {top_p: 1.5}", "rollout.top_p=1.5: should be less than or equal to 1"),
         ("recipe: {name: grpo, wrong_reward: 0.5}", "recipe.wrong_reward=0.5: should be 0.0 or -1.0"),
-        ("recipe: {name: raft, clip: ppo}", "recipe.clip=ppo acts only with ratio=token or sequence"),
+        ("recipe: {name: raft, kl_estimator: k9}", "recipe.kl_estimator='k9': should be 'k1', "),
         ("learner: {recompute: some}", "learner.recompute='some': should be 'none', 'selective' or 'full'"),
         ("critic: {lr: -1.0}", "critic.lr=-1.0: should be greater than or equal to 0"),
         ("critic: {head_start_steps: -1}", "critic.head_start_steps=-1: should be greater than or equal to 0"),
