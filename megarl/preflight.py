@@ -229,7 +229,9 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
         )
     ]
     if command != "sft":
-        (reader := Reader(config, tokenizer)).check(config)
+        reader = Reader(config, tokenizer)
+        if config.learns_from_rewards or "eval" in problems:
+            reader.check(config)
         if config.environment.name:
             with closing(Parser(config, reader)) as parser:
                 parser.check()
@@ -246,10 +248,14 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
     if command == "sft":
         return
     compares = set() if config.environment.name else CHECKED.keys() & terms(config.reward.name).keys()
-    if compares and not all(members[0].answer for members in problems.values()):
+    unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
+    if "eval" in unanswered or unanswered and config.learns_from_rewards:
+        other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""
         raise UserError(
-            f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their column"
+            f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their "
+            f"column{other}"
         )
+    problems = {split: members for split, members in problems.items() if split not in unanswered}  # not graded
     if "code" in terms(config.reward.name):
         for split, members in problems.items():
             check_tests(f"data.{split}", (problem.as_prompt() for problem in members), config.reward.code.tests_key)

@@ -46,6 +46,13 @@ class Sections(Section):
         return self.schedule.epochs * -(-prompts // (self.schedule.minibatch_prompts or prompts))
 
     @property
+    def learns_from_rewards(self) -> bool:
+        """Whether rewards decide advantages, or which samples are learned from. Not so in plain distillation."""
+        recipe = self.recipe
+        selects = {recipe.group_filter, recipe.sample_filter, recipe.backfill} != {"none"} or recipe.retire_at
+        return bool(recipe.reward_coef or selects or recipe.objective == "dpo")
+
+    @property
     def critic_optim(self) -> OptimConfig:
         return self.optim.model_copy(update={"lr": self.critic.lr, "warmup_steps": self.critic.warmup_steps})
 

@@ -62,8 +62,12 @@ def is_sft(run: Run) -> bool:
     return not run.measured("reward/.*")
 
 
+def distils(run: Run) -> bool:
+    return run.settings.get("recipe.reward_coef") == 0
+
+
 def has_no_groups(run: Run) -> bool:
-    return run.settings.get("schedule.samples_per_prompt") == 1
+    return run.settings.get("schedule.samples_per_prompt") == 1 or distils(run)
 
 
 @dataclass(frozen=True)
@@ -126,6 +130,7 @@ ALARMS = (
         "They count as wrong, whatever their reasoning.",
         "Ask for the answer format in data.prompt_template, or try reward.lenient=true.",
         above=0.3,
+        unless=distils,
     ),
     Rule(
         "response/truncated",
@@ -134,6 +139,7 @@ ALARMS = (
         "They end before their answer and count as wrong: the policy learns to be brief, not to be correct.",
         "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask.",
         above=0.2,
+        unless=distils,
     ),
     Rule(
         "groups/mixed",

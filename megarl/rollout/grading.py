@@ -18,7 +18,7 @@ from megarl.types import Prompt, RewardStatus
 class Grading:
     """Grades one response to each of these prompts; every `group` consecutive ones share their prompt.
 
-    `thread` decodes, and waits for no verdict.
+    `thread` decodes, and waits for no verdict. With `only_answered`, prompts without a ground truth aren't graded.
     """
 
     def __init__(
@@ -29,8 +29,9 @@ class Grading:
         prompts: Sequence[Prompt],
         group: int = 1,
         state: TrainerState | None = None,
+        only_answered: bool = False,
     ) -> None:
-        self._reader, self._rewards, self._size = reader, rewards, group
+        self._reader, self._rewards, self._size, self._only_answered = reader, rewards, group, only_answered
         self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
         self._decoding = Batcher(thread, self._submit_all)
         self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}
@@ -61,7 +62,8 @@ class Grading:
             self._submitted[place] = text, self._submit(self._groups[place // self._size], place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
-        if response.failure is None and response.score is None:
+        is_graded = group.prompt.answer or not self._only_answered
+        if response.failure is None and response.score is None and is_graded:
             # Judge the policy's last turn only: what an environment has said is no answer.
             judged = text if response.sampled is None else _judged(self._reader, response)
             return self._rewards.submit(group, place, Completion(judged, response.truncated, response.token_ids))
@@ -70,6 +72,9 @@ class Grading:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
         elif response.score is not None:
             verdict.set_result(self._rewards.scored(response.score))
+        else:
+            status = RewardStatus.TRUNCATED if response.truncated else RewardStatus.NO_ANSWER
+            verdict.set_result(Verdict(status, None, "the problem has no ground truth"))
         self._rewards.skip(group, place)
         return verdict
 

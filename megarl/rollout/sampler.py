@@ -16,8 +16,10 @@ from megarl.config.rollout import used_temperature
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
+from megarl.plugins.loader import terms
 from megarl.plugins.process import Node
 from megarl.rewards.pool import RewardPool, worker_count
+from megarl.rewards.references import CHECKED
 from megarl.rewards.scoring import TrainerState
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.hosts import Nodes
@@ -59,6 +61,7 @@ class Sampler:
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=config.run.on_spike == "warn")
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
         self._has_sampled = False  # for training
+        self._only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
 
     async def sample(
         self,
@@ -80,7 +83,7 @@ class Sampler:
         step = (self.pool.version or 0) if due == FIRST else due
         state = TrainerState(step, self.config.run.steps, step * self.epochs_per_step)
         each = [prompt for prompt in prompts for _ in range(n)]
-        grading = Grading(self._reader, self.rewards, self._grader, each, n, state)
+        grading = Grading(self._reader, self.rewards, self._grader, each, n, state, self._only_answered)
 
         def arrive(place: int, response: Response) -> None:
             grading.put(place, response)
@@ -122,7 +125,7 @@ class Sampler:
         texts, verdicts = [text for text, _ in graded], [verdict for _, verdict in graded]
         if alarm := self.alarm.message(self.pool.version if due == FIRST else ("step", due), verdicts):
             self.log.say(alarm)
-        if seed[0] == "step" and not self._has_sampled:
+        if seed[0] == "step" and not self._has_sampled and self.config.learns_from_rewards:
             self._has_sampled, reward = True, self.config.reward
             if alarm := nothing_to_reward(reward.name, verdicts, texts, reward.correct_at):
                 self.log.say(alarm)

@@ -49,6 +49,13 @@ def test_verdicts_are_in_the_order_of_the_requests_whatever_arrived_first(begin)
     assert [verdict.status.value for _, verdict in graded] == ["correct", "wrong", "no_answer", "truncated"]
 
 
+def test_in_distillation_only_prompts_with_an_answer_are_graded(begin):
+    grading = begin(answering("", "", "4"), only_answered=True)
+    for place, reason in enumerate(("stop", "length", "stop")):
+        grading.put(place, response("\\boxed{4}", reason))
+    assert [verdict.status for _, verdict in asyncio.run(grading.results())] == ["no_answer", "truncated", "correct"]
+
+
 def test_a_response_is_graded_before_the_others_have_arrived(begin):
     grading = begin(answering("4", "5"))
     grading.put(1, response("\\boxed{5}"))

@@ -106,3 +106,16 @@ def test_the_check_before_a_run_accepts_worked_solutions_and_warns_of_the_rest(c
     check_reward(config, "train", {"train": problems("2 + 3 = 5\n#### 5", r"It is $\boxed{x}$.", r"\frac{1}{2")})
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("megarl: warning: set:3 (data.train): reward.name=math can't match")
+
+
+@pytest.mark.parametrize("reward", ["math", "countdown"])
+def test_distillation_needs_answers_only_to_evaluate_or_to_filter(reward):
+    values = {"model": {"path": "built-in", "reference": "built-in"}, "reward": {"name": reward}}
+    values["data"] = {"train": "prompts.jsonl", "answer_key": None}
+    config, rows = parse_config(values | {"recipe": "on_policy_distillation"}), problems("", "")
+    check_reward(config, "train", {"train": rows})
+    with pytest.raises(UserError, match="name their column, or remove data.eval$"):
+        check_reward(config, "train", {"train": rows, "eval": rows})
+    filtering = parse_config(values | {"recipe": {"name": "on_policy_distillation", "group_filter": "all_correct"}})
+    with pytest.raises(UserError, match="name their column$"):
+        check_reward(filtering, "train", {"train": rows})
