@@ -15,7 +15,7 @@ from torch import Tensor
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.config.sections import ALONE
-from megarl.data.prompts import PromptSet, load_prompts
+from megarl.data.prompts import PromptSet, checked_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.model_checks import check_model
 from megarl.models.family import architecture, read_hf_config
@@ -23,7 +23,7 @@ from megarl.models.find_model import find_model, hf_folder
 from megarl.models.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, mean_estimate, reported_ks
-from megarl.preflight import check_data, check_machine, check_prompts, check_reward
+from megarl.preflight import check_data, check_lengths, check_machine, check_prompts, check_reward
 from megarl.rollout.episodes import check_environment
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues
@@ -49,8 +49,9 @@ def evaluate(config: Config) -> None:
         sampling = _sampling_config(config, model)
         check_model(sampling, "eval")
         check_prompts(sampling, "eval", problems)
+        check_lengths(sampling, "eval", problems)
         tokenizer = load_tokenizer(model)
-        prompts = load_prompts(config.data, "eval", tokenizer, problems["eval"])
+        prompts = checked_prompts(sampling, "eval", tokenizer, problems["eval"])
         folder.open(prompts.prompts, model)
         if len(folder.rows) < len(prompts.prompts):
             _sample(sampling, prompts, tokenizer, folder)
@@ -107,7 +108,8 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
                 f"avg@{n} could be up to {undecided / (details['problems'] * n):.3f} higher"
             )
     if prompts.dropped:
-        folder.say(f"{prompts.dropped} prompts of over {config.data.max_prompt_tokens} tokens were dropped")
+        limit = config.data.max_prompt_tokens
+        folder.say(f"{prompts.dropped} prompts of over {limit} tokens were dropped{prompts.dropped_by_source}")
     folder.say(f"every sample: {folder.path}; numbers: {folder.folder / 'eval.json'}")
 
 

@@ -19,7 +19,7 @@ from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, try_reward
 from megarl.run.fingerprints import rows_are_used
 from megarl.run.launcher import rank_count
-from megarl.run.resume import check_inputs, check_run_folder
+from megarl.run.resume import check_inputs, check_run_folder, held_by
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
@@ -54,6 +54,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_prompts(config, command, problems)
     if resume:
         check_inputs(config, problems)
+    check_lengths(config, command, problems)
     return problems
 
 
@@ -237,6 +238,30 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
                 parser.check()
     for warning in dict.fromkeys(warnings):
         warn(warning)
+
+
+def check_lengths(config: Config, command: str, problems: Splits) -> None:
+    """Check that the token limits leave enough of every set. The problems remember which of them fit."""
+    from megarl.data.demonstrations import Demonstrations, is_legacy
+    from megarl.data.prompts import checked_prompts
+    from megarl.data.tokenizer import load_tokenizer
+    from megarl.models.find_checkpoint import latest_checkpoint
+
+    tokenizer, folder = load_tokenizer(config.model.path), Path(config.run.dir)
+    for split, members in problems.items():
+        if command == "sft":
+            if not is_legacy(latest_checkpoint(folder / "checkpoints")):  # else it has passed this at its start
+                Demonstrations(config, tokenizer, members, split)
+            continue
+        prompts = checked_prompts(config, split, tokenizer, members)
+        for name in prompts.emptied:
+            words = (
+                f"data.max_prompt_tokens={config.data.max_prompt_tokens}: all {prompts.dropped_of[name]} prompts of "
+                f"the evaluation set {name} are longer"
+            )
+            if held_by(folder) is None:
+                raise UserError(f"{words}; raise it, or remove that set from data.eval")
+            warn(f"{words}, so it has no results")  # earlier releases began such runs, and a resume can't change that
 
 
 def check_reward(config: Config, command: str, problems: Splits) -> None:

@@ -179,7 +179,8 @@ class Trainer:
         if self.job.stop.reason:
             return {}
         self.log.samples(f"eval_{self.job.done:06d}", groups or [])
-        return (evaluation_metrics(groups) if groups else {}) | probe_policy(self.config, self.learner, groups)
+        metrics = evaluation_metrics(groups, len(self.config.data.eval_sets)) if groups else {}
+        return metrics | probe_policy(self.config, self.learner, groups)
 
 
 def _export_again(job: Job) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from os.path import commonprefix
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +15,7 @@ import numpy as np
 from megarl.config import Config, DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.problems import Problem, Problems
-from megarl.data.prompts import Split, load_prompts
+from megarl.data.prompts import Split, load_problems, load_prompts
 from megarl.data.templates import (
     ANSWER,
     Unwritable,
@@ -236,9 +237,12 @@ class Demonstrations:
         self._config, self._targets = config, (Targets if legacy else targets_for)(config.data, tokenizer)
         limit = config.rollout.max_response_tokens
         problems = text_only(problems) if legacy and problems else problems
-        self.prompts = load_prompts(
-            config.data, split, tokenizer, problems, lambda rows: self._targets.fits(rows, limit)
-        )
+        problems = load_problems(config.data, split) if problems is None else problems
+        rule, setting = (config.model.path, limit, legacy), "data.train" if split == "train" else "data.validation"
+        fits = partial(self._targets.fits, limit=limit)
+        self.prompts = load_prompts(config.data, split, tokenizer, problems, fits, known_as=rule, setting=setting)
+        noted = "losses", rule, config.data.model_dump_json()  # by `fits`, which isn't called a second time
+        self._targets.losses = problems.derived.setdefault(noted, self._targets.losses)
         if split == "train":
             what = "demonstrations of data.train that fit the token limits"
             self.prompts.check_step(config.schedule.prompts_per_step, what)
@@ -259,4 +263,5 @@ class Demonstrations:
         return self._targets.sequences(self.prompts.prompts[first:last])
 
     def __str__(self) -> str:
-        return f"{len(self.prompts.prompts)} demonstrations, {self.prompts.dropped} over the token limits dropped"
+        dropped = f"{self.prompts.dropped} over the token limits dropped{self.prompts.dropped_by_source}"
+        return f"{len(self.prompts.prompts)} demonstrations, {dropped}"

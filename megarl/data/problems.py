@@ -11,7 +11,7 @@ import weakref
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from json.encoder import encode_basestring_ascii
 from pathlib import Path
@@ -61,6 +61,7 @@ class Problems(Sequence[Problem]):
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._ends = array("q", [0])
         self.revisions: dict[str, str] = {}  # source -> commit of its hub data set
+        self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, so that ranks don't repeat them
         digests: dict[str, Digest] = defaultdict(Digest)
         waiting: list[bytes] = []
 

@@ -6,8 +6,8 @@ import hashlib
 import json
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate
 from typing import Any, NamedTuple, overload
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, overload
 import numpy as np
 
 from megarl._compat.arguments import formerly
-from megarl.config import DataConfig
+from megarl.config import Config, DataConfig
 from megarl.data.loading import ARITHMETIC_SEED as ARITHMETIC_SEED
 from megarl.data.loading import ARITHMETIC_SIZES as ARITHMETIC_SIZES
 from megarl.data.loading import Split as Split
@@ -43,6 +43,14 @@ class PromptSet:
     prompts: Sequence[Prompt]
     dropped: int
     parts: tuple[Part, ...] = ()  # empty: there is one source
+    dropped_of: Mapping[str, int] = field(default_factory=dict)  # of each source, also if it has lost none
+    emptied: tuple[str, ...] = ()  # the sources that have lost all
+
+    @property
+    def dropped_by_source(self) -> str:
+        """The counts of dropped prompts in parentheses, to append to their sum; empty if there is one source."""
+        counts = ", ".join(f"{source}: {count}" for source, count in self.dropped_of.items() if count)
+        return f" ({counts})" if counts and len(self.dropped_of) > 1 else ""
 
     def at_step(self, step: int, count: int, seed: int, retired: Set[str] = frozenset()) -> list[Prompt]:
         """Return the prompts of a training step: a pure function of its arguments, so resuming needs no cursor.
@@ -94,6 +102,8 @@ class PromptSet:
                 f"schedule.prompts_per_step={count} is more than the {len(self.prompts)} {what}; use at most that"
             )
         for part, (places, size) in zip(self.parts, self._shared_out(count), strict=False):
+            if not places:
+                raise UserError(f"{part.source} has no {what}; raise the limit, or remove it from data.train")
             if not 0 < size <= len(places):
                 raise UserError(
                     f"schedule.prompts_per_step={count}: {part.source}, of which there are {len(places)} {what}, would "
@@ -157,15 +167,38 @@ def load_prompts(
     tokenizer: Any,
     problems: Problems | None = None,
     fits: Callable[[list[Problem]], list[bool]] | None = None,
+    *,
+    known_as: Hashable = None,
+    setting: str = "",
 ) -> PromptSet:
     """Return the prompts of a split, made from `problems` if given.
 
-    Prompts over max_prompt_tokens, and those of problems for which `fits` is false, are dropped and counted.
+    Prompts over max_prompt_tokens, and those of problems for which `fits` is false, are dropped and counted. With
+    `known_as`, which stands for the tokenizer and `fits`, the problems remember which those are. Errors name `setting`,
+    by default the split's.
     """
     problems = load_problems(data, split) if problems is None else problems
+    known, key = problems.derived if known_as else {}, (known_as, data.model_dump_json())
+    if key not in known:
+        known[key] = _fitting(data, setting or f"data.{split}", tokenizer, problems, fits)
+    rows, kept, lost = known[key]
+    prompts, emptied = Prompts(data, problems, rows, tokenizer), tuple(source for source in lost if not kept[source])
+    if split == "eval":
+        return PromptSet(prompts[:], lost.total(), (), lost, emptied)  # an evaluation uses all of them
+    return PromptSet(prompts, lost.total(), _parts(data.train_shares, kept), lost, emptied)
+
+
+def _fitting(
+    data: DataConfig,
+    setting: str,
+    tokenizer: Any,
+    problems: Sequence[Problem],
+    fits: Callable[[list[Problem]], list[bool]] | None,
+) -> tuple[np.ndarray, Counter[str], Counter[str]]:
+    """Return the rows of the problems that fit, i64[N], and how many of each source do and don't."""
     count, limit = TokenCounter(tokenizer, not data.chat_template), data.max_prompt_tokens
     rows: list[np.ndarray] = []
-    sources = Counter[str]()
+    kept, lost = Counter[str](), Counter[str]()
     shortest = np.iinfo(np.int64).max
     small = (range(start, start + BLOCK) for start in range(0, len(problems), BLOCK))
     for places in problems.blocks() if isinstance(problems, Problems) else small:
@@ -173,23 +206,29 @@ def load_prompts(
         counts = np.array(count(prompt_texts(data, block, tokenizer), limit))
         if not counts.all():
             problem = block[int(counts.argmin())]
-            raise UserError(f"{problem.id} (data.{split}) has no tokens; this model's tokenizer drops all of its text")
+            raise UserError(f"{problem.id} ({setting}) has no tokens; this model's tokenizer drops all of its text")
         shortest = min(shortest, int(counts.min()))
         chosen = counts <= limit
         if fits:
-            chosen &= np.array(fits(block))
+            chosen &= np.array(fits(list(block)))
         rows.append(start + chosen.nonzero()[0])
-        sources.update(block[i].source for i in chosen.nonzero()[0])
+        for problem, is_kept in zip(block, chosen.tolist(), strict=True):
+            kept[problem.source] += is_kept
+            lost[problem.source] += not is_kept
     if shortest > limit:
         raise UserError(
-            f"data.max_prompt_tokens={limit}: all {len(problems)} prompts of data.{split} are longer "
+            f"data.max_prompt_tokens={limit}: all {len(problems)} prompts of {setting} are longer "
             f"(the shortest has {shortest} tokens)"
         )
-    prompts = Prompts(data, problems, np.concatenate(rows), tokenizer)
-    dropped = len(problems) - len(prompts)
-    if split == "eval":
-        return PromptSet(prompts[:], dropped)  # an evaluation uses all of them
-    return PromptSet(prompts, dropped, _parts(data.train_shares, sources))
+    return np.concatenate(rows), kept, lost
+
+
+def checked_prompts(config: Config, split: Split, tokenizer: Any, problems: Problems) -> PromptSet:
+    """Return the prompts to sample from with the config's model. Raises UserError if they are too few for a step."""
+    prompts = load_prompts(config.data, split, tokenizer, problems, known_as=config.model.path)
+    if split == "train":
+        prompts.check_step(config.schedule.prompts_per_step, "prompts of data.train that fit data.max_prompt_tokens")
+    return prompts
 
 
 def _parts(shares: dict[str, float], counts: Counter[str]) -> tuple[Part, ...]:

@@ -160,11 +160,11 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
         sums.add("mismatch/correction", batch.correction[response])
 
 
-def evaluation_metrics(groups: list[SampleGroup]) -> Metrics:
+def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metrics:
     """Return avg@k and pass@k over the problems, with k samples each; for several sets also those of each set.
 
     The values over several sets are means over the sets. A sample without a verdict counts as not right;
-    `eval/undecided` is the share of such samples.
+    `eval/undecided` is the share of such samples. `configured`: the number of sets, including any without prompts.
     """
     sets: dict[str, list[SampleGroup]] = {}
     for group in groups:
@@ -174,7 +174,7 @@ def evaluation_metrics(groups: list[SampleGroup]) -> Metrics:
         f"eval/{name}": (sum if name == "prompts" else np.mean)([values[name] for values in of_sets.values()])
         for name in next(iter(of_sets.values()))
     }
-    if len(sets) > 1:
+    if max(len(sets), configured) > 1:
         metrics |= {f"eval/{s}/{name}": value for s, values in of_sets.items() for name, value in values.items()}
     return {name: value if isinstance(value, int) else float(value) for name, value in metrics.items()}
 

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch
 
 from megarl.config import Config
-from megarl.data.prompts import PromptSet, Splits, load_prompts
+from megarl.data.prompts import PromptSet, Splits, checked_prompts
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.resharding.boxes import Source
@@ -327,11 +327,11 @@ def start_host(config: Config, invitation: Invitation, node: int, nodes: int) ->
 def _load_prompts(config: Config, problems: Splits, tokenizer: Any, log: RunLog) -> tuple[PromptSet, PromptSet]:
     """Return the training and evaluation prompts (none without data.eval), checked against the schedule."""
     train, held_out = (
-        load_prompts(config.data, split, tokenizer, problems[split]) if split in problems else PromptSet([], 0)
+        checked_prompts(config, split, tokenizer, problems[split]) if split in problems else PromptSet([], 0)
         for split in ("train", "eval")
     )
     for name, prompts in (("train", train), ("eval", held_out)):
         if prompts.dropped:
-            log.say(f"data.{name}: dropped {prompts.dropped} prompts of over {config.data.max_prompt_tokens} tokens")
-    train.check_step(config.schedule.prompts_per_step, "prompts of data.train that fit data.max_prompt_tokens")
+            limit = config.data.max_prompt_tokens
+            log.say(f"data.{name}: dropped {prompts.dropped} prompts of over {limit} tokens{prompts.dropped_by_source}")
     return train, held_out

@@ -1,5 +1,6 @@
 import datetime
 import json
+import pickle
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -11,11 +12,12 @@ import pytest
 from odd_tokenizers import CHATML, byte_level
 from tokenizers import normalizers
 
-from megarl.config import DataConfig
+from megarl.config import DataConfig, load_config
 from megarl.data import arithmetic
 from megarl.data.prompts import (
     Part,
     PromptSet,
+    checked_prompts,
     encode_prompts,
     load_problems,
     load_prompts,
@@ -23,6 +25,7 @@ from megarl.data.prompts import (
     prompt_texts,
     stable_hash,
 )
+from megarl.preflight import check_lengths
 from megarl.types import Prompt, UserError
 
 
@@ -287,6 +290,45 @@ def test_prompts_over_the_limit_are_dropped_and_counted(tmp_path, tokenizer):
     first = prompts.prompts[0]
     assert first.token_ids.dtype == np.int32 and first.token_ids.tolist() == tokenizer("111")["input_ids"]
     assert (first.id, first.answer, first.source) == (f"{Path(path).name}:1", "1", path)
+
+
+def with_sets(tmp_path, *overrides):
+    """A config with a limit of 4 tokens, in a folder with sets of which none, one and both prompts are longer."""
+    for name, lengths in {"short": (3, 4), "mixed": (3, 5), "wordy": (5, 6)}.items():
+        write(tmp_path / f"{name}.jsonl", *({"question": "1" * length, "answer": 1} for length in lengths))
+    given = ["data.train=short.jsonl", "data.eval=null", "data.max_prompt_tokens=4", "schedule.prompts_per_step=2"]
+    return load_config("quickstart", [*given, "schedule.minibatch_prompts=null", "run.dir=run", *overrides])
+
+
+@pytest.mark.parametrize(
+    ("command", "override", "said"),
+    [
+        ("train", "data.eval={a: short.jsonl, b: wordy.jsonl}", "all 2 prompts of the evaluation set b are longer"),
+        ("eval", "data.eval={a: short.jsonl, b: wordy.jsonl}", "all 2 prompts of the evaluation set b are longer"),
+        ("train", "data.train={short.jsonl: 1, wordy.jsonl: 1}", "wordy.jsonl has no prompts of data.train that fit"),
+        ("sft", "data.train={short.jsonl: 1, wordy.jsonl: 1}", "wordy.jsonl has no demonstrations"),
+        ("sft", "data.validation=wordy.jsonl", "all 2 prompts of data.validation are longer"),
+    ],
+)
+def test_a_set_that_would_lose_all_prompts_is_refused_by_name(tmp_path, monkeypatch, command, override, said):
+    monkeypatch.chdir(tmp_path)
+    config = with_sets(tmp_path, override)
+    assert said in refusal(check_lengths, config, command, load_splits(config.data, command))
+
+
+def test_a_run_that_began_with_an_emptied_set_goes_on_and_its_rank_does_not_count_again(
+    tmp_path, monkeypatch, capsys, tokenizer
+):
+    monkeypatch.chdir(tmp_path)
+    config = with_sets(tmp_path, "data.eval={a: short.jsonl, b: mixed.jsonl, c: wordy.jsonl}")
+    (tmp_path / "run").mkdir()
+    write(tmp_path / "run/metrics.jsonl", {"step": 1})
+    check_lengths(config, "train", problems := load_splits(config.data, "train"))
+    assert "the evaluation set c are longer, so it has no results" in capsys.readouterr().err
+    monkeypatch.delattr("megarl.data.prompts.TokenCounter")
+    prompts = checked_prompts(config, "eval", tokenizer, pickle.loads(pickle.dumps(problems))["eval"])
+    assert [prompt.id for prompt in prompts.prompts] == ["a:1", "a:2", "b:1"]
+    assert (prompts.dropped, prompts.dropped_by_source) == (3, " (b: 1, c: 2)")
 
 
 def test_a_limit_that_drops_every_prompt_is_refused_with_the_shortest_length(tmp_path, tokenizer):

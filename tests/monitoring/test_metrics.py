@@ -399,3 +399,9 @@ def test_several_sets_are_measured_each_and_their_mean_counts_every_set_the_same
 def test_with_one_sample_a_problem_avg_and_pass_are_the_same():
     metrics = evaluation_metrics([group("a", ("c", 1)), group("b", ("w", 1)), group("c", ("n", 1))])
     assert metrics["eval/avg@1"] == metrics["eval/pass@1"] == pytest.approx(1 / 3)
+
+
+def test_a_set_keeps_its_own_metrics_if_the_others_have_no_prompts():
+    metrics, of_one = evaluation_metrics(GROUPS, configured=2), evaluation_metrics(GROUPS)
+    own = f"eval/{GROUPS[0].prompt.source}/"
+    assert metrics == of_one | {name.replace("eval/", own): value for name, value in of_one.items()}
