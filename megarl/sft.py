@@ -14,6 +14,7 @@ from megarl.learner.learner import Learner
 from megarl.loop.job import Job, checked
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
+from megarl.run.data_order import in_order
 from megarl.run.models import with_models
 from megarl.types import Metrics
 
@@ -66,6 +67,7 @@ def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Dem
     config, say = job.config, job.log.say
     tokenizer = load_tokenizer(config.model.path)
     chosen = Demonstrations(config, tokenizer, problems["train"], legacy=legacy)
+    chosen.prompts = in_order(config, chosen.prompts, problems["train"], tokenizer)
     say(f"{job.mesh.layout}; {chosen}")
     for warning in chosen.warnings:
         say(f"warning: {warning}")

@@ -45,6 +45,7 @@ class PromptSet:
     parts: tuple[Part, ...] = ()  # empty: there is one source
     dropped_of: Mapping[str, int] = field(default_factory=dict)  # of each source, also if it has lost none
     emptied: tuple[str, ...] = ()  # the sources that have lost all
+    first_step: int = 0  # at which their order begins; later in a stage with a new order
 
     @property
     def dropped_by_source(self) -> str:
@@ -61,8 +62,8 @@ class PromptSet:
         """
         chosen: list[int] = []
         for places, size in self._shared_out(count):
-            epoch, position = divmod(step, len(places) // size)
-            order = _epoch_order(len(places), seed, epoch)
+            epoch, position = divmod(step - self.first_step, len(places) // size)
+            order = _epoch_order(len(places), seed, self.first_step + epoch)  # a shuffle that no earlier stage had
             chosen += [places[i] for i in order[position * size : (position + 1) * size]]
         if self.parts:  # otherwise a mini-batch would have one source
             random.Random(stable_hash(seed, "mixture", step)).shuffle(chosen)
@@ -145,6 +146,9 @@ class Prompts(Sequence[Prompt]):
 
     def __len__(self) -> int:
         return len(self._rows)
+
+    def has_rows_of(self, other: Prompts) -> bool:
+        return np.array_equal(self._rows, other._rows)
 
     @overload
     def __getitem__(self, index: int) -> Prompt: ...

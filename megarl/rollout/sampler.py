@@ -52,7 +52,7 @@ class Sampler:
         self._reader, self._grader = Reader(config, tokenizer), ThreadPoolExecutor(1, "grader")
         self.pool = RolloutPool(config, log.folder / "logs", manifest, log.say, nodes, self._reader.closing)
         self.rewards, self.alarm = reward_pool(config.reward, self.pool.other_nodes, log.say), Alarm()
-        self.epochs_per_step = 0.0  # for rewards; whoever has the training prompts sets it
+        self.epochs_per_step, self.first_step = 0.0, 0  # for rewards; whoever has the training prompts sets them
         self.episodes = (
             Episodes(config, self._reader, self.pool, log.folder / "logs", log.say, self.pool.other_nodes)
             if config.environment.name
@@ -81,7 +81,7 @@ class Sampler:
         generation, and of grading after it, are added to `seconds`. `due` goes into the requests to the engines.
         """
         step = (self.pool.version or 0) if due == FIRST else due
-        state = TrainerState(step, self.config.run.steps, step * self.epochs_per_step)
+        state = TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
         each = [prompt for prompt in prompts for _ in range(n)]
         grading = Grading(self._reader, self.rewards, self._grader, each, n, state, self._only_answered)
 

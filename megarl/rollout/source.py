@@ -27,6 +27,7 @@ from megarl.rollout.sampler import Sampler
 from megarl.rollout.weight_sync import coordinator
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
+from megarl.run.data_order import in_order
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 
 Weights = Callable[[], AbstractContextManager[Source]]  # provides this rank's shards; collective
@@ -75,6 +76,7 @@ class RolloutSource:
             nodes = Nodes(config, len(hosts), log.say) if len(hosts) > 1 else None
             self.sampler = Sampler(config, tokenizer, manifest, log, nodes)
             self.sampler.epochs_per_step = config.schedule.prompts_per_step / len(self.train_prompts.prompts)
+            self.sampler.first_step = self.train_prompts.first_step
         self._clock = self.sampler.pool.clock if self.sampler else Clock()
         self.sync = coordinator.WeightSync(ranks, manifest, self._clock)
         invitation: Invitation | None = ranks.broadcast(nodes and nodes.invitation)
@@ -334,4 +336,4 @@ def _load_prompts(config: Config, problems: Splits, tokenizer: Any, log: RunLog)
         if prompts.dropped:
             limit = config.data.max_prompt_tokens
             log.say(f"data.{name}: dropped {prompts.dropped} prompts of over {limit} tokens{prompts.dropped_by_source}")
-    return train, held_out
+    return in_order(config, train, problems["train"], tokenizer), held_out

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from megarl.config import Config
 from megarl.models.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
@@ -15,6 +15,7 @@ from megarl.types import UserError
 
 Model = TypeVar("Model")
 ORIGIN = "origin.json"
+ORDER = "order_from_step"  # in that file; null until `in_order` has decided it
 # The checkpoint's tensors and optimizer state depend on these.
 FIXED = ("learner.lora", "model.precision", "optim.beta1", "optim.beta2", "optim.eps", "optim.weight_decay")
 ANEW = "remove run.init_from, and set model.path to its export (hf/, or the output of megarl convert to-hf)"
@@ -29,8 +30,8 @@ def find_origin(config: Config) -> Path | None:
     if config.run.init_from is None or latest_checkpoint(folder / "checkpoints"):
         return None
     check_own(folder / ORIGIN, r'\{\s*"checkpoint": ')
-    begun = held_by(folder) and (folder / ORIGIN).is_file()  # the other run may have gone on since
-    checkpoint = find_checkpoint(Path(read_json(folder / ORIGIN)["checkpoint"] if begun else config.run.init_from))
+    begun = _recorded(folder)  # the other run may have gone on since
+    checkpoint = find_checkpoint(Path(begun["checkpoint"] if begun else config.run.init_from))
     checkpoint = checkpoint.absolute()
     run = checkpoint.parent.parent
     if not STEP.fullmatch(checkpoint.name) or not (run / "inputs.json").is_file():
@@ -60,20 +61,20 @@ def inherited(checkpoint: Path, models: dict[str, Model]) -> dict[str, Model]:
 def check_changes(config: Config, first: Config) -> None:
     """Raise UserError if a stage differs from the run before it in a way that it can't continue with."""
     key = f"run.init_from={config.run.init_from}"
-    changes = {name: (now, old) for name, now, old in differing(config, first, ())}
-    for name, (now, old) in changes.items():
+    for name, now, old in differing(config, first, ()):
         if name in FIXED:
-            fix = f"keep it, or {ANEW}"
-        elif name == "schedule.prompts_per_step" and not changes.keys() & {"run.seed", "data.train"}:
-            fix = "the data position would jump, so keep it, or reshuffle with another run.seed"
-        else:
-            continue
-        raise UserError(f"{name}={now!r}, but {key} has {old!r}; {fix}")
+            raise UserError(f"{name}={now!r}, but {key} has {old!r}; keep it, or {ANEW}")
 
 
 def record_origin(config: Config, checkpoint: Path) -> None:
     """Write the checkpoint, its step, and the keys in which this run differs from the one that wrote it."""
     changed = differing(config, recorded_config(checkpoint.parent.parent), ("run.dir", "run.init_from"))
     changes = {key: {"from": old, "to": now} for key, now, old in changed}
-    record = {"checkpoint": str(checkpoint), "step": step_of(checkpoint), "changes": changes}
+    order = begun.get(ORDER, 0) if (begun := _recorded(Path(config.run.dir))) else None
+    record = {"checkpoint": str(checkpoint), "step": step_of(checkpoint), "changes": changes, ORDER: order}
     write_whole(Path(config.run.dir) / ORIGIN, json.dumps(record, indent=2, default=str) + "\n")
+
+
+def _recorded(folder: Path) -> dict[str, Any]:
+    """Return origin.json of a stage that has begun, else nothing."""
+    return read_json(folder / ORIGIN) if held_by(folder) and (folder / ORIGIN).is_file() else {}

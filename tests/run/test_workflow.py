@@ -13,12 +13,16 @@ from small_runs import rows_of
 from megarl.commands.api import launch
 from megarl.config import dump_config, engine_count, load_config
 from megarl.config.shipped import BUILT_IN_MODEL
+from megarl.data import arithmetic
+from megarl.data.demonstrations import Demonstrations
+from megarl.data.prompts import checked_prompts, load_splits
 from megarl.model_checks import check_model
 from megarl.models.find_model import find_model
+from megarl.run.data_order import in_order
 from megarl.run.models import pinned_models
 from megarl.run.resume import run_folder
 from megarl.run.retention import check_metric, spared_steps
-from megarl.run.stages import check_changes, find_origin, inherited
+from megarl.run.stages import check_changes, find_origin, inherited, record_origin
 from megarl.types import UserError
 
 
@@ -86,11 +90,9 @@ def test_a_collapse_spares_the_best_checkpoint(tmp_path):
         check_metric(config, "train", [])
 
 
-def test_a_stage_may_change_its_batch_size_only_with_a_new_data_order():
+def test_a_stage_may_change_what_its_optimizer_state_does_not_depend_on():
     first, larger = load_config("quickstart"), "schedule.prompts_per_step=128"
-    check_changes(load_config("quickstart", [larger, "run.seed=1", "recipe=grpo", "optim.lr=1e-5"]), first)
-    with pytest.raises(UserError, match="^schedule.prompts_per_step=128, but .* has 64; the data position would jump"):
-        check_changes(load_config("quickstart", [larger]), first)
+    check_changes(load_config("quickstart", [larger, "recipe=grpo", "optim.lr=1e-5"]), first)
     with pytest.raises(UserError, match="^optim.beta2=0.5, but"):
         check_changes(load_config("quickstart", ["optim.beta2=0.5", "run.seed=1"]), first)
 
@@ -116,6 +118,83 @@ def test_a_stage_that_begins_to_reset_its_reference_inherits_all_but_that(tmp_pa
     assert inherited(checkpoint, models) == {"policy": 1}
     (checkpoint / "reference").mkdir()
     assert inherited(checkpoint, models) == models
+
+
+def write_rows(file, count, first=0):
+    """Every fourth prompt has 8 tokens, the others 4; every fourth response is long."""
+    rows = [{"question": f"{i:0{3 if i % 4 else 7}d}=", "answer": "1" * (9 if i % 4 == 1 else 1)} for i in range(count)]
+    Path(file).write_text("".join(json.dumps(row) + "\n" for row in rows[first:]))
+
+
+def stage(name, origin, steps, *overrides, command="train", begins=True):
+    """Do a stage's bookkeeping as rank 0 does; return the ids of the prompts of each of these steps, and of all."""
+    given = [
+        "data.train=rows.jsonl",
+        "data.eval=null",
+        "schedule.prompts_per_step=4",
+        "schedule.minibatch_prompts=null",
+    ]
+    config = load_config("quickstart", [*given, f"run.dir={name}", f"run.init_from={origin or 'null'}", *overrides])
+    problems, tokenizer = load_splits(config.data, command), arithmetic.tokenizer()
+    if begins:
+        if checkpoint := find_origin(config):
+            Path(name).mkdir()
+            record_origin(config, checkpoint)
+        finished(config, steps.stop, command, problems)
+    if command == "sft":
+        prompts = Demonstrations(config, tokenizer, problems["train"]).prompts
+    else:
+        prompts = checked_prompts(config, "train", tokenizer, problems["train"])
+    prompts, size = in_order(config, prompts, problems["train"], tokenizer), config.schedule.prompts_per_step
+    seen = [prompt.id for step in steps for prompt in prompts.at_step(step, size, config.run.seed)]
+    return seen, sorted(prompt.id for prompt in prompts.prompts)
+
+
+@pytest.fixture
+def rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_rows("rows.jsonl", 32)
+    write_rows("other.jsonl", 24)
+
+
+@pytest.mark.parametrize(
+    ("command", "change", "steps"),
+    [
+        ("train", "data.train=other.jsonl", 6),
+        ("train", "run.seed=7", 8),
+        ("train", "schedule.prompts_per_step=8", 4),
+        ("train", "data.train_limit=16", 4),
+        ("train", "data.max_prompt_tokens=4", 6),
+        ("train", "the file", 7),
+        ("sft", "rollout.max_response_tokens=4", 6),
+    ],
+)
+def test_a_new_order_begins_with_an_epoch_and_later_stages_continue_it(rows, command, change, steps):
+    stage("a", None, range(3), command=command)
+    changes = [change] if "=" in change else []
+    if not changes:
+        write_rows("rows.jsonl", 32, first=4)
+    second, everything = stage("b", "a", range(3, 5), *changes, command=command)
+    shutil.rmtree("a")
+    assert stage("b", "a", range(3, 5), *changes, command=command, begins=False)[0] == second
+    third, _ = stage("c", "b", range(5, 3 + steps), *changes, "optim.lr=1e-5", command=command)
+    assert sorted(second + third) == everything
+
+
+def test_the_order_continues_under_other_limits_that_drop_the_same_prompts(rows):
+    first, everything = stage("a", None, range(3), command="sft")
+    second, _ = stage("b", "a", range(3, 8), "data.max_prompt_tokens=9", "rollout.max_response_tokens=20")
+    assert sorted(first + second) == everything
+
+
+def test_a_stage_of_an_earlier_release_keeps_the_order_that_counts_from_step_0(rows):
+    expected, _ = stage("whole", None, range(3, 5), "run.seed=7")
+    stage("a", None, range(3))
+    stage("b", "a", range(3, 5), "run.seed=7")
+    record = json.loads(Path("b/origin.json").read_text())
+    assert record.pop("order_from_step") == 3
+    Path("b/origin.json").write_text(json.dumps(record))
+    assert stage("b", "a", range(3, 5), "run.seed=7", begins=False)[0] == expected
 
 
 def test_yarn_lengthens_the_context_without_a_change_of_the_models_files(tmp_path):

@@ -1,0 +1,62 @@
+"""Whether a stage continues the data order of the run before it, or starts a new one; recorded in origin.json."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from megarl.config import Config
+from megarl.data.demonstrations import Demonstrations, is_legacy
+from megarl.data.problems import Problems
+from megarl.data.prompts import Prompts, PromptSet, checked_prompts
+from megarl.run.resume import held_by, recorded_config
+from megarl.run.stages import ORDER, ORIGIN
+from megarl.runtime.files import read_json, write_whole
+from megarl.runtime.terminal import warn
+
+
+def in_order(config: Config, prompts: PromptSet, problems: Problems, tokenizer: Any) -> PromptSet:
+    """Return a run's training prompts with the step at which their order begins. For rank 0, after `record_origin`.
+
+    A stage decides that once, so that it resumes without the run before it.
+    """
+    folder = Path(config.run.dir)
+    record = _origin(config, folder)
+    if record[ORDER] is None:
+        checkpoint = Path(record["checkpoint"])
+        before = recorded_config(checkpoint.parent.parent)
+        continues = _has_same_order(config, before, checkpoint, prompts, problems, tokenizer)
+        record[ORDER] = _origin(before, checkpoint.parent.parent)[ORDER] if continues else record["step"]
+        write_whole(folder / ORIGIN, json.dumps(record, indent=2) + "\n")
+    return replace(prompts, first_step=record[ORDER])
+
+
+def _origin(config: Config, folder: Path) -> dict[str, Any]:
+    """Return a run's origin.json. The order of a first stage, or of one that an earlier release began, is from 0."""
+    if config.run.init_from is None:
+        return {ORDER: 0}
+    if not (folder / ORIGIN).is_file():
+        warn(f"{folder / ORIGIN} is missing: the data order counts from step 0, and may repeat or skip prompts once")
+        return {ORDER: 0}
+    return {ORDER: 0} | read_json(folder / ORIGIN)
+
+
+def _has_same_order(
+    config: Config, before: Config, checkpoint: Path, prompts: PromptSet, problems: Problems, tokenizer: Any
+) -> bool:
+    """Return whether the checkpoint's run dealt the same prompts to its steps in the same way."""
+    folder = checkpoint.parent.parent
+    inputs = read_json(folder / "inputs.json")
+    old, new = ((c.run.seed, c.schedule.prompts_per_step, [*c.data.train_shares.items()]) for c in (before, config))
+    read = {digest for name, digest in inputs.items() if name.startswith("data.train/")}
+    if old != new or not read.issuperset(problems.digests.values()):
+        return False
+    before = before.model_copy(update={"model": config.model})  # the same files; its limits may have dropped others
+    if held_by(folder) == "sft":
+        kept = Demonstrations(before, tokenizer, problems, legacy=is_legacy(checkpoint)).prompts
+    else:
+        kept = checked_prompts(before, "train", tokenizer, problems)
+    assert isinstance(prompts.prompts, Prompts) and isinstance(kept.prompts, Prompts)
+    return prompts.prompts.has_rows_of(kept.prompts)
