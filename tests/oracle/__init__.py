@@ -1,0 +1,38 @@
+"""An independent oracle for whole runs: it trains on a run's recorded samples again, and compares.
+
+    report = replay(run_folder)  # in the folder where the run was started
+    assert not report.differences, report.differences
+
+The replay uses transformers in float64, torch's AdamW and the algorithms' definitions. Nothing here imports megarl. It
+takes the run's word for the prompts of each step, the sampled tokens, an environment's tokens and the rewards.
+
+What a run must set and keep:
+
+- The journal. A run deletes RUN/rollouts/step_*, so link each file to RUN.journal/step_000001.N first, with N counting
+  up. `whole_runs.train` does. With run.init_from, the same holds for the earlier stages.
+- `optim.eps` of about 1e-4, and learning rates of at least 1e-5 or so. Otherwise Adam amplifies the rounding of tiny
+  gradients, or the weights' own rounding hides their change, and weights are reported as unchecked.
+- In bf16: `run.keep_every=1`, and `run.checkpoint_format` auto or fully_reshardable. Gradients are read from Adam's
+  first moment in the checkpoint of the first step in which the policy has a gradient. Of later steps, only counts and
+  learning rates are compared. In bf16 some choice of experts is always within rounding, so a wrong MoE run is only
+  reported as unchecked, unless its model uses all experts.
+- With `learner.router_aux_loss`: one data-parallel rank, and a `learner.micro_batch_tokens` that holds a whole update.
+
+`comparison.py` says how tolerances and discontinuities are treated.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from oracle.report import Report
+
+__all__ = ["Report", "replay"]
+
+
+def replay(folder: str | Path) -> Report:
+    """Replay the run in this folder, after its earlier stages, up to its last recorded step."""
+    from oracle.comparison import compare  # the definitions of the algorithms need neither torch nor transformers
+    from oracle.records import Run
+
+    return compare(Run(Path(folder)))

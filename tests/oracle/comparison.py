@@ -1,0 +1,216 @@
+"""Compares a run with its replay in float64.
+
+A quantity passes if it is within a tight tolerance. If it isn't, the run is replayed in its own precision, and the
+quantity passes within a multiple of that replay's distance from float64: transformers' own rounding error. If it needs
+much of its own size for that, it is unchecked.
+
+What still fails is a difference, unless the replay has by that step come within rounding of a discontinuity, such as a
+clip bound or a tie between experts. The run may be on its other side, so from there on it is unchecked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import torch
+import transformers
+from safetensors.torch import load_file
+from torch import Tensor
+
+from oracle import lora
+from oracle.checkpoints import first_moments
+from oracle.margins import REJECTION
+from oracle.network import Weights, load, network_in, weights_of
+from oracle.precision import Precision
+from oracle.records import Run
+from oracle.report import Inconsistent, Report, Unreplayable
+from oracle.rounding import Rounding
+from oracle.trace import Estimate, Trace
+from oracle.training import replayed
+
+# The tight tolerances, which spare most fp32 runs a second replay.
+OF_METRICS = 2e-5  # relative to the value, or to the norm of its parts
+FLOOR = 3e-7  # absolute: a few roundings of a log-prob in float32
+OF_LOGPROBS = 3e-5  # nats
+OF_CHANGE = 3e-4  # of a tensor, relative to the norm of its change
+ULP = 2**-23  # of a tensor, relative to its norm: what storing it in float32 costs in each step
+MOST = {torch.float32: 0.05, torch.bfloat16: 0.5}  # the share of a gradient or a change that may pass as rounding
+
+
+def compare(run: Run) -> Report:
+    with _quietly_on_one_thread():
+        return Comparison(run).report()
+
+
+class Comparison:
+    def __init__(self, run: Run) -> None:
+        self._run, self._report, self._where = run, Report(), ""
+        self._dtype = torch.float32 if run.config.model.precision == "fp32" else torch.bfloat16
+        self._rounding = Rounding(run, self._dtype)
+
+    def report(self) -> Report:
+        """It ends with the first step that has differences, which later ones would only repeat."""
+        report, steps = self._report, [(stage, step) for stage, steps in self._run.stages() for step in steps]
+        traces, has_numbers = replayed(self._run, Precision(self._dtype)), True
+        for stage, step in steps:
+            self._where = f"step {step + 1}" + ("" if stage is self._run else f" of {stage.folder.name}")
+            try:
+                self._rounding.exact.append(trace := next(traces))
+                if has_numbers or stage.config.recipe.rejection == "none":  # else they depend on the weights
+                    self._counts(stage.metrics[step], trace)
+                if has_numbers:
+                    self._numbers(stage, step, trace)
+            except Inconsistent as reason:
+                report.differences.append(f"{self._where}: {reason}")
+            except Unreplayable as reason:
+                report.unchecked.append(f"from {self._where} on: {reason}")
+                break
+            if report.differences:
+                break
+            has_numbers = has_numbers and not self._is_last(trace)
+        if not steps:
+            report.unchecked.append("the run has recorded no step")
+        return report
+
+    def _is_last(self, trace: Trace) -> bool:
+        """Of the steps whose numbers are compared: in bf16, the first in which the policy has a gradient."""
+        return self._dtype == torch.bfloat16 and any(moment.any() for moment in trace.moments["policy"].values())
+
+    def _counts(self, recorded: dict, trace: Trace) -> None:
+        for name, value in trace.exact.items():
+            if not math.isclose(found := recorded.get(name, math.nan), value, rel_tol=1e-12):
+                self._differs(f"{name} is {found:.9g}, not {value:.9g}", kinds=(REJECTION,))
+
+    def _numbers(self, stage: Run, step: int, trace: Trace) -> None:
+        self._engine(stage.config.rollout, trace)
+        for name, estimate in trace.metrics.items():
+            self._metric(name, stage.metrics[step].get(name, math.nan), estimate)
+        if self._is_last(trace):
+            self._moments(stage.folder / "checkpoints" / f"step_{step + 1:06d}", trace)
+        elif self._dtype == torch.float32:
+            self._exports(stage.folder / "exports" / f"step_{step + 1:06d}")
+            if step + 1 == stage.config.run.steps:
+                self._exports(stage.folder)
+
+    def _metric(self, name: str, recorded: float, exact: Estimate) -> None:
+        def rounding(trace: Trace) -> float:
+            return max(distance(trace.metrics[name].parts, exact.parts), abs(trace.metrics[name].value - exact.value))
+
+        is_norm = "grad_norm" in name  # a loss or a KL may well be 0
+        size = exact.value if is_norm else max(abs(exact.value), float(exact.parts.norm()))
+        line, error = f"{name} is {recorded:.7g}, not {exact.value:.7g}", abs(recorded - exact.value)
+        self._check(name, line, error, OF_METRICS * size + FLOOR, size + 100 * FLOOR if is_norm else math.inf, rounding)
+
+    def _engine(self, rollout, exact: Trace) -> None:
+        def worst(slack: float) -> tuple[float, str]:
+            found = [(0.0, "")]
+            for expected in exact.engine:
+                errors = expected.errors(rollout, slack).nan_to_num(math.inf)
+                found.append((float(errors.max()), f"{expected.names[errors.argmax()]} (version {expected.version})"))
+            return max(found)
+
+        def rounding(trace: Trace) -> float:
+            return max(own.rounding(other) for own, other in zip(exact.engine, trace.engine, strict=True))
+
+        allowed = self._rounding.allowed(OF_LOGPROBS, rounding, lambda slack: worst(slack)[0] <= slack)
+        error, token = worst(allowed)
+        line = f"the engine's log-prob of {token} is off by {error:.3g}"
+        self._note("engine", error / allowed)
+        if error > allowed and self._rounding.is_engine_near():  # which later steps don't depend on
+            self._report.unchecked.append(f"{self._where}: a choice of experts is within rounding, and {line}")
+        elif error > allowed:
+            self._differs(f"{line} ({allowed:.3g} allowed)", before=True)
+        elif allowed > OF_LOGPROBS and self._dtype == torch.float32:
+            self._check_rounding(line)
+
+    def _exports(self, folder: Path) -> None:
+        initial, settings = network_in(self._run.model).weights, self._run.config.learner.lora
+        if (folder / "hf").is_dir():
+            self._tensors("hf", weights_of(load(folder / "hf")), initial, lambda trace: trace.weights)
+        if (folder / "adapter").is_dir():
+            stored = load_file(folder / "adapter/adapter_model.safetensors")
+            stored = {name[name.index("layers.") :]: tensor for name, tensor in stored.items()}
+            first = lora.as_exported(initial, lora.new_adapters(initial, settings)) if settings else {}
+            self._tensors("adapter", stored, first, lambda trace: trace.adapters)
+
+    def _moments(self, checkpoint: Path, exact: Trace) -> None:
+        for model, moments in exact.moments.items():
+            folder = checkpoint if model == "policy" else checkpoint / model
+            try:
+                stored = first_moments(folder, moments, network_in(self._run.model))
+            except Unreplayable as reason:
+                self._report.unchecked.append(f"{self._where}: the gradients of the {model}: {reason}")
+                continue
+            zeros = {name: torch.zeros_like(moment) for name, moment in moments.items()}
+            self._tensors(f"the {model}'s first moment", stored, zeros, lambda trace, of=model: trace.moments[of])
+
+    def _tensors(self, kind: str, stored: Weights, initial: Weights, of: Callable[[Trace], Weights]) -> None:
+        """Tensor by tensor; of those that fail, the first is reported."""
+        exact, report = of(self._rounding.exact[-1]), self._report
+        if stored.keys() != exact.keys():
+            raise Inconsistent(f"{kind} lacks or adds {min(stored.keys() ^ exact.keys())}")
+
+        def rounding(name: str, trace: Trace) -> float:
+            return distance(of(trace)[name], exact[name])
+
+        differences, unchecked = len(report.differences), len(report.unchecked)
+        for name, tensor in exact.items():
+            change, error = distance(tensor, initial[name]), distance(tensor, stored[name])
+            storing = ULP * float(tensor.norm()) * len(self._rounding.exact)
+            line = f"{kind}: {name} is off by {error:.3g}, and has changed by {change:.3g}"
+            self._check(
+                kind, line, error, OF_CHANGE * change + storing, change + 100 * storing, partial(rounding, name)
+            )
+        for lines, first in ((report.differences, differences), (report.unchecked, unchecked)):
+            if len(lines) > first + 1:
+                lines[first:] = [f"{lines[first]}; likewise {len(lines) - first - 1} more tensors"]
+
+    def _check(self, kind: str, line: str, error: float, tight: float, size: float, rounding: Callable) -> None:
+        """`rounding`: how far a replay's trace is off."""
+        allowed = self._rounding.allowed(tight, rounding, lambda allowed: error <= allowed)
+        self._note(kind, error / allowed if allowed else error)
+        if not error <= allowed:
+            self._differs(f"{line} ({allowed:.3g} allowed)")
+        elif allowed > tight:
+            if self._dtype == torch.float32:
+                self._check_rounding(line)
+            if error > MOST[self._dtype] * size:
+                self._report.unchecked.append(f"{self._where}: {line}, which rounding alone can explain")
+
+    def _check_rounding(self, line: str) -> None:
+        """In bf16 some token always crosses a discontinuity, which is then a part of transformers' own error."""
+        if jump := self._rounding.crossed():
+            raise Unreplayable(f"{jump} is within rounding, and {line}")
+
+    def _differs(self, line: str, **which) -> None:
+        if jump := self._rounding.near(**which):
+            raise Unreplayable(f"{jump} is within rounding, and {line}")
+        self._report.differences.append(f"{self._where}: {line}")
+
+    def _note(self, kind: str, share: float) -> None:
+        self._report.compared[kind] = max(self._report.compared.get(kind, 0.0), share)
+
+
+def distance(one: Tensor, other: Tensor) -> float:
+    return float((one.double() - other.double()).norm()) if one.shape == other.shape else math.inf
+
+
+@contextmanager
+def _quietly_on_one_thread() -> Iterator[None]:
+    logging = transformers.utils.logging
+    threads, verbosity, has_bars = torch.get_num_threads(), logging.get_verbosity(), logging.is_progress_bar_enabled()
+    torch.set_num_threads(1)
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        with torch.enable_grad(), torch.random.fork_rng([]):
+            yield
+    finally:
+        torch.set_num_threads(threads)
+        logging.set_verbosity(verbosity)
+        if has_bars:
+            logging.enable_progress_bar()

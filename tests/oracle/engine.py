@@ -1,0 +1,76 @@
+"""The log-probs that an engine must report: by the weights of each token's version, after top-k and top-p."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from oracle.network import Network, Weights
+from oracle.records import Drawn
+from oracle.report import Inconsistent
+
+
+@dataclass
+class Expected:
+    """The tokens that one version of the weights has sampled for a step."""
+
+    version: int
+    is_greedy: bool
+    names: list[str]
+    tokens: Tensor  # i64[N]
+    recorded: Tensor  # f64[N]
+    logprobs: Tensor  # f64[N, vocabulary], at the temperature, before truncation
+    gaps: list[Tensor]  # of the choices of experts
+
+    def errors(self, rollout, slack: float) -> Tensor:
+        """f64[N], in nats. The boundary of top-k or top-p may lie wherever errors of `slack` nats can put it."""
+        own = self.logprobs.gather(1, self.tokens[:, None])[:, 0]
+        ranked = self.logprobs.sort(descending=True).values
+        if self.is_greedy:
+            return (ranked[:, 0] - own) / 2  # both may be off
+        k = min(rollout.top_k or ranked.size(1), ranked.size(1))
+        ranks = torch.arange(ranked.size(1))
+        totals = []  # the log of the probability that is left: the least and the most
+        for shift in (-2 * slack, 2 * slack):
+            kept = ranked >= ranked[:, k - 1 : k] - shift if shift > 0 else (ranks < k).expand_as(ranked)
+            if rollout.top_p < 1:
+                share = ranked.exp() / ranked[:, :k].exp().sum(1, keepdim=True)
+                kept = kept & ((share.cumsum(1) - share < rollout.top_p + shift) | (ranks == 0))
+            totals.append(ranked.masked_fill(~kept, -torch.inf).logsumexp(1))
+        outside = (ranked.masked_fill(~kept, torch.inf).amin(1) - own) / 2  # positive if it can't have been sampled
+        nearest = self.recorded.clamp(own - totals[1], own - totals[0])
+        return torch.maximum((self.recorded - nearest).abs(), outside)
+
+    def rounding(self, rounded: Expected) -> float:
+        """The largest error of the same in lower precision: of the sampled tokens and their likeliest rivals."""
+        rivals = torch.cat([self.tokens[:, None], self.logprobs.topk(3).indices], dim=1)
+        return float((self.logprobs - rounded.logprobs).gather(1, rivals).abs().max())
+
+
+@torch.no_grad()
+def expected(network: Network, config, versions: dict[int, Weights], step: int, sampled: list[Drawn]) -> list[Expected]:
+    """Raises Inconsistent if a token is from weights that the step must not learn from."""
+    kinds = sorted({(version, s.index == "greedy") for s in sampled for version in s.of_own(s.versions)})
+    found = []
+    for version, is_greedy in kinds:
+        responses = [s for s in sampled if version in s.of_own(s.versions) and (s.index == "greedy") == is_greedy]
+        if not step - config.schedule.max_staleness <= version <= step or version not in versions:
+            raise Inconsistent(f"{responses[0].name} has tokens of weight version {version}")
+        run = network(versions[version], responses)
+        places = [(s, i) for s in responses for i, own in enumerate(s.own) if own]
+        chosen = torch.tensor([s.versions[i] == version for s, i in places])
+        places = [(s, i) for s, i in places if s.versions[i] == version]
+        found.append(
+            Expected(
+                version,
+                is_greedy,
+                [f"token {i} of {s.name}" for s, i in places],
+                run.targets[chosen],
+                torch.tensor([s.logprobs[i] for s, i in places], dtype=torch.float64),
+                run.logprobs(versions[version], 1.0 if is_greedy else config.rollout.temperature)[chosen].double(),
+                run.gaps,
+            )
+        )
+    return found

@@ -1,0 +1,132 @@
+"""A transformers model as a function of its weights, in any precision, with its choices of experts laid open."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+
+import torch
+import transformers
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from oracle.records import Drawn
+
+Weights = dict[str, Tensor]  # by their names in the decoder, and HEAD unless that is the embedding
+HEAD, EMBEDDING = "lm_head.weight", "embed_tokens.weight"
+
+
+@dataclass
+class Pass:
+    """A forward pass over some responses. N: their sampled tokens, in order. T: all tokens read, without padding."""
+
+    hidden: Tensor  # [N, H], of the tokens before each
+    targets: Tensor  # i64[N]
+    routes: list[Tensor] = field(default_factory=list)  # the result of every top-k choice
+    gaps: list[Tensor] = field(default_factory=list)  # [T] each: how far the last chosen is ahead of the next
+    routers: list[Tensor] = field(default_factory=list)  # [T, experts] each: probabilities
+    row: Tensor | None = None  # i64[T], which response each token is of
+    position: Tensor | None = None  # i64[T]
+
+    def logprobs(self, weights: Weights, temperature: float) -> Tensor:  # [N, vocabulary]
+        logits = self.hidden @ weights.get(HEAD, weights[EMBEDDING]).T
+        return (at_least_float32(logits) / temperature).log_softmax(-1)
+
+
+class Network:
+    def __init__(self, folder: Path) -> None:
+        model = load(folder)
+        self.decoder, self.weights = model.get_decoder(), weights_of(model)
+        self.config = self.decoder.config
+        self.decoder.embed_tokens.padding_idx = None  # a sampled padding token has a gradient like any other
+        self._routers: list[Tensor] = []
+        for module in self.decoder.modules():
+            if type(module).__name__.endswith("Router"):
+                module.register_forward_hook(self._note_router)
+
+    def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
+        """`routes`: those of another pass over the same responses, to follow."""
+        width = max(len(s.context) for s in responses) - 1
+        inputs = torch.tensor([(s.context[:-1] + [0] * width)[:width] for s in responses])
+        is_real = torch.arange(width) < torch.tensor([[len(s.context) - 1] for s in responses])
+        predicts = [([False] * (len(s.context) - len(s.own) - 1) + s.own + [False] * width)[:width] for s in responses]
+        self._routers = []
+        with Intercepted(weights[EMBEDDING].dtype, routes) as seen:
+            own = {name: weight for name, weight in weights.items() if name in self.weights and name != HEAD}
+            hidden = torch.func.functional_call(self.decoder, own, (inputs,), {"use_cache": False}).last_hidden_state
+        real = is_real.flatten()
+        return Pass(
+            hidden[torch.tensor(predicts)],
+            torch.tensor([token for s in responses for token in s.of_own(s.tokens)], dtype=torch.int64),
+            seen.routes,
+            [gap[real] for gap in seen.gaps],
+            [probabilities[real] for probabilities in self._routers],
+            *is_real.nonzero().T,
+        )
+
+    def _note_router(self, router, _, output) -> None:
+        logits = output[0] if output[0].dtype == torch.float64 else output[0].to(torch.float32)
+        scores = logits.sigmoid() if hasattr(router, "e_score_correction_bias") else logits.softmax(-1)
+        self._routers.append(scores / scores.sum(-1, keepdim=True))
+
+
+class Intercepted(TorchFunctionMode):
+    """Records or dictates what torch.topk chooses, with which every family routes. In float64, it also keeps
+    transformers from computing norms, softmaxes and routers in float32."""
+
+    def __init__(self, dtype: torch.dtype, given: list[Tensor] | None) -> None:
+        super().__init__()
+        self._is_exact, self._given = dtype == torch.float64, given
+        self.routes: list[Tensor] = []
+        self.gaps: list[Tensor] = []
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if function is torch.topk:
+            return self._topk(*args, **kwargs)
+        if self._is_exact:
+            function = Tensor.double if function is Tensor.float else function
+            args = [torch.float64 if arg is torch.float32 else arg for arg in args]
+            kwargs = {name: torch.float64 if arg is torch.float32 else arg for name, arg in kwargs.items()}
+        return function(*args, **kwargs)
+
+    def _topk(self, scores: Tensor, k: int, dim: int = -1, sorted: bool = True) -> tuple[Tensor, Tensor]:
+        if self._given:
+            chosen = self._given[len(self.routes)]
+        else:
+            chosen = scores.topk(k, dim).indices
+            self.gaps += [gap_after(scores, k)] if k < scores.size(dim) else []
+        self.routes.append(chosen)
+        return scores.gather(dim, chosen), chosen
+
+
+def gap_after(scores: Tensor, k: int) -> Tensor:
+    best = scores.detach().double().topk(k + 1).values
+    return (best[:, -2] - best[:, -1]).clamp(max=1)
+
+
+def at_least_float32(values: Tensor) -> Tensor:
+    return values.float() if values.dtype == torch.bfloat16 else values
+
+
+def load(folder: Path):
+    is_wrapped = hasattr(transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False), "text_config")
+    auto = transformers.AutoModelForImageTextToText if is_wrapped else transformers.AutoModelForCausalLM
+    options = {"attn_implementation": "eager", "experts_implementation": "eager", "trust_remote_code": False}
+    return auto.from_pretrained(folder, dtype=torch.float64, **options).eval()
+
+
+def weights_of(model) -> Weights:
+    weights = {name: weight.detach() for name, weight in model.get_decoder().named_parameters()}
+    is_tied = model.lm_head.weight is model.get_decoder().embed_tokens.weight
+    return weights if is_tied else weights | {HEAD: model.lm_head.weight.detach()}
+
+
+def network_in(folder: Path) -> Network:
+    return _network_in(folder, tuple(sorted((file.name, file.stat().st_mtime_ns) for file in folder.iterdir())))
+
+
+@lru_cache(maxsize=8)
+def _network_in(folder: Path, _files: tuple) -> Network:
+    return Network(folder)

@@ -1,0 +1,145 @@
+"""Reads a run folder: config.yaml, metrics.jsonl, origin.json, samples/ and the journal of responses."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import struct
+from dataclasses import dataclass
+from itertools import groupby
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import yaml
+
+from oracle.prompts import Prompts
+from oracle.report import Inconsistent, Unreplayable
+
+BUILT_IN = Path(__file__).parents[2] / "megarl/data/base_model"
+HEAD = struct.Struct("<QQ")  # of a journal's record: the size of its content, and a hash
+LOWEST_TEMPERATURE = 0.01
+NO_VERDICT = ("timeout", "error", "abstained")
+
+
+@dataclass(eq=False)
+class Drawn:
+    """A sampled response. The lists other than `context` have an entry for each of its tokens."""
+
+    name: str
+    index: int | str  # within its group; or "greedy"
+    context: list[int]  # what the policy read: the prompt, then the response as the chat template writes it
+    tokens: list[int]
+    own: list[bool]  # whether the policy sampled the token, not an environment
+    logprobs: list[float]  # the engine's
+    versions: list[int]  # of the weights that sampled
+    reward: float
+    correct: bool
+    valid: bool  # whether it has a verdict
+    truncated: bool
+
+    def of_own(self, values: list) -> list:
+        return [value for value, own in zip(values, self.own, strict=True) if own]
+
+
+class Run:
+    """One stage. Steps count from 0, and step s is recorded under the number s + 1."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        file = next(file for name in ("config.megarl.yaml", "config.yaml") if (file := folder / name).is_file())
+        sections = yaml.safe_load(file.read_text()).items()
+        self.config = SimpleNamespace(
+            **{name: SimpleNamespace(**keys) for name, keys in sections if type(keys) is dict}
+        )
+        self.config.rollout.temperature = max(self.config.rollout.temperature, LOWEST_TEMPERATURE)
+        self.metrics = {row["step"] - 1: row for row in rows_of(folder / "metrics.jsonl") if row["step"]}
+        self.earlier, self.start = None, 0
+        if self.config.run.init_from:
+            origin = json.loads((folder / "origin.json").read_text())
+            self.earlier, self.start = Run(Path(origin["checkpoint"]).parents[1]), origin["step"]
+        self.end = max(self.metrics, default=self.start - 1) + 1
+        self.model = model_folder(self.config.model.path)
+        self._prompts = Prompts(self.config.data, self.model)
+
+    def stages(self, end: int | None = None) -> list[tuple[Run, range]]:
+        """Each stage from the first to this one, with the steps that lead here."""
+        before = self.earlier.stages(self.start) if self.earlier else []
+        return [*before, (self, range(self.start, self.end if end is None else end))]
+
+    def samples(self, step: int) -> list[list[Drawn]]:
+        """Everything that was sampled for a step, prompt by prompt, in the order of samples/."""
+        file = self.folder / "samples" / f"step_{step + 1:06d}.jsonl"
+        if step not in self.metrics or not file.is_file():
+            raise Inconsistent("it lacks its metrics or its samples")
+        journal, by_prompt = self._journal(step), groupby(rows_of(file), lambda row: row["prompt_id"])
+        return [[self._drawn(step, row, journal) for row in rows] for _, rows in by_prompt]
+
+    def _drawn(self, step: int, row: dict, journal: dict[int, dict]) -> Drawn:
+        name, index = f"sample {row['sample']} of {row['prompt_id']}", row["sample"]
+        kind, number = ("greedy", 0) if index == "greedy" else ("step", index)
+        response = journal.get(stable_hash(self.config.run.seed, kind, step, row["prompt_id"], number))
+        if response is None:
+            raise Unreplayable(f"neither rollouts/ nor {self.folder.name}.journal/ has {name}")
+        tokens, versions = response["token_ids"], response["weight_versions"]
+        if [len(tokens), [versions[0], versions[-1]]] != [row["tokens"], row["weight_versions"]]:
+            raise Inconsistent(f"{name} has another length or other weight versions in the journal than in samples/")
+        if len(tokens) > self.config.rollout.max_response_tokens:
+            raise Inconsistent(f"{name} has {len(tokens)} tokens, more than rollout.max_response_tokens")
+        if not self._prompts.reads_as(tokens, row["response"]):
+            raise Inconsistent(f"{name} has other tokens in the journal than its text in samples/")
+        return Drawn(
+            name,
+            index,
+            context=response.get("context_ids") or self._prompts.tokens(row["prompt"], row["set"]) + tokens,
+            tokens=tokens,
+            own=response.get("sampled") or [True] * len(tokens),
+            logprobs=response["logprobs"],
+            versions=versions,
+            reward=row["reward"],
+            correct=row["status"] == "correct",
+            valid=row["status"] not in NO_VERDICT,
+            truncated=row["finish_reason"] == "length",
+        )
+
+    def _journal(self, step: int) -> dict[int, dict]:
+        name = f"step_{step + 1:06d}"
+        linked = self.folder.with_name(f"{self.folder.name}.journal").glob(f"{name}.*")
+        files = [*sorted(linked, key=lambda file: int(file.suffix[1:])), *self.folder.glob(f"rollouts/{name}")]
+        return {seed: response for file in files for seed, response in responses_in(file)}
+
+
+def responses_in(file: Path):
+    """Yield (seed, fields) of each whole record: a line of JSON, then the bytes of the arrays that it lists."""
+    data, place = file.read_bytes(), 0
+    while place + HEAD.size <= len(data):
+        start = place + HEAD.size
+        place = start + HEAD.unpack_from(data, place)[0]
+        if place > len(data):  # its writer was killed
+            return
+        line, _, arrays = data[start:place].partition(b"\n")
+        header, offset = json.loads(line), 0
+        for name, (dtype, shape) in header["arrays"].items():
+            array = np.frombuffer(arrays, dtype, int(np.prod(shape)), offset)
+            header["fields"][name], offset = array.tolist(), offset + array.nbytes
+        yield header["seed"], header["fields"]
+
+
+def stable_hash(*parts) -> int:
+    """The seed of a request, under which the journal has its response."""
+    return int.from_bytes(hashlib.blake2b(json.dumps(parts).encode(), digest_size=8).digest(), "big") >> 1
+
+
+def rows_of(file: Path) -> list[dict]:
+    return [json.loads(line) for line in file.read_text().split("\n") if line]
+
+
+def model_folder(name: str) -> Path:
+    if name == "built-in":
+        return BUILT_IN
+    if Path(name).expanduser().is_dir():
+        return Path(name).expanduser().resolve()
+    from huggingface_hub import snapshot_download
+
+    repository, _, revision = name.partition("@")
+    return Path(snapshot_download(repository, revision=revision or None, local_files_only=True))

@@ -1,0 +1,243 @@
+"""The replay: a run's stages, steps and updates, trained again on its recorded samples."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+import torch
+from torch import Tensor
+
+from oracle import critic, engine, loss, margins
+from oracle.balance import balance_loss, micro_batch
+from oracle.credit import credit
+from oracle.dual import Dual, chain
+from oracle.groups import learned_groups
+from oracle.loss import Response, Token
+from oracle.network import EMBEDDING, Pass, Weights, network_in
+from oracle.own_functions import with_functions
+from oracle.precision import Precision
+from oracle.records import Drawn, Run, model_folder
+from oracle.report import Unreplayable
+from oracle.trace import EXPERTS, Estimate, Trace
+from oracle.trainable import VALUE_HEAD, Trainable, learning_rate
+
+LACKING = -20.0  # a teacher's log-prob of a token beyond its vocabulary
+
+
+@dataclass
+class MiniBatch:
+    """Every pass reads all of `drawn`, so that the same weights give exactly the same log-probs."""
+
+    drawn: list[Drawn]
+    responses: list[Response]  # of each; without tokens once it is rejected
+    routes: list[Tensor] | None = None  # that the policy's updates follow
+    returns: list[float] = field(default_factory=list)  # of the tokens that count
+
+    @property
+    def rows(self) -> list[int]:
+        return [i for i, response in enumerate(self.responses) if response.tokens]
+
+    def by_row(self, values) -> list[list]:
+        """Split what is given for each sampled token."""
+        given = iter(values)
+        return [[next(given) for _ in range(sum(s.own))] for s in self.drawn]
+
+
+def replayed(run: Run, precision: Precision) -> Iterator[Trace]:
+    """Yield a trace of each step from the first stage's first. Raises Unreplayable and Inconsistent."""
+    stage = None
+    for one, steps in run.stages():
+        stage = Stage(one, precision, stage)
+        yield from map(stage.step, steps)
+
+
+class Stage:
+    def __init__(self, run: Run, precision: Precision, earlier: Stage | None) -> None:
+        self.run, self.config, self.r = run, run.config, with_functions(run.config.recipe)
+        config, self.network = run.config, network_in(run.model)
+        if config.model.precision == "fp8":
+            raise Unreplayable("transformers has no training in FP8")
+        self.policy = earlier.policy if earlier else Trainable(self.network, config, precision)
+        self.critic = None
+        if self.r.baseline == "critic":
+            self.critic = (earlier and earlier.critic) or Trainable(self.network, config, precision, is_critic=True)
+        self.head_start = config.critic.head_start_steps if self.critic else 0
+        self.teacher, self.reference = self.network, None
+        if self.r.kl_coef or config.run.track_kl:
+            self.teacher = network_in(model_folder(config.model.reference or config.model.path))
+            goes_on = earlier and config.schedule.reference_every and earlier.config.schedule.reference_every
+            self.reference = (goes_on and earlier.reference) or precision.frozen(self.teacher.weights)
+        self.versions: dict[int, Weights] = {run.start: self.policy.snapshot()}
+        self.trace = Trace()
+
+    def step(self, step: int) -> Trace:
+        config, r, recorded = self.config, self.r, self.run.metrics.get(step, {})
+        sampled = self.run.samples(step)
+        if recorded.get("updates/refused") and config.run.on_spike == "skip":
+            raise Unreplayable("run.on_spike=skip has left out an update")
+        trace = self.trace = Trace()
+        everything = [s for group in sampled for s in group]
+        trace.engine = engine.expected(self.network, config, self.versions, step, everything)
+        batches = self._annotated(self._mini_batches(sampled), self.versions[step])
+        measured: dict[str, list[Estimate]] = defaultdict(list)
+        for batch in batches * config.schedule.epochs:
+            for name, estimate in (self._update_critic(batch, step) | self._update_policy(batch, step)).items():
+                measured[name].append(estimate)
+        counts = [len(response.tokens) for batch in batches for response in batch.responses if response.tokens]
+        self._summarise(measured, counts, len(batches) * config.schedule.epochs)
+
+        if r.kl_target and batches:
+            trace.exact["policy/kl_coef"] = r.kl_coef
+            if step >= self.head_start:  # by the run's own KL, which is compared: no rounding carries over
+                r.kl_coef = loss.next_kl_coef(r, r.kl_coef, recorded.get("policy/kl_k3", float("nan")))
+        trace.weights = self.versions[step + 1] = self.policy.snapshot()
+        trace.adapters = self.policy.adapters()
+        if config.model.precision != "fp32":
+            trace.moments = {"policy": self.policy.moments()} | (
+                {"critic": self.critic.moments()} if self.critic else {}
+            )
+        if self.reference and config.schedule.reference_every and (step + 1) % config.schedule.reference_every == 0:
+            self.teacher, self.reference = self.network, trace.weights
+        return trace
+
+    def _mini_batches(self, sampled: list[list[Drawn]]) -> list[MiniBatch]:
+        """By whole prompts, in order. Filtered prompts take their place in one, except with DPO."""
+        config, r = self.config, self.r
+        drawn, samples = zip(*learned_groups(r, config.schedule, sampled), strict=True)
+        credited = zip(drawn, samples, *credit(r, [*samples], config.rollout.max_response_tokens), strict=True)
+        kept = [(s, sample.prompt, advantage) for s, sample, keep, advantage in credited if keep]
+        prompts = sorted({prompt for _, prompt, _ in kept})
+        batches: dict[int, MiniBatch] = defaultdict(lambda: MiniBatch([], []))
+        for s, prompt, advantage in kept:
+            place = prompts.index(prompt) if r.objective == "dpo" else prompt
+            if tokens := [Token(0.0, 0.0, rollout, 0.0) for rollout in s.of_own(s.logprobs)]:
+                batch = batches[place // (config.schedule.minibatch_prompts or len(sampled))]
+                batch.drawn.append(s)
+                batch.responses.append(Response(tokens, [advantage] * len(tokens), prompt))
+        return [*batches.values()]
+
+    @torch.no_grad()
+    def _annotated(self, batches: list[MiniBatch], weights: Weights) -> list[MiniBatch]:
+        """Return those that rejection leaves, with all that the step's first weights decide about their tokens."""
+        r = self.r
+        for batch in batches:
+            run = self._run(weights, batch)
+            batch.routes = run.routes if self.config.learner.replay_routes else None
+            logprobs, entropies = self._scores(run, weights)
+            refs = self._reference_logprobs(batch) if self.reference else [0.0] * len(logprobs)
+            values = self._values(batch)[0].tolist() if self.critic else [0.0] * len(logprobs)
+            tokens = [token for response in batch.responses for token in response.tokens]
+            for token, *given in zip(tokens, logprobs.tolist(), entropies.tolist(), refs, values, strict=True):
+                token.old, token.entropy, token.ref, token.value = given
+            self.trace.near(margins.of_rejection(r, batch.responses))
+            batch.responses = [x if loss.accepted(r, x) else Response([], []) for x in batch.responses]
+        places = [(batch, row) for batch in batches for row in batch.rows]
+        responses = [batch.responses[row] for batch, row in places]
+        if not responses:
+            return []
+        if self.critic:
+            estimates = [critic.gae(r, x.advantages[-1], [token.value for token in x.tokens]) for x in responses]
+            rows = critic.whiten(r, [advantages for advantages, _ in estimates])
+            responses = [replace(x, advantages=row) for x, row in zip(responses, rows, strict=True)]
+            for (batch, _), (_, returns) in zip(places, estimates, strict=True):
+                batch.returns += returns
+        responses = loss.with_kl(r, responses)
+        self.trace.near(margins.of_step(r, responses))
+        for (batch, row), response in zip(places, loss.compared(r, responses), strict=True):
+            batch.responses[row] = response
+        return [batch for batch in batches if batch.rows]
+
+    def _update_policy(self, batch: MiniBatch, step: int) -> dict[str, Estimate]:
+        config, r, weights = self.config, self.r, self.policy.weights()
+        run = self._run(weights, batch, batch.routes)
+        scores = torch.cat(self._scores(run, weights)).double()  # the log-probs, then the entropies
+        variables = [Dual(value, {i: 1.0}) for i, value in enumerate(scores.tolist())]
+        half = len(variables) // 2
+        now = batch.by_row(zip(variables[:half], variables[half:], strict=True))
+        responses = [
+            replace(x, tokens=[replace(t, logp=p, entropy=e) for t, (p, e) in zip(x.tokens, row, strict=True)])
+            for x, row in zip(batch.responses, now, strict=True)
+            if x.tokens
+        ]
+        self.trace.near(margins.of_update(r, responses))
+        surrogate, value = joined(loss.update_loss(r, responses, config.rollout.max_response_tokens), scores)
+        lr, gradient = 0.0, torch.zeros(1, dtype=torch.float64)
+        if step >= self.head_start:  # the policy's schedule begins after it
+            o, steps = config.optim, config.run.steps - self.head_start
+            lr = learning_rate(o, o.lr, o.warmup_steps, step - self.head_start, steps)
+            gradient = self.policy.step(surrogate + self._balance(run, batch), lr, o.grad_clip)
+        self.trace.exact["optim/lr"] = lr
+        measured = {"optim/loss": value, "optim/grad_norm": Estimate(float(gradient.norm()), gradient)}
+        if self.reference:
+            gaps = scores.new_tensor([t.ref - t.logp.value for x in responses for t in x.tokens])
+            k3 = gaps.clamp(max=20).expm1() - gaps.clamp(max=20)
+            measured |= {f"policy/kl_{k}": Estimate(float(kl.sum()), kl) for k, kl in (("k1", -gaps), ("k3", k3))}
+        return measured
+
+    def _update_critic(self, batch: MiniBatch, step: int) -> dict[str, Estimate]:
+        if not self.critic:
+            return {}
+        config, (values, run) = self.config, self._values(batch)
+        rows = batch.by_row(Dual(value, {i: 1.0}) for i, value in enumerate(values.tolist()))
+        now = [value for row in batch.rows for value in rows[row]]
+        olds = [token.value for response in batch.responses for token in response.tokens]
+        self.trace.near(margins.of_values(self.r, [value.value for value in now], olds, batch.returns))
+        terms = [critic.value_loss(self.r, *given) for given in zip(now, olds, batch.returns, strict=True)]
+        total = chain(sum(term.value for term in terms), *((term, 1.0) for term in terms))
+        surrogate, value = joined(total / len(terms), values)
+        lr = learning_rate(config.optim, config.critic.lr, config.critic.warmup_steps, step, config.run.steps)
+        gradient = self.critic.step(surrogate + self._balance(run, batch), lr, config.optim.grad_clip)
+        return {"critic/value_loss": value, "critic/value_grad_norm": Estimate(float(gradient.norm()), gradient)}
+
+    def _summarise(self, measured: dict[str, list[Estimate]], counts: list[int], updates: int) -> None:
+        """Means over updates; the KL's is over their tokens."""
+        trace = self.trace
+        trace.exact |= {"updates/count": updates, "samples/kept": len(counts), "tokens/kept": sum(counts)}
+        for name, estimates in measured.items():
+            trace.metrics[name] = mean = Estimate.mean(estimates)
+            if name.startswith("policy/kl"):
+                trace.metrics[name] = Estimate(
+                    float(mean.parts.mean()) * updates, mean.parts * updates / len(mean.parts)
+                )
+        if norms := measured.get("optim/grad_norm"):
+            whole = trace.metrics["optim/grad_norm"].parts * updates
+            trace.metrics["optim/grad_norm_max"] = Estimate(max(norm.value for norm in norms), whole)
+
+    def _run(self, weights: Weights, batch: MiniBatch, routes: list[Tensor] | None = None) -> Pass:
+        run = self.network(weights, batch.drawn, routes)
+        self.trace.margins[EXPERTS] += run.gaps
+        return run
+
+    def _scores(self, run: Pass, weights: Weights) -> tuple[Tensor, Tensor]:
+        """The log-prob and the entropy at each sampled token."""
+        logprobs = run.logprobs(weights, self.config.rollout.temperature)
+        return logprobs.gather(1, run.targets[:, None])[:, 0], -(logprobs.exp() * logprobs).sum(1)
+
+    def _values(self, batch: MiniBatch) -> tuple[Tensor, Pass]:
+        weights = self.critic.weights()
+        run = self._run(weights, batch)
+        return (run.hidden.to(weights[VALUE_HEAD].dtype) @ weights[VALUE_HEAD]).double(), run
+
+    def _reference_logprobs(self, batch: MiniBatch) -> list[float]:
+        """A teacher reads its last row in place of a token that it lacks."""
+        last = len(self.reference[EMBEDDING]) - 1
+        run = self.teacher(self.reference, [replace(s, context=[min(i, last) for i in s.context]) for s in batch.drawn])
+        self.trace.margins[EXPERTS] += run.gaps
+        logprobs, _ = self._scores(replace(run, targets=run.targets.clamp(max=last)), self.reference)
+        return logprobs.masked_fill(run.targets > last, LACKING).tolist()
+
+    def _balance(self, run: Pass, batch: MiniBatch) -> Tensor | float:
+        learner = self.config.learner
+        if not learner.router_aux_loss or not run.routers:
+            return 0.0
+        counted = micro_batch(learner, run, batch.drawn, batch.rows)
+        return learner.router_aux_loss * balance_loss(run, counted, self.network.config.num_experts_per_tok, self.trace)
+
+
+def joined(value: Dual, inputs: Tensor) -> tuple[Tensor, Estimate]:
+    """Of a loss whose variables are numbered like `inputs`: a tensor with its gradient, and its value."""
+    slopes = torch.tensor([value.slopes.get(i, 0.0) for i in range(len(inputs))], dtype=torch.float64)
+    terms = slopes * inputs
+    return terms.sum(), Estimate(value.value, torch.cat([terms.detach(), slopes, slopes.new_tensor([value.value])]))
