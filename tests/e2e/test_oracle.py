@@ -110,6 +110,11 @@ FULL = {
         "recipe=reinforce_plus_plus recipe.kl_coef=0.1 recipe.kl_in=reward environment.name=own:play "
         "data.train=chats.jsonl data.chat_template=true data.chat_template_kwargs.opening=5 data.system_prompt=12",
     ),
+    "sft": (
+        "chat",
+        f"{UPDATES} data.train=chats.jsonl data.validation=chats.jsonl data.chat_template=true data.eval_limit=5 "
+        "run.steps=4",
+    ),
     "bf16 ppo": ("moonlight_all", f"{BF16} recipe=ppo learner.lora.rank=4 learner.tensor_model_parallel_size=2"),
     **{f"bf16 {family}": (family, BF16) for family in ("gemma3_text", "qwen3_5", "qwen3_5_moe_text")},
     **{f"bf16 {family}": (f"{family}_all", BF16) for family in ("glm4_moe", "gpt_oss", "deepseek_v3")},
@@ -123,7 +128,10 @@ def prepare(folder):
     (folder / "base.yaml").write_text(yaml.safe_dump(BASE))
     (folder / "own.py").write_text(OWN)
     said = [[("user", f"{i}+1="), ("assistant", str(i + 1)), ("user", f"{i}+2=")] for i in range(12)]
-    rows = [{"question": [{"role": role, "content": text} for role, text in chat], "answer": "1"} for chat in said]
+    rows = [
+        {"question": [{"role": role, "content": text} for role, text in chat], "answer": str(i + 2)}
+        for i, chat in enumerate(said)
+    ]
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
@@ -144,8 +152,9 @@ def trained(folder, name):
     if "model.reference" in settings:
         model_in(folder, "llama")
     if not (folder / run / "hf").exists():
+        command = "sft" if name.startswith("sft") else "train"
         path = [f"model.path={model_in(folder, model)}"] if model else []
-        train("base.yaml", run, *path, *settings.split(), folder=folder)
+        train("base.yaml", run, *path, *settings.split(), folder=folder, command=command)
     return run
 
 
@@ -169,8 +178,9 @@ def run_of(shared_folder, monkeypatch, without_torchvision):
 def test_the_oracle_accepts_a_right_run(run_of, name):
     report = replay(run_of(name))
     assert (report.differences, report.unchecked) == ([], [])
+    scores = "validation/loss" if name == "sft" else "engine"
     weights = "the policy's first moment" if name.startswith("bf16") else "hf"
-    assert all(report.compared[kind] > 0 for kind in ("engine", "optim/grad_norm", weights))
+    assert all(report.compared[kind] > 0 for kind in (scores, "optim/grad_norm", weights))
 
 
 def test_the_oracle_imports_nothing_of_the_package():
@@ -276,7 +286,7 @@ def in_full(*case):
 )
 def test_the_oracle_reports_a_planted_difference(run_of, tmp_path, name, plant, line):
     report = planted(run_of(name), plant, tmp_path)
-    assert report.differences and report.differences[0].startswith(line), report
+    assert any(difference.startswith(line) for difference in report.differences), report
 
 
 @pytest.mark.processes

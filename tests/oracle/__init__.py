@@ -12,10 +12,11 @@ What a run must set and keep:
   up. `whole_runs.train` does. With run.init_from, the same holds for the earlier stages.
 - `optim.eps` of about 1e-4, and learning rates of at least 1e-5 or so. Otherwise Adam amplifies the rounding of tiny
   gradients, or the weights' own rounding hides their change, and weights are reported as unchecked.
-- In bf16: `run.keep_every=1`, and `run.checkpoint_format` auto or fully_reshardable. Gradients are read from Adam's
-  first moment in the checkpoint of the first step in which the policy has a gradient. Of later steps, only counts and
-  learning rates are compared. In bf16 some choice of experts is always within rounding, so a wrong MoE run is only
-  reported as unchecked, unless its model uses all experts.
+- In bf16: `run.checkpoint_format` auto or fully_reshardable, and best `run.keep_every=1`. Gradients are read from
+  Adam's first moment, in each stage's first checkpoint after the policy has had a gradient: the earlier that is, the
+  tighter the comparison. Of later steps, only counts and learning rates are compared. Some choice of experts is always
+  within bf16's rounding, so a wrong MoE run is only reported as unchecked, unless its model uses all experts.
+- For `megarl sft`, which records no samples: data in plain JSONL, JSON, CSV or Parquet files, with texts as answers.
 - With `learner.router_aux_loss`: one data-parallel rank, and a `learner.micro_batch_tokens` that holds a whole update.
 
 `comparison.py` says how tolerances and discontinuities are treated.

@@ -11,8 +11,8 @@ import math
 import torch
 from torch import Tensor
 
+from oracle.drawn import Drawn
 from oracle.network import Pass, gap_after
-from oracle.records import Drawn
 from oracle.report import Unreplayable
 from oracle.trace import EXPERTS, Trace
 

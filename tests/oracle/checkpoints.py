@@ -11,20 +11,20 @@ import torch.distributed.checkpoint as distributed
 
 from oracle.layout import Megatron
 from oracle.network import Network, Weights
-from oracle.report import Unreplayable
 
 MOMENT = "optimizer.state.exp_avg."
 
 
+def has_moments(checkpoint: Path) -> bool:
+    """In the shapes of the weights, not by ranks."""
+    return (checkpoint / ".metadata").is_file() and not (checkpoint / "buckets.json").exists()
+
+
 def first_moments(checkpoint: Path, like: Weights, network: Network) -> Weights:
-    """By the names of `like`. Raises Unreplayable."""
-    if not (checkpoint / ".metadata").is_file():
-        raise Unreplayable("that step has no checkpoint; set run.keep_every=1")
+    """By the names of `like`."""
     reader = distributed.FileSystemReader(checkpoint)
     listed = reader.read_metadata().state_dict_metadata
     stored = {key: torch.empty(entry.size) for key, entry in listed.items() if MOMENT in key}
-    if not stored:
-        raise Unreplayable("its checkpoint has them by ranks; set run.checkpoint_format=fully_reshardable")
     with warnings.catch_warnings(action="ignore"):  # that this is a single process
         distributed.load(stored, storage_reader=reader, no_dist=True)
     tensors = {}

@@ -22,13 +22,13 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from oracle import lora
-from oracle.checkpoints import first_moments
+from oracle.checkpoints import first_moments, has_moments
 from oracle.margins import REJECTION
 from oracle.network import Weights, load, network_in, weights_of
 from oracle.precision import Precision
 from oracle.records import Run
 from oracle.report import Inconsistent, Report, Unreplayable
-from oracle.rounding import Rounding
+from oracle.rounding import Rounding, extend
 from oracle.trace import Estimate, Trace
 from oracle.training import replayed
 
@@ -54,47 +54,49 @@ class Comparison:
 
     def report(self) -> Report:
         """It ends with the first step that has differences, which later ones would only repeat."""
-        report, steps = self._report, [(stage, step) for stage, steps in self._run.stages() for step in steps]
-        traces, has_numbers = replayed(self._run, Precision(self._dtype)), True
-        for stage, step in steps:
-            self._where = f"step {step + 1}" + ("" if stage is self._run else f" of {stage.folder.name}")
-            try:
-                self._rounding.exact.append(trace := next(traces))
-                if has_numbers or stage.config.recipe.rejection == "none":  # else they depend on the weights
-                    self._counts(stage.metrics[step], trace)
-                if has_numbers:
-                    self._numbers(stage, step, trace)
-            except Inconsistent as reason:
-                report.differences.append(f"{self._where}: {reason}")
-            except Unreplayable as reason:
-                report.unchecked.append(f"from {self._where} on: {reason}")
-                break
-            if report.differences:
-                break
-            has_numbers = has_numbers and not self._is_last(trace)
-        if not steps:
-            report.unchecked.append("the run has recorded no step")
+        report, traces = self._report, replayed(self._run, Precision(self._dtype))
+        try:
+            for stage, steps in self._run.stages():
+                self._stage(stage, steps, traces)
+        except Inconsistent as reason:
+            report.differences.append(f"{self._where}: {reason}")
+        except Unreplayable as reason:
+            report.unchecked.append(f"from {self._where} on: {reason}")
         return report
 
-    def _is_last(self, trace: Trace) -> bool:
-        """Of the steps whose numbers are compared: in bf16, the first in which the policy has a gradient."""
-        return self._dtype == torch.bfloat16 and any(moment.any() for moment in trace.moments["policy"].values())
+    def _stage(self, stage: Run, steps: range, traces: Iterator[Trace]) -> None:
+        """In bf16, numbers are compared up to the first checkpoint whose moments hold a gradient."""
+        report, has_gradient, is_done = self._report, False, False
+        if not steps:
+            report.unchecked.append(f"{stage.folder.name} has recorded no step")
+        for step in steps:
+            if report.differences:
+                return
+            self._where = f"step {step + 1}" + ("" if stage is self._run else f" of {stage.folder.name}")
+            extend(self._rounding.exact, trace := next(traces))
+            if not is_done or stage.config.recipe.rejection == "none":  # else they depend on the weights
+                self._counts(stage.metrics[step], trace)
+            if is_done:
+                continue
+            self._engine(stage.config.rollout, trace)
+            for name, estimate in trace.metrics.items():
+                self._metric(name, stage.metrics[step].get(name, math.nan), estimate)
+            name = f"step_{step + 1:06d}"
+            if self._dtype == torch.float32:
+                self._exports(stage.folder / "exports" / name)
+                if step + 1 == stage.config.run.steps:
+                    self._exports(stage.folder)
+                continue
+            has_gradient = any(moment.any() for moment in trace.moments["policy"].values())
+            if is_done := has_gradient and has_moments(stage.folder / "checkpoints" / name):
+                self._moments(stage.folder / "checkpoints" / name, trace)
+        if has_gradient and not is_done and not report.differences:
+            report.unchecked.append(f"the gradients of {stage.folder.name}: it has no fully_reshardable checkpoint")
 
     def _counts(self, recorded: dict, trace: Trace) -> None:
         for name, value in trace.exact.items():
             if not math.isclose(found := recorded.get(name, math.nan), value, rel_tol=1e-12):
                 self._differs(f"{name} is {found:.9g}, not {value:.9g}", kinds=(REJECTION,))
-
-    def _numbers(self, stage: Run, step: int, trace: Trace) -> None:
-        self._engine(stage.config.rollout, trace)
-        for name, estimate in trace.metrics.items():
-            self._metric(name, stage.metrics[step].get(name, math.nan), estimate)
-        if self._is_last(trace):
-            self._moments(stage.folder / "checkpoints" / f"step_{step + 1:06d}", trace)
-        elif self._dtype == torch.float32:
-            self._exports(stage.folder / "exports" / f"step_{step + 1:06d}")
-            if step + 1 == stage.config.run.steps:
-                self._exports(stage.folder)
 
     def _metric(self, name: str, recorded: float, exact: Estimate) -> None:
         def rounding(trace: Trace) -> float:
@@ -140,11 +142,7 @@ class Comparison:
     def _moments(self, checkpoint: Path, exact: Trace) -> None:
         for model, moments in exact.moments.items():
             folder = checkpoint if model == "policy" else checkpoint / model
-            try:
-                stored = first_moments(folder, moments, network_in(self._run.model))
-            except Unreplayable as reason:
-                self._report.unchecked.append(f"{self._where}: the gradients of the {model}: {reason}")
-                continue
+            stored = first_moments(folder, moments, network_in(self._run.model))
             zeros = {name: torch.zeros_like(moment) for name, moment in moments.items()}
             self._tensors(f"the {model}'s first moment", stored, zeros, lambda trace, of=model: trace.moments[of])
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from oracle.drawn import Drawn
 from oracle.network import Network, Weights
-from oracle.records import Drawn
 from oracle.report import Inconsistent
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oracle.credit import Sample, masked, mean
-from oracle.records import Drawn
+from oracle.drawn import Drawn
 from oracle.report import Inconsistent
 
 

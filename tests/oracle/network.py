@@ -11,7 +11,7 @@ import transformers
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from oracle.records import Drawn
+from oracle.drawn import Drawn
 
 Weights = dict[str, Tensor]  # by their names in the decoder, and HEAD unless that is the embedding
 HEAD, EMBEDDING = "lm_head.weight", "embed_tokens.weight"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import csv
+import hashlib
+import io
 import json
 from datetime import datetime
 from functools import cached_property
@@ -26,54 +29,71 @@ class Prompts:
 
     def tokens(self, problem: str, source: str) -> list[int]:
         if (problem, source) not in self._tokens:
-            text = self._text(problem, source)
-            encoded = self.tokenizer(text, add_special_tokens=not self._data.chat_template)
-            self._tokens[problem, source] = encoded["input_ids"]
+            self._tokens[problem, source] = self.encoded(self._row(problem, source))
         return self._tokens[problem, source]
 
     def reads_as(self, tokens: list[int], text: str) -> bool:
         """Whether the text has what the tokens say in ASCII, in order. It may hide special tokens, and add more."""
-        plain = [token for token in tokens if token not in self._added]
+        plain = [token for token in tokens if token not in self.special]
         said, letters = self.tokenizer.decode(plain, clean_up_tokenization_spaces=False), iter(text)
         return all(letter in letters for letter in said if letter.isascii() and not letter.isspace())
 
     @cached_property
-    def _added(self) -> set[int]:
+    def special(self) -> set[int]:
         return {*self.tokenizer.added_tokens_decoder, *self.tokenizer.all_special_ids}
 
-    def _text(self, problem: str, source: str) -> str:
-        data, row = self._data, self._row(problem, source)
-        given = row.get(data.prompt_key)
-        chat = [dict(turn) for turn in given] if isinstance(given, list) else [{"role": "user", "content": problem}]
+    def chat(self, row: dict) -> list[dict]:
+        data, given = self._data, row[self._data.prompt_key]
+        chat = [dict(turn) for turn in given] if isinstance(given, list) else [{"role": "user", "content": str(given)}]
         asked = [turn for turn in chat if turn["role"] == "user"][-1]
         asked["content"] = data.prompt_template.replace("{problem}", asked["content"])
         if data.system_prompt and all(turn["role"] != "system" for turn in chat):
             chat.insert(0, {"role": "system", "content": data.system_prompt})
-        if not data.chat_template:
-            return "\n".join(turn["content"] for turn in chat)
-        options = data.chat_template_kwargs | ({"tools": row["tools"]} if row.get("tools") else {})
+        return chat
+
+    def encoded(self, row: dict, answer: str | None = None) -> list[int]:
+        """The row's prompt; or, with a chat template, its conversation with this answer."""
+        chat, is_prompt = self.chat(row), answer is None
+        if not self._data.chat_template:
+            return self.tokenizer("\n".join(turn["content"] for turn in chat))["input_ids"]
+        chat += [] if is_prompt else [{"role": "assistant", "content": answer}]
+        options = self._data.chat_template_kwargs | ({"tools": row["tools"]} if row.get("tools") else {})
         return self.tokenizer.apply_chat_template(
-            chat, add_generation_prompt=True, tokenize=False, strftime_now=DATE.strftime, **options
+            chat, add_generation_prompt=is_prompt, return_dict=False, strftime_now=DATE.strftime, **options
         )
 
     def _row(self, problem: str, source: str) -> dict:
         """The row in a local file, for its messages and tools: samples/ has only what the messages say."""
+        key = self._data.prompt_key
         if source not in self._rows:
-            rows = [row for file in sorted(glob(source, recursive=True)) for row in rows_in(Path(file))]
-            self._rows[source] = {said_in(row.get(self._data.prompt_key)): row for row in rows}
-        return self._rows[source].get(problem, {})
+            self._rows[source] = {said_in(row.get(key)): row for row in rows_in(source, self._data.train_split)}
+        return self._rows[source].get(problem, {key: problem})
 
 
 def said_in(problem) -> str:
     return "\n".join(turn["content"] or "" for turn in problem) if isinstance(problem, list) else str(problem)
 
 
-def rows_in(file: Path) -> list[dict]:
-    """Of the formats that can hold messages; none of others."""
+def rows_in(source: str, split: str) -> list[dict]:
+    """Of plain JSONL, JSON, CSV and Parquet files: one, a pattern, a folder's shards, or else its split's files."""
+    files = [*map(Path, glob(source, recursive=True))]
+    if (folder := Path(source)).is_dir():
+        files = [*folder.glob("*.jsonl"), *folder.glob("*.parquet")]
+        files = files or [file for file in folder.rglob("*.*") if split in str(file.relative_to(folder))]
+    return [row for file in sorted(files) for row in rows_of_file(file)]
+
+
+def rows_of_file(file: Path) -> list[dict]:
     if file.suffix == ".parquet":
         return pyarrow.parquet.read_table(file).to_pylist()
-    if file.suffix not in (".json", ".jsonl"):
+    if file.suffix not in (".json", ".jsonl", ".csv"):
         return []
-    text = json.detect_encoding(data := file.read_bytes())
-    text = data.decode(text).strip()
+    text = (data := file.read_bytes()).decode(json.detect_encoding(data)).strip()
+    if file.suffix == ".csv":
+        return [*csv.DictReader(io.StringIO(text))]
     return json.loads(text) if text.startswith("[") else [json.loads(line) for line in text.split("\n") if line.strip()]
+
+
+def stable_hash(*parts) -> int:
+    """What a run seeds a request or a shuffle with."""
+    return int.from_bytes(hashlib.blake2b(json.dumps(parts).encode(), digest_size=8).digest(), "big") >> 1

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import struct
-from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +11,9 @@ from types import SimpleNamespace
 import numpy as np
 import yaml
 
-from oracle.prompts import Prompts
+from oracle.demonstrations import Demonstrations, as_sft
+from oracle.drawn import Drawn
+from oracle.prompts import Prompts, stable_hash
 from oracle.report import Inconsistent, Unreplayable
 
 BUILT_IN = Path(__file__).parents[2] / "megarl/data/base_model"
@@ -22,45 +22,29 @@ LOWEST_TEMPERATURE = 0.01
 NO_VERDICT = ("timeout", "error", "abstained")
 
 
-@dataclass(eq=False)
-class Drawn:
-    """A sampled response. The lists other than `context` have an entry for each of its tokens."""
-
-    name: str
-    index: int | str  # within its group; or "greedy"
-    context: list[int]  # what the policy read: the prompt, then the response as the chat template writes it
-    tokens: list[int]
-    own: list[bool]  # whether the policy sampled the token, not an environment
-    logprobs: list[float]  # the engine's
-    versions: list[int]  # of the weights that sampled
-    reward: float
-    correct: bool
-    valid: bool  # whether it has a verdict
-    truncated: bool
-
-    def of_own(self, values: list) -> list:
-        return [value for value, own in zip(values, self.own, strict=True) if own]
-
-
 class Run:
     """One stage. Steps count from 0, and step s is recorded under the number s + 1."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        file = next(file for name in ("config.megarl.yaml", "config.yaml") if (file := folder / name).is_file())
+        file = file if (file := folder / "config.megarl.yaml").is_file() else folder / "config.yaml"
         sections = yaml.safe_load(file.read_text()).items()
         self.config = SimpleNamespace(
             **{name: SimpleNamespace(**keys) for name, keys in sections if type(keys) is dict}
         )
         self.config.rollout.temperature = max(self.config.rollout.temperature, LOWEST_TEMPERATURE)
         self.metrics = {row["step"] - 1: row for row in rows_of(folder / "metrics.jsonl") if row["step"]}
-        self.earlier, self.start = None, 0
+        self.earlier, self.start, origin = None, 0, {}
         if self.config.run.init_from:
             origin = json.loads((folder / "origin.json").read_text())
             self.earlier, self.start = Run(Path(origin["checkpoint"]).parents[1]), origin["step"]
         self.end = max(self.metrics, default=self.start - 1) + 1
         self.model = model_folder(self.config.model.path)
         self._prompts = Prompts(self.config.data, self.model)
+        self.demonstrations = None
+        if json.loads((folder / "inputs.json").read_text()).get("command") == "sft":
+            as_sft(self.config)
+            self.demonstrations = Demonstrations(self.config, self._prompts, origin.get("order_from_step", 0))
 
     def stages(self, end: int | None = None) -> list[tuple[Run, range]]:
         """Each stage from the first to this one, with the steps that lead here."""
@@ -69,9 +53,12 @@ class Run:
 
     def samples(self, step: int) -> list[list[Drawn]]:
         """Everything that was sampled for a step, prompt by prompt, in the order of samples/."""
-        file = self.folder / "samples" / f"step_{step + 1:06d}.jsonl"
-        if step not in self.metrics or not file.is_file():
-            raise Inconsistent("it lacks its metrics or its samples")
+        if step not in self.metrics:
+            raise Inconsistent("it has no metrics")
+        if self.demonstrations:
+            return [[one] for one in self.demonstrations.at_step(step)]
+        if not (file := self.folder / "samples" / f"step_{step + 1:06d}.jsonl").is_file():
+            raise Inconsistent("it has no samples")
         journal, by_prompt = self._journal(step), groupby(rows_of(file), lambda row: row["prompt_id"])
         return [[self._drawn(step, row, journal) for row in rows] for _, rows in by_prompt]
 
@@ -123,11 +110,6 @@ def responses_in(file: Path):
             array = np.frombuffer(arrays, dtype, int(np.prod(shape)), offset)
             header["fields"][name], offset = array.tolist(), offset + array.nbytes
         yield header["seed"], header["fields"]
-
-
-def stable_hash(*parts) -> int:
-    """The seed of a request, under which the journal has its response."""
-    return int.from_bytes(hashlib.blake2b(json.dumps(parts).encode(), digest_size=8).digest(), "big") >> 1
 
 
 def rows_of(file: Path) -> list[dict]:

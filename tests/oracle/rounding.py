@@ -31,7 +31,7 @@ class Rounding:
             if suffices(allowed):
                 break
             trace = self._replay(number)[-1]
-            if trace.exact.get("tokens/kept") == self.exact[-1].exact["tokens/kept"]:  # else it has rejected others
+            if trace.exact.get("tokens/kept") == self.exact[-1].exact.get("tokens/kept"):  # else it has rejected others
                 allowed = max(allowed, tight + TIMES[self._dtype] * error(trace))
         return allowed
 
@@ -67,8 +67,13 @@ class Rounding:
         while len(traces) < len(self.exact):
             if (trace := next(steps, None)) is None:
                 raise Unreplayable("a replay in the run's precision has ended")
-            traces.append(trace)
+            extend(traces, trace)
         return traces
+
+
+def extend(traces: list[Trace], trace: Trace) -> None:
+    """Of earlier steps, only the margins are needed."""
+    traces[-1:] = [*(Trace(margins=last.margins) for last in traces[-1:]), trace]
 
 
 def is_near(exact: list[Tensor], rounded: list[Tensor], times: float = NEAR) -> bool:

@@ -12,13 +12,14 @@ from torch import Tensor
 from oracle import critic, engine, loss, margins
 from oracle.balance import balance_loss, micro_batch
 from oracle.credit import credit
+from oracle.drawn import Drawn
 from oracle.dual import Dual, chain
 from oracle.groups import learned_groups
 from oracle.loss import Response, Token
 from oracle.network import EMBEDDING, Pass, Weights, network_in
 from oracle.own_functions import with_functions
 from oracle.precision import Precision
-from oracle.records import Drawn, Run, model_folder
+from oracle.records import Run, model_folder
 from oracle.report import Unreplayable
 from oracle.trace import EXPERTS, Estimate, Trace
 from oracle.trainable import VALUE_HEAD, Trainable, learning_rate
@@ -78,8 +79,9 @@ class Stage:
         if recorded.get("updates/refused") and config.run.on_spike == "skip":
             raise Unreplayable("run.on_spike=skip has left out an update")
         trace = self.trace = Trace()
-        everything = [s for group in sampled for s in group]
-        trace.engine = engine.expected(self.network, config, self.versions, step, everything)
+        if not self.run.demonstrations:
+            everything = [s for group in sampled for s in group]
+            trace.engine = engine.expected(self.network, config, self.versions, step, everything)
         batches = self._annotated(self._mini_batches(sampled), self.versions[step])
         measured: dict[str, list[Estimate]] = defaultdict(list)
         for batch in batches * config.schedule.epochs:
@@ -93,6 +95,12 @@ class Stage:
             if step >= self.head_start:  # by the run's own KL, which is compared: no rounding carries over
                 r.kl_coef = loss.next_kl_coef(r, r.kl_coef, recorded.get("policy/kl_k3", float("nan")))
         trace.weights = self.versions[step + 1] = self.policy.snapshot()
+        self.versions.pop(step - config.schedule.max_staleness, None)
+        if "validation/loss" in recorded:
+            losses = -self._scores(
+                self._run(trace.weights, MiniBatch(self.run.demonstrations.held_out, [])), trace.weights
+            )[0]
+            trace.metrics["validation/loss"] = Estimate(float(losses.mean()), losses.double() / len(losses))
         trace.adapters = self.policy.adapters()
         if config.model.precision != "fp32":
             trace.moments = {"policy": self.policy.moments()} | (
@@ -194,7 +202,9 @@ class Stage:
     def _summarise(self, measured: dict[str, list[Estimate]], counts: list[int], updates: int) -> None:
         """Means over updates; the KL's is over their tokens."""
         trace = self.trace
-        trace.exact |= {"updates/count": updates, "samples/kept": len(counts), "tokens/kept": sum(counts)}
+        trace.exact["updates/count"] = updates
+        if not self.run.demonstrations:
+            trace.exact |= {"samples/kept": len(counts), "tokens/kept": sum(counts)}
         for name, estimates in measured.items():
             trace.metrics[name] = mean = Estimate.mean(estimates)
             if name.startswith("policy/kl"):

@@ -1,0 +1,82 @@
+"""What `megarl sft` trains on. It records no samples, so the rows, their order and their targets are derived here."""
+
+from __future__ import annotations
+
+import random
+from functools import cached_property
+from os.path import commonprefix
+
+from oracle.drawn import Drawn
+from oracle.prompts import Prompts, rows_in, stable_hash
+from oracle.report import Unreplayable
+
+OFF = "overlong group_filter backfill sample_filter baseline scale ratio clip mismatch rejection proximal"
+UNSET = "samples_per_round advantage advantage_clip token_objective off_policy_limit kl_target"
+LIKELIHOOD = dict.fromkeys(OFF.split(), "none") | dict.fromkeys(UNSET.split())
+LIKELIHOOD |= dict.fromkeys(("length_penalty", "covariance_clip", "kl_coef", "entropy_coef"), 0.0)
+LIKELIHOOD |= dict.fromkeys(("reward_coef", "entropy_share", "proximal_share"), 1.0)
+LIKELIHOOD |= {"objective": "policy_gradient", "aggregation": "token_mean", "kl_in": "loss", "kl_estimator": "k2"}
+
+
+def as_sft(config) -> None:
+    """Make it the config of a run that learns one correct response to each prompt, with advantage 1."""
+    vars(config.recipe).update(LIKELIHOOD)
+    config.schedule.samples_per_prompt, config.rollout.temperature = 1, 1.0
+    config.run.track_kl = config.learner.replay_routes = False
+
+
+class Demonstrations:
+    def __init__(self, config, prompts: Prompts, first_step: int) -> None:
+        self._config, self._prompts, self._first_step = config, prompts, first_step
+
+    def at_step(self, step: int) -> list[Drawn]:
+        """Each source has its own epochs, each a shuffle without the rows that are too few for another step."""
+        seed, count = self._config.run.seed, self._config.schedule.prompts_per_step
+        exact = [count * share / sum(share for _, share in self._sources) for _, share in self._sources]
+        rounded_up = sorted(range(len(exact)), key=lambda i: -(exact[i] % 1))[: count - sum(map(int, exact))]
+        chosen = []
+        for i, (rows, _) in enumerate(self._sources):
+            size = int(exact[i]) + (i in rounded_up)
+            epoch, place = divmod(step - self._first_step, len(rows) // size)
+            chosen += shuffled(rows, seed, "prompt order", self._first_step + epoch)[place * size : (place + 1) * size]
+        return shuffled(chosen, seed, "mixture", step) if len(exact) > 1 else chosen
+
+    @cached_property
+    def held_out(self) -> list[Drawn]:
+        data = self._config.data
+        return self._fitting(data.validation, data.eval_split, data.eval_limit)
+
+    @cached_property
+    def _sources(self) -> list[tuple[list[Drawn], float]]:
+        data = self._config.data
+        shares = data.train if isinstance(data.train, dict) else {data.train: 1.0}
+        return [(self._fitting(source, data.train_split, data.train_limit), share) for source, share in shares.items()]
+
+    def _fitting(self, source: str, split: str, limit: int | None) -> list[Drawn]:
+        config, rows = self._config, rows_in(source, split)[:limit]
+        if not rows or any(not isinstance(row.get(config.data.answer_key), str) for row in rows):
+            raise Unreplayable(f"{source} is no plain local file whose answers are texts")
+        rows = [row for row in rows if len(self._prompts.encoded(row)) <= config.data.max_prompt_tokens]
+        return [one for one in map(self._drawn, rows) if len(one.tokens) <= config.rollout.max_response_tokens]
+
+    def _drawn(self, row: dict) -> Drawn:
+        data, prompts = self._config.data, self._prompts
+        answer, prompt = row[data.answer_key], prompts.encoded(row)
+        if data.assistant_turns == "all" and any(turn["role"] == "assistant" for turn in prompts.chat(row)):
+            raise Unreplayable("data.assistant_turns=all trains on earlier turns of a conversation")
+        if data.chat_template:  # from where it leaves the prompt, through the end of the turn
+            whole = prompts.encoded(row, answer)
+            start = len(commonprefix([prompt, whole]))
+            ends = [i for i in range(start, len(whole)) if whole[i] in prompts.special]
+            whole = whole[: ends[-1] + 1] if ends else [*whole, prompts.tokenizer.eos_token_id]
+        else:
+            said = prompts.tokenizer(answer, add_special_tokens=False)["input_ids"]
+            start, whole = len(prompt), [*prompt, *said, prompts.tokenizer.eos_token_id]
+        count, verdict = len(whole) - start, {"reward": 1.0, "correct": True, "valid": True, "truncated": False}
+        return Drawn(f"the row of {answer!r}", 0, whole, whole[start:], [True] * count, [0.0] * count, [], **verdict)
+
+
+def shuffled(rows: list, *seed) -> list:
+    rows = [*rows]
+    random.Random(stable_hash(*seed)).shuffle(rows)
+    return rows
