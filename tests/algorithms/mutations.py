@@ -7,16 +7,20 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import random
+import re
 import shutil
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from test_reference import check
+from test_reference import Case, cases, check, difference
 
 MEGARL = Path(__file__).parents[2] / "megarl"
+WORD = re.compile(r"[a-z]\w+")
 
 
 @dataclass(frozen=True)
@@ -710,15 +714,36 @@ MUTATIONS = [
 ]
 
 
+def source(mutation: Mutation) -> str:
+    return (MEGARL / ("" if mutation.file.startswith("ops/") else "algorithms") / mutation.file).read_text()
+
+
 def mutated(mutation: Mutation) -> str:
     """The text of its file."""
-    text = (MEGARL / ("" if mutation.file.startswith("ops/") else "algorithms") / mutation.file).read_text()
+    text = source(mutation)
     found = text.count(mutation.old)
     assert found == 1, (
         f"mutation {mutation.name!r}: {mutation.file} has its text {found} times, not once; "
         f"adapt it in {Path(__file__).name}: {mutation.old!r}"
     )
     return text.replace(mutation.old, mutation.new)
+
+
+def likeliest_first(mutation: Mutation) -> list[Case]:
+    """The cases that run its file, by how rare the words are that their names share with it and the lines before."""
+    before = source(mutation).partition(mutation.old)[0].splitlines()[-4:]
+    near = set(WORD.findall(" ".join([mutation.name, mutation.old, *before])))
+    chosen = {case.name: case for case in cases() if mutation.file.split("/")[0] in case.runs}
+    shared = {name: near.intersection(WORD.findall(name)) for name in chosen}
+    counts = Counter(word for words in shared.values() for word in words)
+    rarity = {name: min((counts[word] for word in words), default=len(chosen)) for name, words in shared.items()}
+    draw = random.Random(0).random
+    return [chosen[name] for name in sorted(chosen, key=lambda name: rarity[name] * draw())]
+
+
+def first_difference(mutation: Mutation) -> str | None:
+    with mutant(mutation) as package:
+        return next(filter(None, (difference(case, package) for case in likeliest_first(mutation))), None)
 
 
 @contextlib.contextmanager
@@ -748,8 +773,7 @@ def main() -> None:
     assert not list(check()), "the package itself disagrees with the definitions; nothing can be said of its mutations"
     print("| mutation | file | caught by |\n| --- | --- | --- |")
     for mutation in MUTATIONS:
-        with mutant(mutation) as package:
-            caught = next(check(package, mutation.file), "NOTHING").split(": ")[0]
+        caught = (first_difference(mutation) or "NOTHING").split(": ")[0]
         print(f"| {mutation.name} | {mutation.file} | {caught} |", flush=True)
 
 

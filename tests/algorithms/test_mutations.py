@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from mutations import MUTATIONS, mutant, mutated
+from mutations import MUTATIONS, first_difference, mutant, mutated
 from test_reference import check
 
 
@@ -16,8 +16,7 @@ def test_an_unmutated_copy_is_the_definitions():
 @pytest.mark.full
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_mutation_is_caught(mutation):
-    with mutant(mutation) as package:
-        assert next(check(package, mutation.file), None), f"nothing notices {mutation.name!r}"
+    assert first_difference(mutation), f"nothing notices {mutation.name!r}"
 
 
 def test_every_mutation_still_has_its_text():

@@ -74,10 +74,9 @@ def difference(case: Case, package: str = "megarl.algorithms") -> str | None:
     return None
 
 
-def check(package: str = "megarl.algorithms", file: str | None = None) -> Iterator[str]:
-    """Every disagreement of a package with the definitions, in the cases that run code of the file (or folder)."""
-    chosen = (case for case in cases() if file is None or file.split("/")[0] in case.runs)
-    return (found for case in chosen if (found := difference(case, package)))
+def check(package: str = "megarl.algorithms") -> Iterator[str]:
+    """Every disagreement of a package with the definitions."""
+    return (found for case in cases() if (found := difference(case, package)))
 
 
 # ---- credit ----------------------------------------------------------------------------------------------------------
