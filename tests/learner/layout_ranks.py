@@ -1,7 +1,7 @@
 """Rank program: gradients of recipes under layouts of this many ranks, as Hugging Face tensors.
 
 torchrun --nproc-per-node N layout_ranks.py OUT CASES MODEL [MODEL ...]; CASES is JSON, [[model, layout, what], ...],
-what being a recipe, or one of OTHERS. Runs the layouts of one mesh, the next whose OUT.N isn't there yet.
+what being a recipe, or one of OTHERS. The layouts must be of one mesh.
 """
 
 import itertools
@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import torch
 from dealing import collected, dealt, only_update
-from fork_ranks import AGAIN
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES, SFT
@@ -96,7 +95,8 @@ def legal(ranks: int) -> dict[str, Layout]:
         if not packing and (cp > 1 or share) or (share and cp > 1):
             continue
         layout = Layout(tp, pp, (200, 64, 300)[len(found) % 3], packing, recompute, share, sp, ep, cp)
-        found[" ".join(f"{name}={value}" for name, value in layout._asdict().items() if name != "tokens")] = layout
+        keys = {"ranks": ranks} | layout._asdict()
+        found[" ".join(f"{name}={value}" for name, value in keys.items() if name != "tokens")] = layout
     return found
 
 
@@ -211,11 +211,12 @@ def config_for(model: str, layout):  # noqa: ANN001
     )
 
 
-def make_learner(model: str, layout, mesh: Mesh) -> Learner:  # noqa: ANN001
-    """With all that any recipe needs: critic and reference."""
-    config = config_for(model, layout)
-    learner = Learner(config, RECIPES["ppo"], read_hf_config(model), mesh, temperature=0.8, shard_optimizer=False)
-    unsettle(learner.critic.module, mesh)
+def make_learner(model: str, layout, mesh: Mesh, critic: bool = True) -> Learner:  # noqa: ANN001
+    """With a reference, which any recipe may use."""
+    config, recipe = config_for(model, layout), RECIPES["ppo" if critic else "grpo"]
+    learner = Learner(config, recipe, read_hf_config(model), mesh, temperature=0.8, shard_optimizer=False)
+    if critic:
+        unsettle(learner.critic.module, mesh)
     return learner
 
 
@@ -378,12 +379,9 @@ def main() -> None:
     ranks = int(os.environ["WORLD_SIZE"])
     named = {layout for _, layout, _ in asked}
     layouts = {name: layout for name, layout in (LAYOUTS[ranks] | legal(ranks)).items() if name in named}
-    meshes = list(dict.fromkeys(map(of_mesh, layouts.values())))
-    done = sum(Path(f"{out}.{i}").exists() for i in range(len(meshes)))
+    assert len(set(map(of_mesh, layouts.values()))) == 1
     results, mesh = {}, None
     for name, layout in layouts.items():
-        if of_mesh(layout) != meshes[done]:
-            continue
         for model in models:
             family = Path(model).name
             chosen = [recipe for recipe in TESTED.values() if (family, name, recipe.name) in asked]
@@ -394,13 +392,12 @@ def main() -> None:
                 results |= run_recipes(model, name, layout, chosen, mesh)
             results |= {(family, name, other): OTHERS[other](model, layout, mesh) for other in others}
     if int(os.environ["RANK"]) == 0:
-        torch.save(results, f"{out}.{done}")
-    sys.exit(AGAIN if done + 1 < len(meshes) else 0)
+        torch.save(results, out)
 
 
 def run_recipes(model: str, name: str, layout, recipes: list[Recipe], mesh: Mesh) -> dict:  # noqa: ANN001
     """(model, layout, recipe) -> its result."""
-    learner = make_learner(model, layout, mesh)
+    learner = make_learner(model, layout, mesh, critic=any(recipe.needs_critic for recipe in recipes))
     critic, family = learner.critic, Path(model).name
     results, computed, scored = {}, {}, {}
     for recipe in recipes:

@@ -1,38 +1,71 @@
 """Gradients, the optimizer's step and the step without samples, equal under every layout.
 
-Each model, kind of parallelism and kind of recipe comes up in some case. The full suite has the whole grid, and every
-layout that is legal on up to four ranks.
+Each model, kind of parallelism and kind of recipe comes up in some case. The full suite has every pair of them, every
+recipe under three layouts, and every layout that is legal on up to four ranks.
 """
 
 import json
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 import torch
-from layout_ranks import EXTRA, LAYOUTS, TESTED, legal
-from tiny_models import make_model
+from grids import pairwise
+from layout_ranks import EXTRA, LAYOUTS, TESTED, legal, of_mesh
+from model_families import DISTINCT, FAMILIES
 
+pytestmark = pytest.mark.processes
 PROGRAM = Path(__file__).parent / "layout_ranks.py"
 TOLERANCE = 1e-5  # relative to the largest gradient of a tensor, fp32
-MODELS = ("qwen2", "qwen3")  # untied with biases; tied with norms of queries and keys
-EXPERTS = "qwen3_moe"  # under fewer layouts
+DENSE = ("qwen2", "qwen3")  # untied with biases; tied with norms of queries and keys
+EXPERTS = "qwen3_moe"
 BIASED_EXPERTS = "gpt_oss"  # with windows and sinks
-SCALED = "gemma3_text"  # embeddings; with norms behind attention and MLP, and windows
-LATENT = ("deepseek_v3", "moonlight")  # MLA, with and without a latent for queries
-HYBRIDS = ("qwen3_5_text", "qwen3_5_moe_text")  # with gated delta nets
-DEEP = "deep"  # with experts, for virtual pipeline stages
-DEEP_ONES = {"deep_latent": LATENT[0], "deep_hybrid": HYBRIDS[0]}  # likewise
-OF_EACH_KIND = (
-    "reinforce",
-    "ppo",
-    "iterative_dpo",
-    "gspo",
-)  # of update: enough, as the loss sees whole sequences
+DEEP = {"deep": EXPERTS, "deep_latent": "deepseek_v3", "deep_hybrid": "qwen3_5_text"}  # for virtual pipeline stages
+OF_EACH_KIND = ("reinforce", "ppo", "iterative_dpo", "gspo")  # of update: enough, as the loss sees whole sequences
+OF_ALL_RECIPES = ("TP=2 SP padded", "PP=2", "DP=2")
+NAMED = {name: layout for layouts in LAYOUTS.values() for name, layout in layouts.items() if name != "reference"}
+LEGAL = {name: layout for ranks in LAYOUTS for name, layout in legal(ranks).items()}
+RANKS = {name: ranks for ranks in LAYOUTS for name in LAYOUTS[ranks] | legal(ranks)}
+QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
 Case = tuple[str, str, str]  # model, layout, recipe or another of layout_ranks's
 
 
+def family_of(model: str):
+    return FAMILIES[DEEP.get(model, model)]
+
+
+def layouts_of(model: str) -> list[str]:
+    """Some for every family, and more where a kind of layer meets a kind of parallelism."""
+    if model in DEEP:
+        return [*LAYOUTS[3]] if model == "deep" else ["PP=3 VPP=2"]
+    family, names = family_of(model), {"recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2", "EP=2"}
+    if model in (*DENSE, BIASED_EXPERTS):
+        names |= NAMED.keys()
+    if model == EXPERTS:
+        names |= {"small micro-batches", *(name for name, layout in NAMED.items() if layout.ep > 1)}
+    if family.latent:
+        names |= {*LAYOUTS[1], *LAYOUTS[2], "CP=2 EP=4 recompute"}
+    if family.hybrid:
+        names |= {"padded", "TP=2 SP EP=2 ETP=1", "CP=2 EP=4 recompute"}
+        names |= set() if family.experts else {"small micro-batches", "TP=2", "DP=2"}
+    return [name for name, layout in NAMED.items() if name in names and layout.vpp == 1 and fits(family, layout)]
+
+
+def fits(family, layout) -> bool:
+    return layout.tp == 1 or layout.sequence_parallel if family.experts else layout.ep == 1
+
+
+def grid(models, kinds, allowed=lambda layout: True) -> list[Case]:
+    """Each model under each of its layouts, and each of the kinds with each model and layout."""
+    of = {model: [name for name in layouts_of(model) if allowed(NAMED[name])] for model in models}
+    layouts = [name for name in NAMED if any(name in names for names in of.values())]
+    rows = pairwise(lambda model, layout: layout in of[model], model=models, layout=layouts, what=kinds)
+    return [tuple(row.values()) for row in rows]
+
+
 def covering(cases: list[Case]) -> set[Case]:
-    """Few of the cases, in which each model, layout and recipe still comes up; greedy."""
+    """Few of the cases under QUICK_LAYOUTS, in which each of their values still comes up; greedy."""
+    cases = [case for case in cases if case[1] in QUICK_LAYOUTS]
     open_values, chosen = {value for case in cases for value in case}, set()
     while open_values:
         chosen.add(case := max(cases, key=lambda case: len(open_values.intersection(case))))
@@ -40,116 +73,77 @@ def covering(cases: list[Case]) -> set[Case]:
     return chosen
 
 
-CASES = [
-    (model, layout, recipe)
-    for model in MODELS
-    for layouts in LAYOUTS.values()
-    for layout in layouts
-    for recipe in TESTED
-    if layout != "reference" and layouts[layout].ep == layouts[layout].vpp == 1
-    if layouts[layout].cp == 1 or recipe in OF_EACH_KIND
-]
-CASES += [(DEEP, layout, recipe) for layout in LAYOUTS[3] for recipe in OF_EACH_KIND]
-CASES += [
-    (EXPERTS, name, recipe)
-    for layouts in LAYOUTS.values()
-    for name, layout in layouts.items()
-    for recipe in OF_EACH_KIND
-    if layout.ep > 1 or name in ("small micro-batches", "TP=2 SP padded", "PP=2")
-]
-CASES += [
-    (BIASED_EXPERTS, name, recipe)
-    for layouts in LAYOUTS.values()
-    for name, layout in layouts.items()
-    for recipe in OF_EACH_KIND
-    if layout.vpp == 1 and name not in ("reference", "TP=2")  # experts need sequence parallelism
-]
-CASES += [
-    (SCALED, name, recipe)
-    for name in ("recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2")
-    for recipe in OF_EACH_KIND
-]
-QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
-# A config refuses routing replay under the others.
-PACKED = {name for layouts in LAYOUTS.values() for name, layout in layouts.items() if layout.packing}
-COVERING = covering([case for case in CASES if case[1] in QUICK_LAYOUTS and case[2] in (*OF_EACH_KIND, *EXTRA)])
-COVERING |= {(BIASED_EXPERTS, "TP=2 SP padded", "reinforce"), (BIASED_EXPERTS, "TP=2 SP EP=2 ETP=1", "reinforce")}
-LEGAL = [(layout, name) for ranks in LAYOUTS for name, layout in legal(ranks).items()]
-WITH_LATENTS = [
-    (model, name, OF_EACH_KIND[(i + j) % len(OF_EACH_KIND)])
-    for i, name in enumerate(LAYOUTS[1] | LAYOUTS[2])
-    for j, model in enumerate(LATENT)
-    if name not in ("reference", "TP=2")
-]
-WITH_LATENTS += [(LATENT[0], name, "reinforce") for name in ("TP=2 SP PP=2", "CP=2 EP=4 recompute")]
-WITH_DELTA_NETS = [
-    (model, name, "ppo" if name == "TP=2" else "reinforce")
-    for model, names in zip(
-        HYBRIDS,
-        (
-            ("small micro-batches", "padded", "recompute", "TP=2", "TP=2 SP padded", "PP=2", "DP=2", "CP=2"),
-            ("padded", "EP=2", "TP=2 SP EP=2 ETP=1", "TP=2 SP PP=2", "CP=2 EP=4 recompute"),
-        ),
-        strict=True,
-    )
-    for name in names
-]
-COVERING |= {(HYBRIDS[0], name, "reinforce") for name in ("padded", "CP=2")}
+def parametrize(cases: list[Case], quick) -> pytest.MarkDecorator:
+    cases = dict.fromkeys([*cases, *sorted(quick)])
+    marked = [pytest.param(*case, marks=() if case in quick else pytest.mark.full) for case in cases]
+    return pytest.mark.parametrize(("model", "layout", "what"), marked)
+
+
+PAIRS = grid([*DISTINCT, *DEEP], OF_EACH_KIND)
+RECIPES = [(DENSE[i % 2], layout, recipe) for i, recipe in enumerate(TESTED) for layout in OF_ALL_RECIPES]
 EVERY = [
-    (EXPERTS if layout.ep > 1 else (*MODELS, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)
-    for i, (layout, name) in enumerate(LEGAL)
+    (EXPERTS if layout.ep > 1 else (*DENSE, EXPERTS)[i % 3 if layout.sequence_parallel else i % 2], name, what)
+    for i, (name, layout) in enumerate(LEGAL.items())
     for what in [OF_EACH_KIND[i % len(OF_EACH_KIND)]]
 ]
-EVERY += [(model, "PP=3 VPP=2", "reinforce") for model in DEEP_ONES]
-EVERY += [("gemma3", name, "reinforce") for name in ("recompute", "TP=2 SP padded", "PP=2", "CP=2", "TP=2 SP PP=2")]
+TRAINED = [*DENSE, EXPERTS, BIASED_EXPERTS, "gemma3_text", "deep"]  # also by the optimizer
+QUICK = covering([case for case in PAIRS if case[0] in TRAINED] + [case for case in RECIPES if case[2] in EXTRA])
+QUICK |= {(BIASED_EXPERTS, name, "reinforce") for name in ("TP=2 SP padded", "TP=2 SP EP=2 ETP=1")}
+QUICK |= {(DEEP["deep_hybrid"], name, "reinforce") for name in ("padded", "CP=2")}
+STEPS = grid(TRAINED, ("update", "lora", "empty"))
+QUICK_STEPS = covering(STEPS) | {("qwen2", "DP=2", what) for what in ("update", "empty")}  # a sharded optimizer
+# A config refuses routing replay under padded layouts.
+REPLAYS = grid([model for model in TRAINED if family_of(model).experts], ["replay"], lambda layout: layout.packing)
+
+
+def steps(*kinds: str) -> pytest.MarkDecorator:
+    return parametrize([case for case in STEPS if case[2] in kinds], {case for case in QUICK_STEPS if case[2] in kinds})
+
+
+class Results(dict):
+    """Case -> its result. The cases of a mesh are computed together, as the first of them is asked for."""
+
+    def __init__(self, cases, compute):
+        self.waiting, self.failures, self.compute = defaultdict(list), {}, compute
+        for case in sorted(cases):
+            self.waiting[self.mesh_of(case)].append(case)
+
+    @staticmethod
+    def mesh_of(case):
+        return RANKS[case[1]], of_mesh((LAYOUTS[1] | NAMED | LEGAL)[case[1]])
+
+    def __missing__(self, case):
+        if (mesh := self.mesh_of(case)) in self.waiting:
+            try:
+                self.update(self.compute(mesh[0], self.waiting.pop(mesh)))
+            except Exception as error:
+                self.failures[mesh] = error
+        assert case in self, self.failures.get(mesh)
+        return self[case]
 
 
 @pytest.fixture(scope="module")
-def results(request, run_ranks, qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, gemma3, tmp_path_factory):
+def results(request, run_ranks, tiny_model, deep, tmp_path_factory):
     """Of the cases that this session runs, and of each one's reference."""
-    parameters = [getattr(item, "callspec", None) for item in request.session.items if item.path == request.path]
-    asked = {tuple(spec.params[name] for name in ("model", "layout", "what")) for spec in parameters if spec}
-    asked |= {(model, "reference", what) for model, _, what in asked}
+
+    def folder_of(model):
+        if model in DEEP:
+            return deep if model == "deep" else tiny_model(DEEP[model], model, num_hidden_layers=7)
+        return tiny_model(model)
+
+    def compute(ranks, cases):
+        (folder / "cases.json").write_text(json.dumps(cases))
+        models = map(folder_of, sorted({model for model, _, _ in cases}))
+        run_ranks(PROGRAM, ranks, folder / "out.pt", folder / "cases.json", *models, seconds=600 + 10 * len(cases))
+        return torch.load(folder / "out.pt", weights_only=False)
+
     folder = tmp_path_factory.mktemp("layouts")
-    (folder / "cases.json").write_text(json.dumps(sorted(asked)))
-    wanted = DEEP_ONES.keys() & {model for model, _, _ in asked}
-    deep_ones = tuple(make_model(folder / name, DEEP_ONES[name], num_hidden_layers=7) for name in sorted(wanted))
-    merged = {}
-    for ranks in LAYOUTS:
-        out = folder / f"{ranks}.pt"
-        models = (qwen2, qwen3, qwen3_moe, deep, gpt_oss, gemma3_text, gemma3)
-        models += tuple(map(request.getfixturevalue, LATENT + HYBRIDS)) + deep_ones
-        run_ranks(PROGRAM, ranks, out, folder / "cases.json", *models, seconds=600 + 2 * len(asked))
-        for part in folder.glob(f"{out.name}.*"):
-            merged |= torch.load(part, weights_only=False)
-    return merged
+    parameters = [item.callspec.params for item in request.session.items if item.path == request.path]
+    asked = {(given["model"], given["layout"], given["what"]) for given in parameters}
+    return Results(asked | {(model, "reference", what) for model, _, what in asked if what != "empty"}, compute)
 
 
-pytestmark = pytest.mark.processes
-
-
-def others(*kinds: str) -> pytest.MarkDecorator:
-    """What isn't a recipe's: under every third layout for one model, in turns; the rest in the full suite."""
-    chosen = []
-    for i, layout in enumerate(dict.fromkeys(layout for _, layout, _ in CASES)):
-        for j, what in enumerate(kinds):
-            models = sorted({case[0] for case in CASES if case[1] == layout})
-            if what == "replay":
-                models = [model for model in models if layout in PACKED and model not in (*MODELS, SCALED)]
-            for k, model in enumerate(models):
-                is_quick = layout in QUICK_LAYOUTS and (i + j) % 3 == 1 and (i + j) // 3 % len(models) == k
-                is_quick |= (model, layout, j) == ("qwen2", "DP=2", 0)  # where the optimizer is sharded
-                chosen.append(pytest.param(model, layout, what, marks=() if is_quick else pytest.mark.full))
-    return pytest.mark.parametrize(("model", "layout", "what"), chosen)
-
-
-@pytest.mark.parametrize(
-    ("model", "layout", "what"),
-    [
-        pytest.param(*case, marks=() if case in COVERING else pytest.mark.full)
-        for case in CASES + EVERY + WITH_LATENTS + WITH_DELTA_NETS
-    ],
-)
+@parametrize(PAIRS + RECIPES + EVERY, QUICK)
 def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
     assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6)
@@ -175,7 +169,7 @@ def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
     assert (actual["entropy"] - expected["entropy"]).abs().max() < 1e-5
 
 
-@others("update", "lora")
+@steps("update", "lora")
 def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
     assert actual["grad_norm"] == pytest.approx(expected["grad_norm"], rel=1e-5)
@@ -186,7 +180,9 @@ def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layou
         assert relative(actual["gradients"][name], reference) <= 1e-4, name  # the weights' own rounding
 
 
-@others("replay")
+@parametrize(
+    REPLAYS, {(EXPERTS, "EP=2", "replay"), (BIASED_EXPERTS, "CP=2", "replay"), ("deep", "PP=3 VPP=2", "replay")}
+)
 def test_updates_go_through_the_experts_that_the_step_began_with(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
     for way in ("replayed", "free"):
@@ -208,7 +204,7 @@ def test_what_evens_out_the_work_of_experts_does_not_depend_on_who_shares_their_
         assert relative(actual["gradients"][name], reference) <= TOLERANCE, name
 
 
-@others("empty")
+@steps("empty")
 def test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothing_on_any_rank(
     results, model, layout, what
 ):
@@ -219,11 +215,7 @@ def test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothi
 
 def is_idle(model: str, name: str, *gradients: torch.Tensor) -> bool:
     """Of the eight experts of a layer of these models, some get no token under either layout."""
-    return (
-        DEEP_ONES.get(model, model) in LATENT
-        and ".experts." in name
-        and not any(gradient.any() for gradient in gradients)
-    )
+    return family_of(model).latent and ".experts." in name and not any(gradient.any() for gradient in gradients)
 
 
 def relative(actual: torch.Tensor, expected: torch.Tensor) -> float:

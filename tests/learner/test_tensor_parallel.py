@@ -21,7 +21,7 @@ def test_gradients_of_two_tensor_parallel_ranks_are_those_of_one(run_ranks, qwen
     mesh.close(last=False)
     (tmp_path / "cases.json").write_text(json.dumps([["qwen2", "TP=2", name] for name in RECIPES]))
     run_ranks(PROGRAM, 2, tmp_path / "out.pt", tmp_path / "cases.json", qwen2)
-    found = torch.load(tmp_path / "out.pt.0", weights_only=False)
+    found = torch.load(tmp_path / "out.pt", weights_only=False)
     for name in RECIPES:
         one, two = (results["qwen2", where, name] for results, where in ((expected, "reference"), (found, "TP=2")))
         assert two["loss"] == pytest.approx(one["loss"], rel=1e-5, abs=1e-6)
