@@ -1,51 +1,55 @@
-"""Every family through the whole loop: what vLLM serves after an update is what the learner holds."""
+"""Every family through the commands: train, resume, evaluate the checkpoint and convert it. What vLLM serves after an
+update is what the learner holds."""
 
 import subprocess
 import sys
 
 import pytest
-from small_runs import metrics_of, write_config
-from tiny_models import make_served_model, served_in
+from model_families import FAMILIES, TWO_RANKS
+from small_runs import assert_same_folders, metrics_of, rows_of, write_config
+from tiny_models import make_served_model
 from transformers import AutoModelForCausalLM
 
-TWO_RANKS = {
-    "qwen3_moe": {"expert_model_parallel_size": 2},
-    "qwen3": {"tensor_model_parallel_size": 2, "lora": {"rank": 4}},
-    "mistral": {"pipeline_model_parallel_size": 2},
-    "glm4_moe": {"pipeline_model_parallel_size": 2},
-    "gpt_oss": {"expert_model_parallel_size": 2},
-    "gemma3_text": {"pipeline_model_parallel_size": 2},
-    "deepseek_v3": {"tensor_model_parallel_size": 2},
-    "moonlight": {"expert_model_parallel_size": 2},
-    "qwen3_5": {"tensor_model_parallel_size": 2},
-    "qwen3_5_moe_text": {"expert_model_parallel_size": 2},
-    "gemma3": {"tensor_model_parallel_size": 2},
-}
-RESUMED = ("deepseek_v3", "qwen3_5")  # after their second step
+from megarl.config.checkpoint_format import GATHERED, PER_RANK
+from megarl.learner.convert import convert
+
+pytestmark = [pytest.mark.processes, pytest.mark.full]
+WITH_ADAPTERS = "qwen3"  # and a tensor-parallel engine
 
 
-@pytest.mark.full
-@pytest.mark.processes
-@pytest.mark.parametrize("family", TWO_RANKS)
-def test_engine_and_learner_agree_after_updates(family, without_torchvision, tmp_path):
+def megarl(*arguments):
+    command = [sys.executable, "-m", "megarl.cli", *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_engine_and_learner_agree_after_updates_and_the_checkpoint_serves(name, mesh, without_torchvision, tmp_path):
+    """Layout, tying and checkpoint format take turns."""
+    family, turn, lora = FAMILIES[name], [*FAMILIES].index(name), name == WITH_ADAPTERS
+    layout = "TP" if lora else family.parallelism[turn % len(family.parallelism)]
+    model = make_served_model(tmp_path / name, name, tie_word_embeddings=turn // 2 % 2 == 0)
     config = write_config(
         tmp_path,
-        make_served_model(tmp_path / family, family),
+        model,
         steps=3,
-        run={"steps": 3, "dir": str(tmp_path / "run")},
+        run={"steps": 3, "checkpoint_format": (PER_RANK, GATHERED)[turn // 4 % 2]},
         recipe="reinforce",
-        learner={"world_size": 2} | TWO_RANKS[family],
-        rollout={"engines": 1, "max_response_tokens": 24, "tensor_parallel_size": 2 if family == "qwen3" else 1},
+        learner=TWO_RANKS[layout] | ({"lora": {"rank": 4}} if lora else {}),
+        rollout={"engines": 1, "max_response_tokens": 24, "tensor_parallel_size": 2 if lora else 1},
     )
-    command = [sys.executable, "-m", "megarl.cli", "train", str(config), f"model.precision={served_in(family)}"]
-    for overrides in [["run.steps=2"], ["--resume"]] if family in RESUMED else [[]]:
-        done = subprocess.run(command + overrides, capture_output=True, text=True, timeout=600)
-        assert done.returncode == 0, done.stdout + done.stderr
-    assert ("resum" in done.stdout.lower()) == (family in RESUMED), done.stdout
-    steps = metrics_of(tmp_path / "run")[1:]
+    run, evaluation, given = tmp_path / "run", tmp_path / "evaluation", [config, f"model.precision={family.served_in}"]
+    assert "resuming" not in megarl("train", *given, f"run.dir={run}", "run.steps=2")
+    assert "resuming" in megarl("train", *given, f"run.dir={run}", "--resume")
+    steps = metrics_of(run)[1:]
     assert len(steps) == 3 and all(step["optim/grad_norm"] > 0 for step in steps)
-    assert max(step["mismatch/mean"] for step in steps) < {"fp32": 1e-5, "bf16": 0.05}[served_in(family)]
-    assert (tmp_path / "run/adapter").exists() == (family == "qwen3")
-    if family == "gemma3":  # with its vision tower
-        _, report = AutoModelForCausalLM.from_pretrained(tmp_path / "run/hf", output_loading_info=True)
+    assert max(step["mismatch/mean"] for step in steps) < {"fp32": 1e-5, "bf16": 0.05}[family.served_in]
+    assert (run / "adapter").exists() == lora
+    if name == "gemma3":  # with its vision tower
+        _, report = AutoModelForCausalLM.from_pretrained(run / "hf", output_loading_info=True)
         assert not any(report.values()), report
+    assert "converting" in megarl("eval", *given, f"run.dir={evaluation}", f"model.path={run}")
+    assert len(rows_of(evaluation / "problems.jsonl")) == 8
+    convert("to-hf", run, tmp_path / "out", None, mesh)
+    assert_same_folders(tmp_path / "out", run / "hf")

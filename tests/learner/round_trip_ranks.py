@@ -12,7 +12,6 @@ from pathlib import Path
 
 import dealing
 import torch
-from fork_ranks import AGAIN
 from layout_ranks import make_batch
 
 from megarl.config import Config, parse_config
@@ -38,18 +37,15 @@ def train(config: Config, _: Splits) -> None:
 
 
 def main() -> None:
-    """The runs of one layout share their process groups, whose threads would pile up; new ranks do the next."""
+    """The runs have one layout, and share their process groups, whose threads would pile up."""
     jobs = [(command, parse_config(values)) for command, values in json.loads(Path(sys.argv[1]).read_text())]
-    jobs = [(command, config) for command, config in jobs if not Path(config.run.dir, "hf").exists()]
-    alike = [(command, config) for command, config in jobs if config.learner == jobs[0][1].learner]
-    mesh = Mesh(alike[0][1].learner)
+    mesh = Mesh(jobs[0][1].learner)
     nodes.Mesh, mesh.close = lambda _: mesh, mesh.barrier
     gc.freeze()  # Megatron collects garbage several times for each checkpoint
-    for command, config in alike:
+    for command, config in jobs:
         problems = load_splits(config.data, command) if mesh.rank == 0 else {}
         with run_folder(config, command, False, problems) if mesh.rank == 0 else nullcontext():
             {"train": train, "sft": sft}[command](config, problems)
-    sys.exit(AGAIN if len(alike) < len(jobs) else 0)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,11 @@ import torch
 from multimodal import as_gemma_is_published
 from safetensors.torch import load_file, save_file
 
+TWO_RANKS = {  # the learner's keys, by kind of parallelism
+    kind: {"world_size": 2, f"{name}_model_parallel_size": 2}
+    for kind, name in {"TP": "tensor", "PP": "pipeline", "EP": "expert"}.items()
+}
+
 
 @dataclass(frozen=True)
 class Family:
@@ -26,7 +31,7 @@ class Family:
 
     @property
     def parallelism(self) -> tuple[str, ...]:
-        """The ways in which two ranks can shard its weights."""
+        """Those of TWO_RANKS that can shard its weights."""
         return ("TP", "PP", "EP") if self.experts else ("TP", "PP")
 
 

@@ -41,6 +41,13 @@ def metrics_of(run: Path) -> list[dict[str, float]]:
     return [{name: row[name] for name in row if not name.startswith(TIMED)} for row in rows]
 
 
+def assert_same_folders(found: Path, expected: Path) -> None:
+    names = sorted(file.name for file in expected.iterdir())
+    assert sorted(file.name for file in found.iterdir()) == names
+    different = [name for name in names if (found / name).read_bytes() != (expected / name).read_bytes()]
+    assert not different, different
+
+
 def start(config: Path, run: Path, *arguments: str, failpoint: str = "") -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "megarl.cli", "train", str(config), f"run.dir={run}", *arguments],

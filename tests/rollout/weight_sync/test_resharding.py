@@ -4,28 +4,26 @@ import json
 from pathlib import Path
 
 import pytest
-from model_families import DISTINCT
+from model_families import DISTINCT, FAMILIES, TWO_RANKS
 from tiny_models import make_model
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 
-TP, PP, EP = ({f"{kind}_model_parallel_size": 2} for kind in ("tensor", "pipeline", "expert"))
-LORA = {"lora": {"rank": 4}}
-LAYOUTS = dict.fromkeys(DISTINCT, [TP, PP, TP | LORA]) | {
-    "qwen2": [TP, PP, TP | LORA, {}],
-    "qwen3_moe": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
-    "qwen3_5_moe_text": [TP, PP, EP],
-    "glm4_moe": [TP, PP, EP, TP | LORA],
-    "gpt_oss": [TP, PP, EP, TP | EP | {"expert_tensor_parallel_size": 1}, TP | LORA],
-}
+TP, EP = TWO_RANKS["TP"], TWO_RANKS["EP"]
+WHOLE_EXPERTS = TP | EP | {"expert_tensor_parallel_size": 1}
+MORE_LAYOUTS = {"qwen2": [{}], "qwen3_moe": [WHOLE_EXPERTS], "gpt_oss": [WHOLE_EXPERTS]}
 ENGINES = {"tp1": {}, "tp2": {"tensor_parallel_size": 2}}
-CASES = [pytest.param(family, ENGINES[name], id=f"{family}-{name}") for family in DISTINCT for name in ENGINES]
-CASES += [pytest.param("qwen3_moe", ENGINES["tp2"] | {"placement": "disaggregated"}, id="qwen3_moe-tp2-disaggregated")]
+ENGINES["tp2-disaggregated"] = ENGINES["tp2"] | {"placement": "disaggregated"}
+# Every family is sharded, which is the harder case; test_families.py syncs each into an engine of one worker.
+CASES = [(family, "tp2") for family in DISTINCT]
+CASES += [("qwen2", "tp1"), ("qwen3_moe", "tp1"), ("qwen3_moe", "tp2-disaggregated")]
 
 
-@pytest.mark.parametrize(("family", "rollout"), CASES)
-def test_the_engine_equals_a_fresh_load_of_the_export(family, rollout, run_ranks, without_torchvision, tmp_path):
-    program, layouts = Path(__file__).with_name("reshard_ranks.py"), LAYOUTS[family]
+@pytest.mark.parametrize(("family", "engine"), CASES)
+def test_the_engine_equals_a_fresh_load_of_the_export(family, engine, run_ranks, without_torchvision, tmp_path):
+    program, rollout = Path(__file__).with_name("reshard_ranks.py"), ENGINES[engine]
+    layouts = [TWO_RANKS[kind] for kind in FAMILIES[family].parallelism] + [TP | {"lora": {"rank": 4}}]
+    layouts += MORE_LAYOUTS.get(family, [])
     model = make_model(tmp_path / "model", family, intermediate_size=128)  # CPU kernels refuse gpt-oss shards of 48
     run_ranks(program, 2, tmp_path, model, json.dumps(rollout), json.dumps(layouts))
     for layout, result in zip(layouts, json.loads((tmp_path / "results.json").read_text()), strict=True):
