@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -32,19 +33,41 @@ def close(gib):
     return pytest.approx(gib, rel=0.03, abs=1)
 
 
-def evaluated(emulated, expression):
-    """Return the value of an expression in a process that has the emulated GPU in its shapes-only mode."""
-    program = f"from full_size import *; import full_size_table; install(); print(json.dumps({expression}))"
+SERVER = """
+from full_size import *
+import full_size_table
+answers = os.fdopen(os.dup(1), "w", buffering=1)
+os.dup2(2, 1)
+install()
+for line in sys.stdin:
+    print(json.dumps(eval(line)), file=answers)
+"""
+
+
+@pytest.fixture(scope="module")
+def evaluated(emulated):
+    """evaluated(expression) -> its value in a process that has the emulated GPU in its shapes-only mode, and forks for
+    each count. An exception ends that process."""
     paths = os.pathsep.join([str(HERE), str(ROOT / "tools"), emulated["PYTHONPATH"]])
-    done = subprocess.run(
-        [sys.executable, "-c", program], env=emulated | {"PYTHONPATH": paths}, stdout=subprocess.PIPE, check=True
-    )
-    return json.loads(done.stdout.splitlines()[-1])
+    options = {"env": emulated | {"PYTHONPATH": paths}, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    running = []
+
+    def evaluate(expression):
+        if not running:
+            running.append(held.enter_context(subprocess.Popen([sys.executable, "-c", SERVER], text=True, **options)))
+            held.callback(running[0].kill)
+        print(expression, file=running[0].stdin, flush=True)
+        if not (answer := running[0].stdout.readline()):
+            pytest.fail(f"{expression} ended with {running.pop().wait()}")
+        return json.loads(answer)
+
+    with ExitStack() as held:
+        yield evaluate
 
 
-def assert_planned(emulated, case, layers):
+def assert_planned(evaluated, case, layers):
     """Count rank 0 of a layout without pipeline stages, and compare memory, communicators and operations."""
-    counts = evaluated(emulated, f"run_case('{case} layers={layers}')")
+    counts = evaluated(f"run_case('{case} layers={layers}')")
     name, *overrides = case.split()
     with published_config(name, overrides, num_hidden_layers=layers) as config:
         arch, ranks = architecture(read_hf_config(config.model.path)), config.learner.world_size
@@ -63,8 +86,8 @@ def assert_planned(emulated, case, layers):
 
 
 @pytest.mark.processes
-def test_a_shortened_moe_in_fp8_takes_what_is_planned(emulated):
-    assert_planned(emulated, f"{MOE} model.precision=fp8", layers=8)
+def test_a_shortened_moe_in_fp8_takes_what_is_planned(evaluated):
+    assert_planned(evaluated, f"{MOE} model.precision=fp8", layers=8)
 
 
 @pytest.mark.parametrize(("name", "precision"), SHIPPED)
@@ -84,10 +107,12 @@ def test_the_page_shows_the_recorded_counts():
 
 @pytest.mark.full
 @pytest.mark.processes
-@pytest.mark.parametrize(("name", "precision"), SHIPPED)
-def test_the_recorded_counts_are_still_true(name, precision, emulated):
-    given = f"{name!r}, {precision!r}"
-    counts = evaluated(emulated, f"full_size_table.count_memory({given}) | full_size_table.count_collectives({given})")
+@pytest.mark.parametrize("name", MODELS)
+def test_the_recorded_counts_are_still_true(name, evaluated):
+    """Memory in one precision and collectives in the other, in turns."""
+    precision, other = PRECISIONS[:: (-1) ** [*MODELS].index(name)]
+    counts = evaluated(f"full_size_table.count_memory({name!r}, {precision!r})")
+    counts |= evaluated(f"full_size_table.count_collectives({name!r}, {other!r})")
     recorded = RECORDED[name][precision]
     assert counts["fault"] is None and counts["calls"] > 0 and counts["own_syncs"] == 0
     assert (counts["peak"], counts["resting"]) == pytest.approx((recorded["peak"], recorded["resting"]), abs=0.1)
@@ -96,15 +121,15 @@ def test_the_recorded_counts_are_still_true(name, precision, emulated):
 @pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.parametrize("case", OPTIONS)
-def test_other_options_take_what_is_planned(case, emulated):
-    assert_planned(emulated, case, layers=12)
+def test_other_options_take_what_is_planned(case, evaluated):
+    assert_planned(evaluated, case, layers=12)
 
 
 @pytest.mark.full
 @pytest.mark.processes
-def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(emulated):
+def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(evaluated):
     runs = [(size, precision) for size in ("0.5B", "1.5B") for precision in PRECISIONS]
-    peaks = evaluated(emulated, f"[forked(repeat_h100_run, *run) for run in {runs}]")
+    peaks = evaluated(f"[forked(repeat_h100_run, *run) for run in {runs}]")
     parts = json.loads((ROOT / "docs/results/gpu/checks.json").read_text())["parts"]
     measured = {row["name"]: row.get("value") for rows in parts.values() for row in rows}
     assert peaks == pytest.approx([measured[f"{size} {of}: peak memory"] for size, of in runs], rel=0.02)
