@@ -41,7 +41,7 @@ ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_Core
-SchedulerParameters=batch_sched_delay=0
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
 SlurmdParameters=config_overrides
 SlurmdTimeout=20
 ReturnToService=2
@@ -86,9 +86,9 @@ class Cluster:
     def submit(self, *arguments: str, ranks: int = 1, nodes: int = 2) -> str:
         """The number of the job. Its `ranks` are those of each node."""
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        variables = {"NPROC_PER_NODE": str(ranks), "PATH": path}
+        variables = {"NPROC_PER_NODE": str(ranks), "PATH": path, "SLURM_CONF": self.environment["SLURM_CONF"]}
         ours = re.compile("RANK|WORLD_SIZE|MASTER_.*|NNODES")
-        inherited = {name: value for name, value in self.environment.items() if not ours.fullmatch(name)}
+        inherited = {name: value for name, value in os.environ.items() if not ours.fullmatch(name)}
         output = self.folder / ("%A_%a.log" if any(word.startswith("--array") for word in arguments) else "%j.log")
         command = ["sbatch", "--parsable", f"--nodes={nodes}", f"--output={output}", *arguments]
         done = subprocess.run(command, env=inherited | variables, capture_output=True, text=True, cwd=ROOT)
@@ -109,13 +109,26 @@ class Cluster:
         self.wait_for(lambda: "requeueing" in self.log(job), 600)
         self.ask("scontrol", "update", f"JobId={job}", "TimeLimit=600")
 
+    def signal_limit(self, job: str) -> None:
+        """Send the signal now that Slurm sends near the limit."""
+        self.wait_for(lambda: "start 1," in self.log(job), 400)
+        self.ask("scancel", "--batch", "--signal=USR1", job)
+        self.wait_for(lambda: "requeueing" in self.log(job), 600)
+
+    def hurry(self, job: str) -> None:
+        """Start a requeued job soon; Slurm would hold it until its old credentials have expired."""
+        if self.ask("squeue", "-h", "-j", job, "-o", "%T %r") == "PENDING BeginTime":
+            time.sleep(2)  # a node refuses credentials of the second in which it revoked the job's
+            self.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+
     def reach_step(self, job: str, start: int = 1) -> None:
         """Wait until the job's `start`th start has finished a step."""
-        self.wait_for(lambda: re.search(rf"start {start},.*\nstep \d+/", self.log(job), re.DOTALL), 900)
+        step = re.compile(rf"start {start},.*\nstep \d+/", re.DOTALL)
+        self.wait_for(lambda: self.hurry(job) or step.search(self.log(job)), 900)
 
     def finish(self, job: str) -> None:
         ends = ("COMPLETED", "FAILED", "TIMEOUT", "CANCELLED", "NODE_FAIL")
-        self.wait_for(lambda: self.state(job) in ends, 900)
+        self.wait_for(lambda: self.hurry(job) or self.state(job) in ends, 900)
         assert self.state(job) == "COMPLETED", self.log(job)[-3000:]
 
     def lose_second_node(self) -> None:
@@ -129,7 +142,8 @@ class Cluster:
     def is_on_second_node(self, process: psutil.Process) -> bool:
         with suppress(psutil.Error):
             ours = {"SLURM_CONF": self.environment["SLURM_CONF"], "SLURM_NODEID": "1"}
-            return ours.items() <= process.environ().items()
+            is_task = any(parent.name() == "slurmstepd" for parent in process.parents())  # a fork server is none
+            return is_task and ours.items() <= process.environ().items()
         return False
 
     @staticmethod
@@ -191,13 +205,12 @@ def test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_wi
     same(run, undisturbed)
 
 
-def test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling(cluster, undisturbed, tmp_path):
-    options = [*LIMITS, "--array=1-2", f"--chdir={tmp_path}"]
+def test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling(cluster, undisturbed, forked_ranks, tmp_path):
+    options = ["--array=1-2", f"--chdir={tmp_path}"]
     array = cluster.submit(*options, "launch/slurm.sbatch", "train", "quickstart", *QUICKSTART[1:], ranks=2, nodes=1)
     sibling, last = f"{array}_1", f"{array}_2"  # the last has the array's own job id
     cluster.wait_for(lambda: "start 1," in cluster.log(sibling), 400)
-    cluster.ask("scontrol", "update", f"JobId={sibling}", "TimeLimit=600")  # however slow this machine is
-    cluster.reach_limit(last)
+    cluster.signal_limit(last)
     for task in (sibling, last):
         cluster.finish(task)
     assert "start 2," in cluster.log(last) and "start 2," not in cluster.log(sibling)
@@ -222,8 +235,8 @@ def test_two_nodes_without_the_submitters_environment_save_on_sigterm_and_go_on(
     same(run, undisturbed)
 
 
-def test_a_job_on_part_of_a_node_stops_by_its_end_time_without_a_signal(cluster, tmp_path):
-    part = ["--oversubscribe", "--cpus-per-task=1", "--mem=500M", "--time=4", "--signal=B:USR2@0"]
+def test_a_job_on_part_of_a_node_stops_by_its_end_time_without_a_signal(cluster, forked_ranks, tmp_path):
+    part = ["--oversubscribe", "--cpus-per-task=1", "--mem=500M", "--time=2", "--signal=B:USR2@0"]
     one_rank = ["learner.world_size=1", "learner.tensor_model_parallel_size=1"]
     arguments = [*QUICKSTART[:1], *one_rank, "run.steps=100000", "data.eval=null", f"run.dir={tmp_path}"]
     job = cluster.submit(*part, "launch/slurm.sbatch", "train", *arguments, nodes=1)
@@ -239,8 +252,8 @@ def test_a_job_on_part_of_a_node_stops_by_its_end_time_without_a_signal(cluster,
 
 def test_a_study_goes_on_across_its_time_limit(cluster, tmp_path):
     settings = ["study.seeds=[0]", "study.recipes=[grpo, raft_pp]", "run.steps=6", f"study.dir={tmp_path}"]
-    job = cluster.submit(*LIMITS, "launch/slurm.sbatch", "study", "study_minimal", "--scale=smoke", *settings, nodes=1)
-    cluster.reach_limit(job)
+    job = cluster.submit("launch/slurm.sbatch", "study", "study_minimal", "--scale=smoke", *settings, nodes=1)
+    cluster.signal_limit(job)
     cluster.finish(job)
     assert "the study is stopped" in cluster.log(job) and "start 2," in cluster.log(job)
     assert json.loads((tmp_path / "results.json").read_text())["unfinished"] == []
@@ -249,8 +262,8 @@ def test_a_study_goes_on_across_its_time_limit(cluster, tmp_path):
 def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, undisturbed, tmp_path):
     pytest.importorskip("ray", reason="ray is not installed: pip install ray")
     run = tmp_path / "run"
-    job = cluster.submit(*LIMITS, "launch/slurm_ray.sbatch", "train", *QUICKSTART, f"run.dir={run}", ranks=2)
-    cluster.reach_limit(job)
+    job = cluster.submit("launch/slurm_ray.sbatch", "train", *QUICKSTART, f"run.dir={run}", ranks=2)
+    cluster.signal_limit(job)
     cluster.finish(job)
     assert "start 2, 1 nodes x 2 ranks" in cluster.log(job)
     same(run, undisturbed)
@@ -258,17 +271,17 @@ def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, un
 
 def test_an_evaluation_goes_on_across_its_time_limit(cluster, tmp_path):
     run = tmp_path / "run"
-    many = ["eval.samples_per_prompt=3000", "eval.problems_per_batch=8"]
-    job = cluster.submit(*LIMITS, "launch/slurm.sbatch", "eval", QUICKSTART[0], *many, f"run.dir={run}")
+    many = ["eval.samples_per_prompt=1000", "eval.problems_per_batch=8"]
+    job = cluster.submit("launch/slurm.sbatch", "eval", QUICKSTART[0], *many, f"run.dir={run}")
     cluster.wait_for(lambda: (run / "problems.jsonl").exists(), 300)
-    cluster.reach_limit(job)
+    cluster.signal_limit(job)
     done = len((run / "problems.jsonl").read_text().splitlines())
     cluster.finish(job)
     assert "start 2," in cluster.log(job) and 0 < done < 128
     assert json.loads((run / "eval.json").read_text())["sets"]["arithmetic"]["problems"] == 128
 
 
-def test_a_job_goes_on_when_a_node_that_it_lost_is_back(cluster, undisturbed, tmp_path):
+def test_a_job_goes_on_when_a_node_that_it_lost_is_back(cluster, undisturbed, forked_ranks, tmp_path):
     run = tmp_path / "run"
     job = cluster.submit("--time=20", "launch/slurm.sbatch", "train", *QUICKSTART, f"run.dir={run}")
     cluster.wait_for(lambda: (run / "checkpoints/LATEST").exists(), 300)

@@ -102,7 +102,7 @@ def test_a_launch_script_is_sound_bash(script):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_two_nodes_train_as_one_does(config, qwen2, port, tmp_path):
+def test_two_nodes_train_as_one_does(config, qwen2, port, forked_ranks, tmp_path):
     one, two = tmp_path / "one", tmp_path / "two"
     logs = [tmp_path / f"{name}.log" for name in ("one", "node0", "node1")]
     alone = finish(start("sft", str(config), f"run.dir={one}", log=logs[0], NPROC_PER_NODE=2))
@@ -168,7 +168,7 @@ def test_an_engine_of_two_processes_listens_on_loopback_only_and_bears_a_long_tm
 
 
 @pytest.mark.full
-def test_torchruns_restart_after_a_killed_rank_finishes_the_run(config, tmp_path):
+def test_torchruns_restart_after_a_killed_rank_finishes_the_run(config, forked_ranks, tmp_path):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     settings = [f"run.dir={tmp_path}", "run.steps=5", "run.checkpoint_every=1", "--resume"]
     command = [*torchrun, "--nproc-per-node=2", "--max-restarts=3", "-m", "megarl.cli", "sft", config, *settings]
@@ -195,7 +195,7 @@ def test_ranks_end_with_the_torchrun_that_started_them(config, tmp_path):
 
 
 @pytest.mark.full
-def test_an_engine_on_each_of_two_nodes_samples_as_two_on_one_node(qwen2, port, tmp_path):
+def test_an_engine_on_each_of_two_nodes_samples_as_two_on_one_node(qwen2, port, forked_ranks, monkeypatch, tmp_path):
     config = write_config(tmp_path, qwen2, STEPS, learner={"tensor_model_parallel_size": 2})
     one, two = tmp_path / "one", tmp_path / "two"
 
@@ -207,6 +207,7 @@ def test_an_engine_on_each_of_two_nodes_samples_as_two_on_one_node(qwen2, port, 
         return "".join(path.read_text()[-4000:] for path in tmp_path.iterdir() if path.suffix == ".log")
 
     assert finish(train(one, "one.log", NPROC_PER_NODE=2), timeout=ENGINES_TIMEOUT_S) == [0], output()
+    monkeypatch.delenv("PYTHON_EXEC")  # from here on, who is whose child matters
     cluster = {"NNODES": 2, "NPROC_PER_NODE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     nodes = [train(two, f"node{rank}.log", NODE_RANK=rank, **cluster) for rank in range(2)]
     ancestors: dict[str, list[int]] = {}
