@@ -1,6 +1,7 @@
 """Shared by all tests: tiny models made on the spot, a way to run a rank program, and what is quick."""
 
 import contextlib
+import gc
 import os
 import shutil
 import subprocess
@@ -121,6 +122,17 @@ def pytest_configure(config):
     held = contextlib.ExitStack()
     held.enter_context(forks.serving())
     config.add_cleanup(held.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep modules and tests out of garbage collections, of which Megatron asks for several with each checkpoint."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 MAY_START = {"processes", "launch"}

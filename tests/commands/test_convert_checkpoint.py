@@ -112,7 +112,7 @@ def mistakes(megatron, qwen2, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def said(megatron, mistakes, qwen2, odd_llama, glm):
+def said(run_ranks, megatron, mistakes, qwen2, odd_llama, glm):
     """What was said of each conversion; one process makes them all, for most of a conversion's time is its start."""
     folder, _ = megatron
     hf = folder / "hf"
@@ -130,9 +130,7 @@ def said(megatron, mistakes, qwen2, odd_llama, glm):
         **{f"{command} {source}": (command, source, folder / "mistake", None) for command, source in mistakes},
     }
     (folder / "jobs.json").write_text(json.dumps(jobs, default=str))
-    command = [sys.executable, HERE / "conversions.py", folder / "jobs.json", folder / "said.json"]
-    done = subprocess.run([str(part) for part in command], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    run_ranks(HERE / "conversions.py", 1, folder / "jobs.json", folder / "said.json")
     return json.loads((folder / "said.json").read_text())
 
 

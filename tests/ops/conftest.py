@@ -3,6 +3,8 @@
 Where there is a GPU, tensors are made there and the kernels are compiled; elsewhere they are interpreted.
 """
 
+from dataclasses import replace
+
 import pytest
 import torch
 from difficulties import CASES, WIDTHS, implementations
@@ -42,6 +44,14 @@ def ops(request, monkeypatch):
     chosen = implementations()[request.param]
     monkeypatch.setattr(linear, "implementation", lambda tensor: chosen)
     return chosen
+
+
+@pytest.fixture(autouse=True)
+def without_overflow_conditions(monkeypatch):
+    """The interpreter computes one for every integer operation, and drops it unless it debugs."""
+    from triton.runtime.interpreter import interpreter_builder as builder
+
+    monkeypatch.setattr(builder, "options", replace(builder.options, sanitize_overflow=builder.options.debug))
 
 
 @pytest.fixture(autouse=True)

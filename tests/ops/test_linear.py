@@ -69,9 +69,10 @@ def test_values_and_gradients_match_float64(ops, case):
     check(case)
 
 
-def check_on_a_rank(rank, store):
+def check_on_a_rank():
     """One of eight ranks, in groups of 1, 2, 4 and 8. Of a vocabulary of 45, the last of eight has only padding."""
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=8)
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
     torch.set_num_threads(1)
     groups = {size: dist.new_group(list(range(size))) for size in (1, 2, 4, 8)}
     for size, group in groups.items():
@@ -85,8 +86,8 @@ def check_on_a_rank(rank, store):
 
 
 @pytest.mark.processes
-def test_all_ranks_agree_bitwise_and_with_float64(tmp_path):
-    torch.multiprocessing.spawn(check_on_a_rank, args=(tmp_path / "store",), nprocs=8)
+def test_all_ranks_agree_bitwise_and_with_float64(run_ranks):
+    run_ranks(__file__, 8)
 
 
 def test_tensors_may_lie_in_memory_as_they_like(ops):
@@ -234,3 +235,7 @@ def test_the_logits_are_never_in_memory(on_cpu, monkeypatch, capsys):
         )
     assert peaks[0] <= bound
     assert peaks[1] >= 3 * rows * vocabulary * 4
+
+
+if __name__ == "__main__":
+    check_on_a_rank()
