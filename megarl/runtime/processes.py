@@ -20,7 +20,8 @@ from megarl.runtime.standby import take_standby
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
-SOCKET_FOLDER_BYTES = 64  # leaves room for a UUID
+SOCKET_FOLDER_BYTES = 54  # leaves room for a folder from mkdtemp, and a UUID
+SCRATCH = "MEGARL_SCRATCH"  # names a child's folder for temporary files, which its parent removes
 
 
 def python_command(module: str, *arguments: str) -> list[str]:
@@ -87,14 +88,18 @@ def socket_folder() -> str:
 
 
 def kill_tree(process: subprocess.Popen[bytes], seconds: float) -> None:
-    """Kill a child and its descendants, and wait up to `seconds` until they have freed their memory."""
+    """Kill a child and its descendants, and wait up to `seconds` until they have freed their memory.
+
+    Python's resource tracker is spared: it removes their files in /dev/shm, and ends by itself.
+    """
     deadline, family = time.monotonic() + seconds, []
     if process.poll() is None:
         with suppress(psutil.Error):
             family = [child := psutil.Process(process.pid), *child.children(recursive=True)]
     for member in family:
         with suppress(psutil.Error):
-            member.kill()
+            if "multiprocessing.resource_tracker" not in " ".join(member.cmdline()):
+                member.kill()
     for member in family:
         with suppress(psutil.Error):
             while member.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:

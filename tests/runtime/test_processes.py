@@ -15,6 +15,7 @@ from megarl.runtime.processes import (
     ROOT,
     cores,
     describe_exit,
+    kill_tree,
     memory_kills,
     memory_left,
     memory_limit,
@@ -163,8 +164,26 @@ def test_the_users_hosts_stay_exempt_from_the_proxy(monkeypatch, given, lower, u
 def test_a_socket_can_be_made_however_long_tmpdir_is(monkeypatch, tmp_path):
     (long := tmp_path / ("x" * 100)).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(long))
-    path = Path(socket_folder(), str(uuid.uuid4()))
+    path = Path(tempfile.mkdtemp(prefix="megarl-", dir=socket_folder()), str(uuid.uuid4()))
     with socket.socket(socket.AF_UNIX) as bound:
         bound.bind(str(path))
     assert path.is_socket()
     path.unlink()
+    path.parent.rmdir()
+
+
+SHARES_MEMORY = """
+import time
+from multiprocessing.shared_memory import SharedMemory
+print(SharedMemory(create=True, size=8).name, flush=True)
+time.sleep(60)
+"""
+
+
+@pytest.mark.processes
+def test_a_killed_child_leaves_no_shared_memory():
+    with subprocess.Popen([sys.executable, "-c", SHARES_MEMORY], stdout=subprocess.PIPE, text=True) as child:
+        segment = Path("/dev/shm", child.stdout.readline().strip())
+        assert segment.is_file()
+        kill_tree(child, 10)
+    assert not segment.exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import socket
 import stat
 import subprocess
@@ -29,7 +30,7 @@ from megarl.runtime.ipc import Stream
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB, LARGE_PAGES
 from megarl.runtime.phases import PROCESS
-from megarl.runtime.processes import describe_exit, kill_tree, socket_folder, start_child
+from megarl.runtime.processes import SCRATCH, describe_exit, kill_tree, socket_folder, start_child
 from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
@@ -95,16 +96,28 @@ class StreamEngine(ABC):
         """Say how the engine ended, after its connection is gone."""
 
 
+@dataclass(frozen=True)
+class WorkerProcess:
+    """An engine's process, and the folder of its temporary files, which a killed vLLM doesn't remove."""
+
+    process: subprocess.Popen[bytes]
+    scratch: str
+
+    def kill(self) -> None:
+        kill_tree(self.process, KILL_SECONDS)  # a GPU's driver may hold the process: the other engines go on
+        shutil.rmtree(self.scratch, ignore_errors=True)
+
+
 class LocalEngine(StreamEngine):
     """An engine that is a child process of this one."""
 
-    def __init__(self, process: subprocess.Popen[bytes], stream: Stream) -> None:
+    def __init__(self, worker: WorkerProcess, stream: Stream) -> None:
         super().__init__(stream)
-        self.process = process
+        self.process, self._worker = worker.process, worker
 
     def kill(self) -> None:
         self._stream.close()
-        kill_tree(self.process, KILL_SECONDS)  # a GPU's driver may hold the process: the other engines go on
+        self._worker.kill()
 
     async def _how_it_ended(self) -> str:
         try:
@@ -122,19 +135,21 @@ class Here:
 
     async def start(self, index: int, life: int, log_path: Path) -> LocalEngine:
         ours, theirs = socket.socketpair()
-        process = start_worker(self.config, index, life, log_path, theirs, self.nodes)
-        return LocalEngine(process, await Stream.open(ours))
+        stream = await Stream.open(ours)  # first: a wait that is cancelled must leave no worker
+        return LocalEngine(start_worker(self.config, index, life, log_path, theirs, self.nodes), stream)
 
 
 def start_worker(
     config: Config, index: int, life: int, log_path: Path, connected: socket.socket, nodes: int = 1
-) -> subprocess.Popen[bytes]:
+) -> WorkerProcess:
     """Start the process of an engine, connected by this socket. It lives as long as the thread that starts it."""
     places = nodes // config.rollout.nodes_per_engine
     variables = engine_environment(config, index // places) | {PROCESS: f"engine {index}.{life}"}
     if nodes > 1 and torch.cuda.is_available():
         variables |= local_caches()
-    return start_child("megarl.rollout.engines.worker", connected=connected, log=log_path, variables=variables)
+    scratch = variables[SCRATCH] = tempfile.mkdtemp(prefix="megarl-", dir=socket_folder())
+    process = start_child("megarl.rollout.engines.worker", connected=connected, log=log_path, variables=variables)
+    return WorkerProcess(process, scratch)
 
 
 def check_node_count(config: Config, nodes: int) -> None:
@@ -167,7 +182,6 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         "VLLM_ALLOW_LONG_MAX_MODEL_LEN": "1",  # its check of the context length ignores YaRN's factor; megarl's doesn't
         "VLLM_HOST_IP": LOOPBACK,  # a multi-node engine replaces it when it starts
         **(loopback_interfaces() if config.rollout.nodes_per_engine == 1 else {}),
-        "VLLM_RPC_BASE_PATH": os.environ.get("VLLM_RPC_BASE_PATH") or socket_folder(),
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     }
     if config.rollout.placement != "colocated":  # its workers join a NCCL group with the ranks, on their interface

@@ -16,7 +16,6 @@ from megarl.config import Config
 from megarl.plugins.process import Child, Command, ProcessGroup, ProcessLost
 from megarl.rollout.engines.connection import Door, Invitation, limit_delivery
 from megarl.rollout.engines.engine import (
-    KILL_SECONDS,
     EngineDied,
     Here,
     Place,
@@ -28,7 +27,7 @@ from megarl.rollout.engines.messages import Ended, Kill, Launch, Spawn
 from megarl.rollout.engines.multi_node import NodeGroup
 from megarl.runtime.background import Background
 from megarl.runtime.ipc import Stream
-from megarl.runtime.processes import describe_exit, kill_tree
+from megarl.runtime.processes import describe_exit
 from megarl.types import UserError
 
 JOIN_SECONDS = 300.0  # for a host to connect to rank 0, and for each engine that it launches after that
@@ -85,16 +84,16 @@ class Host:
         number, path = launch.number, Path(launch.log_path)
         try:
             with await self._invitation.accept(number) as connected:
-                process = start_worker(self._config, launch.index, launch.life, path, connected, self._nodes)
+                worker = start_worker(self._config, launch.index, launch.life, path, connected, self._nodes)
         except (OSError, UserError) as error:
             self._stream.send(Ended(number, f"it could not be started: {error}"))
             return
         try:
-            while process.poll() is None:
+            while worker.process.poll() is None:
                 await asyncio.sleep(POLL_SECONDS)
         finally:
-            kill_tree(process, KILL_SECONDS)
-            self._stream.send(Ended(number, f"its process {describe_exit(process.wait())}"))
+            worker.kill()
+            self._stream.send(Ended(number, f"its process {describe_exit(worker.process.wait())}"))
 
     async def _keep(self, spawn: Spawn) -> None:
         """Keep a worker until it is killed, then report how it ended. Rank 0 sees an early end on its connection."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -19,6 +20,7 @@ from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, listed
 from megarl.runtime.imports import hidden, importing
 from megarl.runtime.phases import phase
+from megarl.runtime.processes import SCRATCH
 
 FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
 Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
@@ -33,11 +35,20 @@ def import_vllm() -> None:
         import vllm.entrypoints.llm  # noqa: F401
 
 
+def use_scratch() -> None:
+    """Have vLLM's rendezvous file and sockets made in the folder that the parent removes. Call this after the imports,
+    which choose the folders of caches that are to stay."""
+    if scratch := os.environ.get(SCRATCH):
+        tempfile.tempdir = scratch
+        os.environ.setdefault("VLLM_RPC_BASE_PATH", scratch)
+
+
 class Engine:
     """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
 
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
         import_vllm()
+        use_scratch()
         from vllm import LLM, EngineArgs
         from vllm.platforms import current_platform
 
@@ -268,6 +279,7 @@ def follow(options: dict[str, Any]) -> None:
     from vllm.usage.usage_lib import UsageContext
     from vllm.v1.executor.multiproc_executor import MultiprocExecutor
 
+    use_scratch()
     config = EngineArgs(**options).create_engine_config(UsageContext.LLM_CLASS, headless=True)
     MultiprocExecutor(config, monitor_workers=False).start_worker_monitor(inline=True)
     raise RuntimeError("a vLLM worker has ended")

@@ -23,7 +23,7 @@ FOLDER = "MEGARL_TEST_FORKS"  # of the servers' sockets; they end with it, or wi
 SUPPORT = Path(__file__).parents[1]
 READ_AT_IMPORT = ("PYTHON", "LD_", "MKL_", "ATEN_", "ONEDNN_", "DNNL_", "TORCH_", "TRITON_", "VLLM_", "HF_", "XDG_")
 READ_AT_IMPORT += ("HOME", "LANG", "LC_", "CUDA_VISIBLE_DEVICES")
-READ_LATER = ("PYTHONPATH", "PYTHONSAFEPATH", "VLLM_RPC_BASE_PATH", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+READ_LATER = ("PYTHONPATH", "PYTHONSAFEPATH", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
 WITH_MEGATRON = ("convert", "diff")  # commands that import it in their own process
 
 
