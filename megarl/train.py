@@ -186,11 +186,13 @@ class Trainer:
 def _export_again(job: Job) -> None:
     """Repeat the export of a run that has all of its steps, as it may have ended before its export was complete."""
     config = job.config
-    with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as log:
+    with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as job.log:
+        log = job.log
         log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
-        if config.run.export and job.checkpoint:
+        if config.run.export or job.lacks_export():
             learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
-            job.store.load(job.checkpoint, learner.stored)
+            job.restore(learner)
+        if config.run.export:
             ends = ends_of_turn(config.data, config.model.path, load_tokenizer(config.model.path))
             learner.export(log.folder / "hf", ends)
             log.say(f"trained model: {log.folder / 'hf'}")

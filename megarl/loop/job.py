@@ -83,10 +83,12 @@ class Job:
             self.stop.exit()
 
     def restore(self, learner: Learner) -> None:
-        """Load the checkpoint to resume from, if there is one."""
+        """Load the checkpoint to resume from, if there is one, and write the export that a stop there has skipped."""
         if self.checkpoint:
             self.log.say(f"resuming from {self.checkpoint}")
             self.store.load(self.checkpoint, learner.stored)
+            if self.lacks_export():
+                self._export(learner)
         elif self.origin:
             self.log.say(f"starting from {self.origin}")
             open_verified(self.origin, self.mesh)
@@ -117,6 +119,11 @@ class Job:
     def is_due(self, every: int) -> bool:
         """Whether something that happens `every` so many steps, and after the last, happens now."""
         return self.done == self.config.run.steps or self.config.run.is_due(self.done, every)
+
+    def lacks_export(self) -> bool:
+        """Whether run.export_every asks for an export of step `done` that isn't there."""
+        is_due = self.config.run.is_due(self.done, self.config.run.export_every)
+        return is_due and not self.mesh.broadcast(self._export_folder.is_dir())
 
     def checkpoint_if_due(self) -> None:
         if self.is_due(self.config.run.checkpoint_every) or self.is_due(self.config.run.keep_every):
@@ -150,7 +157,11 @@ class Job:
         path = self.config.model.path
         with self.log.phase("export"):
             ends = ends_of_turn(self.config.data, path, load_tokenizer(path)) if self.mesh.rank == 0 else set()
-            learner.export(self.log.folder / "exports" / f"step_{self.done:06d}" / "hf", ends)
+            learner.export(self._export_folder, ends)
+
+    @property
+    def _export_folder(self) -> Path:
+        return self.log.folder / "exports" / f"step_{self.done:06d}" / "hf"
 
     def _save(self) -> None:
         with self.log.phase("checkpoint"):
