@@ -57,6 +57,7 @@ def test_the_command_starts_beside_a_file_named_queue(tmp_path, prefix):
     assert done.returncode == 0 and "grpo" in done.stdout, done.stderr
 
 
+@pytest.mark.fresh
 @pytest.mark.processes
 def test_files_are_utf8_in_any_locale_and_the_terminal_keeps_its_encoding(tmp_path):
     (tmp_path / "größe").mkdir()
