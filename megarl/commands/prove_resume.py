@@ -91,10 +91,10 @@ def _train(arguments: list[str], folder: Path, kill: str) -> None:
 def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
     """Return what was compared -> the first difference, if any.
 
-    With generation ahead of training, samples depend on time, and on GPUs on rounding. Then only the prompts of each
-    step are compared, and whether the resumed run learns from the samples that it had before it was killed.
+    With staleness, episodes or a queue, samples depend on timing, and on GPUs on rounding. Then only the prompts of
+    each step are compared, and whether the resumed run learns from the samples that it had before it was killed.
     """
-    exact = not config.schedule.max_staleness and not usable_gpus()
+    exact = config.is_reproducible and not usable_gpus()
     found = {}
     results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at is not None
     if exact or not results_choose_prompts:

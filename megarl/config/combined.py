@@ -62,6 +62,12 @@ class Sections(Section):
         return self.rollout.placement == "colocated" and not self.schedule.max_staleness
 
     @property
+    def is_reproducible(self) -> bool:
+        """Whether runs on CPUs are bitwise equal. Else timing decides which responses an engine computes together."""
+        queues = self.rollout.engines > 1 and self.rollout.load_balancing == "queue"
+        return not (self.schedule.max_staleness or self.environment.name or queues)
+
+    @property
     def engine_share(self) -> float:
         """The share of a GPU's memory that each engine on it gets."""
         usual = 0.4 if self.rollout.placement == "colocated" else ALONE
