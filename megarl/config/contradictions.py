@@ -158,8 +158,8 @@ def _replayed(config: Sections) -> Iterator[str]:
         )
     if not learner.packing or learner.recompute == "selective":
         key = "rollout.routing_replay" if by_engine else "learner.replay_routes"
-        other = "recompute=selective" if learner.packing else "packing=false"
-        yield f"{key}=true is incompatible with learner.{other}"
+        other, fix = ("recompute=selective", "recompute=full") if learner.packing else ("packing=false", "packing=true")
+        yield f"{key}=true is incompatible with learner.{other}; use learner.{fix}"
 
 
 def _engines(config: Sections) -> Iterator[str]:
@@ -169,7 +169,7 @@ def _engines(config: Sections) -> Iterator[str]:
     if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
         yield (
             f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would take "
-            "for the learner's; set recipe.mismatch=token_tis, or another correction"
+            f"for the learner's; set {_correction(recipe)}, or another correction"
         )
     if rollout.quantization != "none" and config.model.precision == "fp32":
         yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
@@ -208,7 +208,13 @@ def _stale(config: Sections) -> Iterator[str]:
             "ratio to the policy that sampled; use epochs=1, max_staleness=0, or recipe.ratio=token with a clip"
         )
     if recipe.off_policy_fields and recipe.old_policy == "trainer" and recipe.mismatch == "none":
+        simpler = "recipe.old_policy=rollout, or " * (recipe.rejection == "none")  # a rejection excludes it
         yield (
             f"schedule.max_staleness={behind}: recipe {recipe.name} takes its ratio against the policy that begins the "
-            "step, which is not the one that sampled; use recipe.old_policy=rollout, or a recipe.mismatch correction"
+            f"step, which is not the one that sampled; use {simpler}{_correction(recipe)}"
         )
+
+
+def _correction(recipe: Recipe) -> str:
+    """The usual mismatch correction, or the one that a sequence's ratio allows."""
+    return f"recipe.mismatch={'seq' if recipe.ratio == 'sequence' else 'token'}_tis"
