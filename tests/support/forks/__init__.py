@@ -13,6 +13,7 @@ MEGARL_TEST_FORKS=0 gives them to all.
 import contextlib
 import hashlib
 import json
+import multiprocessing.util
 import os
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from pathlib import Path
 
 FOLDER = "MEGARL_TEST_FORKS"  # of the servers' sockets; they end with it, or with the process in its file `owner`
 SUPPORT = Path(__file__).parents[1]
+PROXY = [sys.executable, "-I", "-S", str(SUPPORT / "forks/proxy.py")]
 READ_AT_IMPORT = ("PYTHON", "LD_", "MKL_", "ATEN_", "ONEDNN_", "DNNL_", "TORCH_", "TRITON_", "VLLM_", "HF_", "XDG_")
 READ_AT_IMPORT += ("HOME", "LANG", "LC_", "CUDA_VISIBLE_DEVICES")
 READ_LATER = ("PYTHONPATH", "PYTHONSAFEPATH", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
@@ -51,6 +53,18 @@ def redirect_popen():
     return original
 
 
+def redirect_spawn(socket):
+    """Have multiprocessing spawn proxies of this server, as for the workers of a tensor-parallel engine."""
+    original = multiprocessing.util.spawnv_passfds
+
+    def spawn(path, args, files):
+        if args[-1] == "--multiprocessing-fork":
+            args = [*PROXY, str(socket), *args[-3:]]
+        return original(path, args, files)
+
+    multiprocessing.util.spawnv_passfds = spawn
+
+
 def proxied(command, environment):
     """The command of a proxy for this one; the command itself if no server can stand in for it."""
     folder = environment.get(FOLDER, "0")
@@ -64,7 +78,7 @@ def proxied(command, environment):
     key = [{name: read[name] for name in sorted(read.keys() - READ_LATER)}, [*map(str, hooks)]]
     key.append(str([*on_path(environment, "megarl/__init__.py"), SUPPORT.parents[1]][0]))
     socket = Path(folder, f"{kind}-{hashlib.sha1(json.dumps(key).encode()).hexdigest()[:8]}")
-    return [sys.executable, "-I", "-S", str(SUPPORT / "forks/proxy.py"), str(socket), *arguments]
+    return [*PROXY, str(socket), *arguments]
 
 
 def kind_of(arguments, environment):

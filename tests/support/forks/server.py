@@ -61,7 +61,10 @@ class Server:
         with imports.hidden("wandb"):
             for module in IMPORTS[kind]:
                 importlib.import_module(module)
-        importlib.import_module("forks").redirect_popen()
+        forks = importlib.import_module("forks")
+        forks.redirect_popen()
+        if kind == "engine":
+            forks.redirect_spawn(self.path)
         gc.freeze()
         self.set_by_imports = dict(os.environ.items() - before.items())
         assert len(os.listdir("/proc/self/task")) == 1, "a fork would inherit the locks of other threads"
@@ -179,6 +182,10 @@ def run(arguments):
     match arguments[arguments[0] == "-P" :]:
         case ["-m", module, *rest]:
             _run("megarl.__main__" if module in ("megarl", "megarl.cli") else module, rest)
+        case ["-c", code, *rest]:
+            gc.enable()
+            sys.argv = ["-c", *rest]
+            exec(code, {})
         case [program, *rest]:
             gc.enable()
             sys.argv = [program, *rest]
