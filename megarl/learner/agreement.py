@@ -19,7 +19,8 @@ from megarl.learner.learner import Learner
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
 
 PROBE_GROUPS = 64
-# Limits of the mean |log-prob difference|: rounding can't exceed them, only wrong weights or another function.
+# Limits of the mean |log-prob difference|, far above that of rounding. At a temperature T below 1, a share T of the
+# tokens has 1 / T times the error, so a mean varies by 1 / sqrt(T) times as much; the limits grow by that.
 LIMITS = {"fp32": 1e-3, "bf16": 0.1, "fp8": 0.2}
 
 
@@ -38,7 +39,8 @@ def check_agreement(config: Config, metrics: Metrics, sampling: RolloutConfig | 
     `sampling`: the section by which they were sampled; None: `rollout`. If it truncates, no limit applies.
     """
     precision = "fp8" if config.rollout.fp8_setting else config.model.precision
-    limit = config.rollout.max_logprob_difference or LIMITS[precision]
+    temperature = min(used_temperature(config.rollout.temperature), 1)
+    limit = config.rollout.max_logprob_difference or LIMITS[precision] / math.sqrt(temperature)
     if metrics and math.isnan(metrics["mismatch/mean"]):
         raise MismatchError(
             "log-probs of the rollout engine or of the learner are NaN or Inf: the weights have diverged, or a "

@@ -71,6 +71,14 @@ def test_each_precision_has_a_limit_of_its_own(precision):
         check_agreement(config, mismatch_of(*differing_by(1.1 * limit)))
 
 
+@pytest.mark.parametrize(("temperature", "limit"), [(0.001, 1.0), (0.25, 0.2), (2.0, 0.1)])
+def test_the_limit_grows_as_a_low_temperature_magnifies_rounding(temperature, limit):
+    config = config_with("bf16", rollout={"temperature": temperature})
+    assert check_agreement(config, mismatch_of(*differing_by(0.9 * limit)))
+    with pytest.raises(MismatchError, match=f"over the limit of {limit:g} "):
+        check_agreement(config, mismatch_of(*differing_by(1.1 * limit)))
+
+
 def test_what_bf16_may_differ_by_is_refused_in_fp32():
     apart = differing_by(0.05)
     assert check_agreement(config_with("bf16"), mismatch_of(*apart))["mismatch/mean"] == pytest.approx(0.05, rel=1e-3)
