@@ -40,7 +40,8 @@ def _origin(config: Config, folder: Path) -> dict[str, Any]:
     if not (folder / ORIGIN).is_file():
         warn(f"{folder / ORIGIN} is missing: the data order counts from step 0, and may repeat or skip prompts once")
         return {ORDER: 0}
-    return {ORDER: 0} | read_json(folder / ORIGIN)
+    record = read_json(folder / ORIGIN)
+    return record | {ORDER: record.get(ORDER, 0)}  # in this order: its first key shows that the file is megarl's
 
 
 def _has_same_order(
