@@ -83,6 +83,7 @@ class Share:
     numbers: Tensor | None = None  # i64[K], number of each sequence in the step
     tokens: int = 0  # response tokens in the whole update, on all ranks
     scores: bool = False  # the batch's old log-probs are still to be filled in, by this update
+    is_old_policy: bool = False  # the policy is still the old one: its ratios are exactly 1
 
 
 @dataclass(frozen=True)
@@ -110,6 +111,7 @@ class Deal:
     rank: int
     batch: Batch  # the sequences plan.numbers(rank), in this order
     first_unscored: bool = False  # the old log-probs lack those of the first update's sequences
+    starts_at_old_policy: bool = False  # its first update is taken at the policy of the old log-probs
 
     def whole(self) -> Share:
         """Return all sequences of the rank, to be scored."""

@@ -268,15 +268,15 @@ class Learner:
             )
         if routes:
             batch.routes = routes.of_tokens
-        return deal
+        return replace(deal, starts_at_old_policy=defer_first and recipe.old_policy == "trainer")
 
     def updates(self, deal: Deal) -> list[Share]:
         """Return what each optimizer update of a step learns from, epoch after epoch."""
         limit = self.config.rollout.max_response_tokens
         shares = deal.updates(lambda tokens, prompts: sequence_weights(self.recipe, tokens, prompts, limit))
         shares *= self.config.schedule.epochs
-        if shares and deal.first_unscored:
-            shares[0] = replace(shares[0], scores=True)
+        if shares:
+            shares[0] = replace(shares[0], scores=deal.first_unscored, is_old_policy=deal.starts_at_old_policy)
         return shares
 
     def score(self, share: Share, *, reference: bool = False, routes: Routes | None = None) -> tuple[Tensor, Tensor]:
@@ -353,7 +353,7 @@ class Learner:
                 mask=of_token(batch.mask),
                 sequence=counted(sequence),
                 prompt=counted(prompt),
-                old_logprobs=given(None if share.scores else batch.old_logprobs),
+                old_logprobs=given(None if share.scores or share.is_old_policy else batch.old_logprobs),
                 ref_logprobs=given(batch.ref_logprobs),
                 correction=given(batch.correction),
                 held=given(batch.held),

@@ -33,3 +33,14 @@ def test_deferring_gives_the_same_step(qwen2, mesh, recipe, saves):
     assert (0 < tokens < 0.8 * all_tokens) if saves else tokens == all_tokens
     assert torch.equal(old, deferred_old)
     assert [name for name in state if not torch.equal(state[name], deferred_state[name])] == []
+
+
+def test_the_first_update_has_no_proximal_gradient_whatever_the_rounding_of_the_old_log_probs(qwen2, mesh):
+    def norm(**fields):
+        recipe = Recipe.named("grpo", mismatch="token_tis", **fields)  # which scores all samples first
+        learner = Learner(config_for(str(qwen2), Layout()), recipe, read_hf_config(qwen2), mesh)
+        deal = learner.annotate(learner.deal(make_batch(recipe)), defer_first=True)
+        deal.batch.old_logprobs += 1e-6  # as from other micro-batches, after a rejection
+        return learner.update(learner.updates(deal)[0], 0).grad_norm
+
+    assert norm(proximal="absolute_log_ratio", proximal_level="token", proximal_coef=1.0) == pytest.approx(norm())
