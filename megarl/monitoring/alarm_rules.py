@@ -92,12 +92,13 @@ class Jump:
     metric: str
     least: float
     try_this: str
+    witness: str | None = None  # a less noisy estimate of the same quantity, which must be above `least` too
 
 
 ALARMS = (
     Jump("optim/loss", 0.01, "inspect the step's samples, and lower optim.lr if it persists"),
     Jump(GRAD_NORM, 0.01, "lower optim.lr if it persists; run.on_spike=skip skips such updates"),
-    Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef"),
+    Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef", witness="policy/kl_k3"),
     Jump("mismatch/mean", 1e-4, "locate the mismatch with megarl diff, or correct it with recipe.mismatch"),
     Rule(
         "updates/refused",

@@ -170,7 +170,8 @@ def spikes(metrics: Metrics, past: Iterable[Metrics]) -> Iterable[str]:
     for name, jump in JUMPS.items():
         before = _values(name, past)
         expected = usual(before, jump.least)
-        if expected and name in metrics and not expected[0] < metrics[name] < expected[1]:
+        is_noise = jump.witness in metrics and metrics[jump.witness] < jump.least
+        if expected and name in metrics and not expected[0] < metrics[name] < expected[1] and not is_noise:
             tenths = quantiles(before, n=10)
             yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {jump.try_this}"
 

@@ -30,6 +30,12 @@ def test_a_spike_is_said_with_its_usual_range_and_what_to_try():
     assert len(list(spikes({"optim/loss": math.nan, GRAD_NORM: 3.1}, past))) == 2
 
 
+def test_noise_of_the_kl_estimate_is_no_spike():
+    past = [{"policy/kl_k1": 1e-4 * (-1) ** step} for step in range(20)]
+    assert list(spikes({"policy/kl_k1": 0.0114, "policy/kl_k3": 0.0024}, past)) == []
+    assert len(list(spikes({"policy/kl_k1": 0.0114, "policy/kl_k3": 0.012}, past))) == 1
+
+
 def test_steps_without_a_gradient_are_no_past_to_compare_with():
     past = [{"step": 0}, *[{GRAD_NORM: 0.0}] * 20, *[{GRAD_NORM: 1.0}] * (ENOUGH - 1)]
     assert list(spikes({GRAD_NORM: 100.0}, past)) == []
