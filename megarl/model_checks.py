@@ -33,6 +33,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size)
         _check_updates(config, arch)
     if command != "sft":  # a Ray cluster's engines count as having GPUs
+        arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
         arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")

@@ -202,6 +202,21 @@ class Architecture:
                 else f"learner.expert_model_parallel_size={ep}, but this model has no experts; use 1"
             )
 
+    def check_engine_layout(self, size: int, expert_parallel: bool) -> None:
+        """Raises UserError if vLLM can't shard this model `size` ways. It replicates key-value heads as needed."""
+        sizes = self.sharded_sizes()
+        shared = sizes.pop("key-value heads", 1)
+        sizes.pop("latent features", None)  # replicated too
+        if expert_parallel:
+            sizes.pop("MLP features", None)
+        allowed = [n for n in _divisors(math.gcd(*sizes.values())) if shared % n == 0 or n % shared == 0]
+        if size not in allowed:
+            nearest = max(n for n in allowed if n < size)
+            raise UserError(
+                f"rollout.tensor_parallel_size={size} does not fit this model's heads and MLP, which allow "
+                f"{_listed(allowed)}; use {nearest}"
+            )
+
     # Options. These checks don't import Megatron; those that need it are the `Builder`'s.
 
     def check_training(self, config: Config) -> None:

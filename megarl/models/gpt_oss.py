@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Experts, Family
 from megarl.models.layouts import Layout, Weight
+from megarl.types import UserError
+
+if TYPE_CHECKING:
+    from megarl.config import Config
+
+CPU_FEATURES = 32  # vLLM pads other experts to a multiple of this, but not interleaved ones
 
 
 class OutputBias(Layout):
@@ -27,6 +33,15 @@ class GptOss(Architecture):
             Weight.of("linear_proj.bias", {"o_proj.bias": (self.hidden_size,)}),
         ]
         return super().attention_weights(layer, fused_norms) + [r.under("self_attention.", "self_attn.") for r in rows]
+
+    def check_generation(self, config: Config, on_gpu: bool) -> None:
+        assert self.experts
+        size, features = config.rollout.tensor_parallel_size, self.experts.ffn_hidden_size
+        if not on_gpu and features % (size * CPU_FEATURES):
+            raise UserError(
+                f"rollout.tensor_parallel_size={size}: vLLM's kernel for CPUs needs each shard of the experts' "
+                f"{features} features to be a multiple of {CPU_FEATURES}; use 1, or run the engines on GPUs"
+            )
 
     def moe_weights(self) -> list[Weight]:
         assert self.experts

@@ -385,3 +385,16 @@ def test_mla_is_refused_where_vllm_has_no_kernel_for_it(tmp_path):
         arch.check_generation(fp32, on_gpu=True)
     with pytest.raises(UserError, match="needs kv_lora_rank=512 and qk_rope_head_dim=64, not 256 and 64"):
         arch.check_generation(bf16, on_gpu=False)
+
+
+def test_an_engine_size_that_vllm_would_fail_on_is_refused(qwen2, gpt_oss):
+    arch = architecture(read_hf_config(qwen2))  # 4 heads, 2 key-value heads
+    for size in (1, 2, 4):
+        arch.check_engine_layout(size, expert_parallel=False)
+    with pytest.raises(UserError, match="rollout.tensor_parallel_size=3 .* allow 1, 2 or 4; use 2"):
+        arch.check_engine_layout(3, expert_parallel=False)
+    sections = {"model": {"path": "m"}, "data": {"train": "arithmetic"}, "rollout": {"tensor_parallel_size": 2}}
+    arch = architecture(read_hf_config(gpt_oss))
+    arch.check_generation(parse_config(sections), on_gpu=True)
+    with pytest.raises(UserError, match="96 features to be a multiple of 32; use 1"):
+        arch.check_generation(parse_config(sections), on_gpu=False)
