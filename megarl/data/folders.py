@@ -70,6 +70,16 @@ def warn_of_others(setting: str, folder: Path, known: list[Path]) -> None:
         warn(f"{setting}={folder}: not read: {others[0]}{more}; to read all, name a pattern such as '{folder}/*'")
 
 
+def warn_of_split(setting: str, folder: Path, files: list[Path], split: str) -> None:
+    """Warn if only some of a folder's shards are named after the split: the others may be held out."""
+    named = [file for file in files if re.search(rf"(?<![a-z]){re.escape(split.lower())}(?![a-z])", file.name.lower())]
+    if 0 < len(named) < len(files):
+        warn(
+            f"{setting}={folder}: all {len(files)} files are read, not only those of the split {split}; to read that, "
+            f"name {named[0] if len(named) == 1 else folder / f'*{split}*'}"
+        )
+
+
 def saved_files(setting: str, folder: Path, split: str) -> list[Path] | None:
     """Return the Arrow files of a folder that `save_to_disk` wrote, of `split` if it has several; None for another."""
     index = folder / "dataset_dict.json"

@@ -14,7 +14,7 @@ from megarl.data.folders import FILES as FILES
 from megarl.data.folders import PATTERN as PATTERN
 from megarl.data.folders import SHARD as SHARD
 from megarl.data.folders import SPLIT_NAMES as SPLIT_NAMES
-from megarl.data.folders import data_files, saved_files, warn_of_others
+from megarl.data.folders import data_files, saved_files, warn_of_others, warn_of_split
 from megarl.data.folders import files_of as files_of
 from megarl.data.folders import is_file_name as is_file_name
 from megarl.data.readers import format_of, rows_of
@@ -68,6 +68,7 @@ class Rows:
         files = files_of(self.setting, self.name)
         if Path(self.name).is_dir():
             warn_of_others(self.setting, Path(self.name), files)
+            warn_of_split(self.setting, Path(self.name), files, self.split)
         return self._of_files(files)
 
     def id_of(self, where: str) -> str:

@@ -175,6 +175,14 @@ def test_a_folder_of_more_than_one_set_is_refused(tmp_path, names):
     assert message.startswith(f"data.train={tmp_path} holds ")
 
 
+def test_reading_more_than_the_named_split_of_a_folder_is_said(tmp_path, capsys):
+    write_shards(tmp_path, "fit.jsonl", "held_out.jsonl")
+    list(Rows("data.train", str(tmp_path)))
+    assert capsys.readouterr().err == ""
+    list(Rows("data.train", str(tmp_path), split="fit"))
+    assert f"not only those of the split fit; to read that, name {tmp_path}/fit.jsonl" in capsys.readouterr().err
+
+
 def test_no_shard_is_left_out_silently(tmp_path):
     write_shards(tmp_path, "0.jsonl")
     (tmp_path / "1.jsonl.gz").write_bytes(gzip.compress(b'{"a": 1}\n'))
