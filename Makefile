@@ -12,7 +12,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated lint base-model study study-base study-chains bench docs clean
+.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated pairs soak case lint base-model study study-base study-chains bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -22,6 +22,8 @@ help:
 	@echo "                  ARGS=--record-durations writes tests/durations.json, for the order of files and for CI"
 	@echo "make test-faults  cause every fault that megarl promises to survive, with a table of the results"
 	@echo "make test-gpu-emulated   run the learner's GPU branch on an emulated H100, in all layouts"
+	@echo "make pairs        train generated configs until every valid pair of settings has run; goes on where it stopped"
+	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make lint         run ruff and mypy"
@@ -85,6 +87,17 @@ test-gpu-emulated: env
 	@rm -rf build/lane && mkdir -p build/lane
 	@CI=true LANE_COVERAGE=$(CURDIR)/build/lane $(VENV)/bin/python -m pytest -n $(WORKERS) tests/gpu_lane $(ARGS)
 	@PYTHONPATH=tests:tests/support $(VENV)/bin/python tests/gpu_lane/gpu_coverage.py build/lane
+
+GENERATED := PYTHONPATH=tests:tests/support $(VENV)/bin/python -m generated
+pairs: env
+	@$(GENERATED) pairs $(ARGS)
+
+MINUTES := 60
+soak: env
+	@$(GENERATED) soak $(MINUTES) $(ARGS)
+
+case: env
+	@$(GENERATED) case $(CASE) $(ARGS)
 
 lint: env
 	@$(VENV)/bin/ruff check . && $(VENV)/bin/ruff format --check . && $(VENV)/bin/mypy

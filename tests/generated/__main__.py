@@ -1,0 +1,136 @@
+"""Run generated configs, two at a time. A case that fails is reduced, and its folder stays in build/generated/.
+
+pairs          every valid pair of levels; on an unchanged tree it goes on where it was stopped
+soak MINUTES   random cases with a new seed
+case CASE ...  these, as a failure names them
+"""
+
+import argparse
+import hashlib
+import itertools
+import json
+import multiprocessing
+import os
+import random
+import shutil
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from pathlib import Path
+
+import conftest  # noqa: F401, for the variables of tests
+import forks
+from transformers.utils.logging import disable_progress_bar
+
+from generated.cases import Case, cases_with, covering_array, pairs_of, random_case, valid_pairs
+from generated.trial import Trial, Violation, describe, reduced
+
+ROOT = Path(__file__).parents[2]
+TURNS = 4  # after the array come cases for the pairs that following advice has changed
+OUT = ROOT / "build/generated"
+
+
+def try_case(case, cache, reduces):
+    name = hashlib.sha1(str(case).encode()).hexdigest()[:8]
+    trial, failure, began = Trial(case, OUT / name, cache), None, time.monotonic()
+    try:
+        trial.run()
+        shutil.rmtree(trial.folder)
+    except Violation as violation:
+        failure = describe(*(reduced(trial, violation) if reduces else (trial, violation)))
+    except Exception as error:  # a hang, or a fault of the trial's own
+        failure = describe(trial, "".join(traceback.format_exception(error)))
+    record = {"case": str(case), "failure": failure, "covered": trial.settings.covered}
+    return record | {
+        "refusals": trial.settings.refusals,
+        "unchecked": trial.unchecked,
+        "seconds": round(time.monotonic() - began, 1),
+    }
+
+
+def try_all(cases, options):
+    """Yield each case's record."""
+    cases, context = iter(cases), multiprocessing.get_context("fork")
+    with forks.serving(), tempfile.TemporaryDirectory() as cache, ProcessPoolExecutor(options.jobs, context) as pool:
+        running = set()
+        while True:
+            for case in itertools.islice(cases, options.jobs - len(running)):
+                running.add(pool.submit(try_case, case, Path(cache), not options.no_reduce))
+            if not running:
+                return
+            done, running = wait(running, return_when=FIRST_COMPLETED)
+            for record in (future.result() for future in done):
+                outcome = f"FAILED {record['failure']}\n" if record["failure"] else f"passed {record['case']}"
+                print(f"{record['seconds']:5.0f} s {outcome}", flush=True)
+                yield record
+
+
+def tree():
+    """A digest of the code that decides a case's result."""
+    folders = ("megarl", "tests/generated", "tests/oracle", "tests/support")
+    files = sorted(file for folder in folders for file in (ROOT / folder).rglob("*.py"))
+    return hashlib.sha1(b"".join(file.read_bytes() for file in files)).hexdigest()[:12]
+
+
+def pairs(options):
+    file = options.results or OUT / f"pairs-{tree()}.jsonl"
+    stored = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    passed = {record["case"]: record for record in stored if not record["failure"]}
+    valid, records, cases = valid_pairs(), [], covering_array(options.seed or 0)
+    for turn in range(1, TURNS + 1):
+        records += [passed[str(case)] for case in cases if str(case) in passed]
+        left = [case for case in cases if str(case) not in passed]
+        print(f"{len(cases)} cases, of which {len(left)} have yet to pass", flush=True)
+        for record in try_all(left, options):
+            with file.open("a") as results:
+                print(json.dumps(record), file=results)
+            records.append(record)
+        missing = valid.difference(*(pairs_of(record["covered"]) for record in records if not record["failure"]))
+        if not missing or any(record["failure"] for record in records):
+            break
+        cases = cases_with(missing, seed=200 * turn)
+    print(f"{len(valid) - len(missing):,} of {len(valid):,} valid pairs have passed")
+    for pair in sorted(map(sorted, missing))[:20]:
+        print("  not yet:", ",".join(f"{factor}={level}" for factor, level in pair))
+    return records, not missing
+
+
+def soak(options):
+    seed, end = options.seed or random.randrange(1, 10**6) * 10**4, time.monotonic() + 60 * float(options.words[0])
+    print(f"--seed {seed}", flush=True)
+    seeds = itertools.takewhile(lambda _: time.monotonic() < end, itertools.count(seed))
+    return [*try_all(map(random_case, seeds), options)], True
+
+
+def named(options):
+    return [*try_all(map(Case.parse, options.words), options)], True
+
+
+def main():
+    modes = {"pairs": pairs, "soak": soak, "case": named}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("mode", choices=modes)
+    parser.add_argument("words", nargs="*")
+    parser.add_argument("--seed", type=int, help="of the covering array, or of a soak's first case")
+    parser.add_argument("--jobs", type=int, default=min(os.cpu_count(), 2))
+    parser.add_argument("--results", type=Path, help="pairs: keep the results here, whatever has changed since")
+    parser.add_argument("--no-reduce", action="store_true", help="report failing cases as they are")
+    options = parser.parse_intermixed_args()
+    disable_progress_bar()
+    OUT.mkdir(parents=True, exist_ok=True)
+    records, is_complete = modes[options.mode](options)
+    failed = sum(bool(record["failure"]) for record in records)
+    refused = sum(len(record["refusals"]) for record in records)
+    print(f"{len(records)} configs ran; {refused} were refused first, and their advice was followed")
+    reasons = Counter(line.partition(":")[2].strip()[:80] or line[:80] for r in records for line in {*r["unchecked"]})
+    print(f"the oracle left a part of {sum(bool(record['unchecked']) for record in records)} unchecked")
+    for reason, count in reasons.most_common(5):
+        print(f"  {count} x {reason}")
+    print(f"{len(records) - failed} passed, {failed} failed")
+    sys.exit(failed > 0 or not is_complete)
+
+
+main()

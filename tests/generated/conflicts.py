@@ -1,0 +1,35 @@
+"""The pairs of levels that megarl refuses, whatever the other factors are. It must accept all other pairs."""
+
+from itertools import product
+
+from model_families import families_with
+
+from generated.factors import FACTORS
+
+DENSE, HYBRID = families_with(experts=False, wraps=False), families_with(hybrid=True, wraps=False)
+STALE = ["drain", "interrupting"]
+TEACHERS = [*FACTORS["teacher"]][1:]
+RULES = [  # each level of the first factor, with each of the second
+    {"family": DENSE, "layout": ["EP"]},
+    {"family": DENSE, "experts": ["aux_loss", "replayed_routes"]},
+    {"family": HYBRID, "precision": ["fp32"]},
+    {"family": HYBRID, "packing": ["shared_prompts"]},
+    {"layout": ["CP"], "packing": ["padded", "shared_prompts"]},
+    {"experts": ["replayed_routes"], "packing": ["padded"]},
+    {"experts": ["replayed_routes"], "updates": ["one"]},
+    {"recipe": ["distillation"], "teacher": ["none"]},
+    {"recipe": ["distillation", "dpo"], "kl": ["moving_reference"]},
+    {"recipe": ["distillation"], "sampling": ["truncated"]},
+    {"recipe": ["critic"], "kl": ["in_rewards"]},
+    {"recipe": ["sft"], "data": ["no_answers"]},
+    {"kl": ["in_rewards"], "sampling": ["truncated"]},
+    {"kl": ["moving_reference"], "teacher": TEACHERS},
+    {"kl": ["moving_reference"], "lora": ["on"]},
+    {"memory": ["offload"], "staleness": STALE},
+    {"memory": ["offload"], "engines": ["disaggregated"]},
+    {"sampling": ["stop_strings"], "environment": ["scoring", "rewarded"]},
+    {"retention": ["best"], "evaluation": ["none"]},
+]
+CONFLICTS = {
+    frozenset(zip(rule, levels, strict=True)) for rule in RULES for levels in product(*rule.values())
+}  # of two (factor, level)

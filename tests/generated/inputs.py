@@ -1,0 +1,157 @@
+"""The files and the judge that generated configs name, made in a case's folder."""
+
+import contextlib
+import csv
+import json
+import shutil
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import yaml
+from model_families import FAMILIES
+from tiny_models import make_served_model
+
+from generated import user_code
+from generated.factors import BASE
+from megarl.config.shipped import BUILT_IN_MODEL
+from megarl.data import arithmetic
+
+ENDS = [1, 28, 29, 30, 31]  # several, so that a random model ends most responses, at any length
+CHAT = (
+    "{% for m in messages %}{{ {'system': 'x', 'user': ';', 'assistant': '~'}[m.role] }}{{ m.content }}<eos>"
+    "{% endfor %}{% if add_generation_prompt %}~{% if think %}x{% endif %}{% endif %}"
+)
+SHORT = 28  # positions: enough for a prompt and 8 tokens
+YARN = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": SHORT}
+TRAITS = {
+    "deep": {"num_hidden_layers": 6},
+    "wide": {"intermediate_size": 128},
+    "fewer_rows": {"vocab_size": 32},  # those of the tokenizer
+    "more_rows": {"vocab_size": 64},
+    "short": {"max_position_embeddings": SHORT},
+    "yarn": {"max_position_embeddings": SHORT, "rope_parameters": YARN},  # as model cards describe it
+}
+
+
+def problems(first, count, digits=2):
+    rows = []
+    for i in range(first, first + count):
+        question, answer = f"{str(i + 10).ljust(digits, '0')}+{i % 7}=", str(i + 10 + i % 7)
+        rows.append({"question": question, "answer": answer, "problem": question, "solution": f"1;2#{answer}"})
+        rows[-1] |= {"checks": "assert True", "extra": {"level": i % 3}}
+    return rows
+
+
+FILES = {  # 12 are three steps; 14 leave two over
+    "train": problems(0, 12),
+    "second": problems(20, 16),
+    "test": problems(40, 3),
+    "long": problems(50, 5) + problems(55, 3, digits=30) + problems(60, 9),
+    "too_long": problems(70, 2, digits=30),
+    "empty": [],
+}
+
+
+def sizes(config):
+    """source -> how many of its prompts fit, and how many a step takes."""
+    shares, step = config.data.train_shares, config.schedule.prompts_per_step
+    found = {}
+    for source, share in shares.items():
+        rows = FILES.get(Path(source).stem, FILES["train"])[: config.data.train_limit]
+        count = sum(len(row["question"]) < config.data.max_prompt_tokens for row in rows)
+        found[source] = count, round(step * share / sum(shares.values()))
+    return found
+
+
+def base_config(cache):
+    nested, file = {}, cache / "base.yaml"
+    for key, value in BASE.items():
+        name, _, inner = key.partition(".")
+        nested[name] = nested.get(name, {}) | {inner: value} if inner else value
+    if not file.exists():
+        (made := cache / str(threading.get_native_id())).write_text(yaml.safe_dump(nested))
+        made.rename(file)
+    return file
+
+
+def write_inputs(folder, settings, cache):
+    """Write base.yaml, user_code.py, data/ and models/. `cache` is a folder that keeps models between cases."""
+    folder.mkdir(parents=True)
+    shutil.copy(base_config(cache), folder)
+    shutil.copy(user_code.__file__, folder)
+    write_data(folder / "data")
+    policy = settings["+policy"]
+    shutil.copytree(model(cache, policy, seed=0), folder / "models/policy")
+    if "model.reference" in settings:
+        traits = settings["+teacher"]
+        family = [name for name in (*traits, *policy, "qwen2") if name in FAMILIES][0]
+        shutil.copytree(model(cache, (family, *traits), seed=1), folder / "models/teacher")
+
+
+def write_data(folder):
+    import pyarrow
+    import pyarrow.parquet
+
+    for split, name in {"train": "second", "test": "train", "validation": "test"}.items():
+        (folder / "splits" / split).mkdir(parents=True)
+        (folder / "splits" / split / "rows.json").write_text(json.dumps(FILES[name]))
+    for name, rows in FILES.items():
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(FILES["train"]), folder / "train.parquet")
+    with (folder / "train.csv").open("w", newline="") as file:
+        writer = csv.DictWriter(file, ["question", "problem", "solution", "checks"], extrasaction="ignore")
+        writer.writeheader()
+        writer.writerows(FILES["train"])
+
+
+def model(cache, traits, seed):
+    """The folder of a model of the family traits[0], changed by the other traits."""
+    family, changes = traits[0], {key: value for trait in traits for key, value in TRAITS.get(trait, {}).items()}
+    if family == "built-in" and changes:
+        family = "qwen2"
+    if family in FAMILIES and (FAMILIES[family].hybrid or "gemma" in family) and "yarn" in traits:
+        del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN
+    elif "yarn" in traits:
+        changes["rope_parameters"] = FAMILIES[family].keys.get("rope_parameters", {}) | YARN
+    folder = cache / "+".join([family, *(trait for trait in traits if trait in TRAITS), str(seed)])
+    if not folder.exists():
+        made = Path(f"{folder}.{threading.get_native_id()}")
+        if family == "built-in":
+            shutil.copytree(BUILT_IN_MODEL, made)
+        else:
+            make_served_model(made, family, seed=seed, **changes)
+            tokenizer = arithmetic.tokenizer()
+            tokenizer.add_tokens([arithmetic.VOCABULARY[end] for end in ENDS], special_tokens=True)
+            tokenizer.save_pretrained(made)
+            (made / "generation_config.json").write_text(json.dumps({"eos_token_id": ENDS}))
+        (made / "chat_template.jinja").write_text(CHAT)
+        with contextlib.suppress(OSError):  # another worker was first
+            made.rename(folder)
+    return folder
+
+
+class Judge(BaseHTTPRequestHandler):
+    def do_POST(self):
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        score = user_code.hashed(request["messages"][-1]["content"], 11)
+        message = {"role": "assistant", "content": f"Score: {score}"}
+        reply = {"data": [{"probs": [score / 10]}], "choices": [{"message": message, "finish_reason": "stop"}]}
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(reply).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def judge():
+    """Serve a judge on loopback; provide its URL."""
+    server = type("Server", (ThreadingHTTPServer,), {"request_queue_size": 256})(("127.0.0.1", 0), Judge)
+    threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+    with server:
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/v1"
+        finally:
+            server.shutdown()

@@ -1,0 +1,170 @@
+"""What must hold for the runs of every generated config. Each check yields a line for each violation."""
+
+import json
+import re
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from small_runs import gone, metrics_of, processes_of, rows_of
+
+from megarl.config import Config
+
+
+@dataclass
+class Run:
+    folder: Path
+    config: Config
+    command: str
+    printed: str  # by all of its attempts
+    start: int = 0  # the step of the stage before it
+
+    @property
+    def steps(self):
+        return range(self.start + 1, self.config.run.steps + 1)
+
+    def due(self, every):
+        return {step for step in self.steps if every and step % every == 0}
+
+    def numbers(self, pattern):
+        return {int(re.findall(r"\d{6}", str(path.relative_to(self.folder)))[0]) for path in self.folder.glob(pattern)}
+
+    def warns_of(self, key):
+        return any("warning" in line and key in line for line in self.printed.splitlines())
+
+
+def is_a_refusal(done, folder):
+    """One line for each mistake, before anything has started."""
+    if done.returncode != 2 or any(not line.startswith("megarl: ") for line in done.stderr.splitlines()):
+        yield f"the run ended with status {done.returncode}: {done.stderr.strip()[-1500:]}"
+    elif folder.exists():
+        yield f"refused after the ranks had started: {done.stderr.splitlines()[-1]}"
+
+
+def is_healthy(run):
+    yield from (line for line in run.printed.splitlines() if re.search("alarm|Traceback|damaged|restart", line))
+    for row in rows_of(run.folder / "metrics.jsonl"):
+        for name in ("alarms/spikes", "reward/alarm", "updates/refused", "engines/restarts"):
+            if row.get(name):
+                yield f"{name} is {row[name]} in step {row['step']}"
+        yield from (f"{name} is {value} in step {row['step']}" for name, value in row.items() if not abs(value) < 1e30)
+
+
+def leaves_nothing(run, temporary):
+    if not gone(run.folder, 10):
+        yield f"processes are left: {[process.cmdline() for process in processes_of(run.folder)]}"
+    left = [path for path in run.folder.rglob("*") if re.search(r"\.partial$|\.megarl-|\.tmp$", path.name)]
+    left = [path for path in left if "history" not in path.parts] + [*run.folder.glob("rollouts/*")]
+    yield from (f"{path} is left" for path in [*left, *(temporary.iterdir() if temporary else ())])
+
+
+def kept_for_a_reason(run):
+    """The steps whose checkpoints must be there: the last, every keep_every-th, and the best."""
+    asked = run.config.run
+    steps = {asked.steps} | run.due(asked.keep_every)
+    rows = [row for row in metrics_of(run.folder) if asked.keep_best in row and row["step"] in run.steps]
+    if rows:
+        sign = -1 if asked.keep_best.endswith("loss") else 1
+        steps.add(max(rows, key=lambda row: sign * row[asked.keep_best])["step"])
+    return steps
+
+
+def has_all_it_asked_for(run):
+    config, asked, trains = run.config, run.config.run, run.command == "train"
+    rows = {row["step"]: row for row in metrics_of(run.folder)}
+    is_evaluated = config.data.eval if trains else config.data.validation
+    evaluated = {0, asked.steps} | run.due(asked.evaluate_every) if is_evaluated else set()
+    if [row["step"] for row in metrics_of(run.folder)] != sorted({*run.steps} | evaluated):
+        yield f"metrics.jsonl has the steps {[*rows]}"
+        return
+    k, sets = config.eval.samples_per_prompt, config.data.eval if isinstance(config.data.eval, dict) else {}
+    names = [f"eval/avg@{k}", *(f"eval/{name}/avg@{k}" for name in sets if len(sets) > 1)]
+    names = [*(names if trains else ["validation/loss"]), *filter(None, [asked.keep_best])]
+    yield from (f"step {step} lacks {name}" for step in sorted(evaluated) for name in names if name not in rows[step])
+    if trains and (asked.track_kl or config.recipe.kl_coef):
+        unmeasured = [step for step in run.steps if rows[step].get("tokens/kept") and "policy/kl_k3" not in rows[step]]
+        yield from (f"step {step} lacks policy/kl_k3" for step in unmeasured)
+
+    checkpoints, spared = run.numbers("checkpoints/step_*"), kept_for_a_reason(run)
+    latest = min(asked.keep_checkpoints, len(run.due(asked.checkpoint_every) | spared))
+    if not spared <= checkpoints or not latest <= len(checkpoints) <= len(
+        spared | {*sorted(checkpoints)[-asked.keep_checkpoints :]}
+    ):
+        yield f"checkpoints of steps {sorted(checkpoints)} are kept; asked for {sorted(spared)} and the last {latest}"
+    files = {"exports/step_*/hf/*.safetensors": run.due(asked.export_every)}
+    files |= (
+        {"samples/step_*": {*run.steps}, "samples/eval_*": {step or run.start for step in evaluated}} if trains else {}
+    )
+    for pattern, steps in files.items():
+        if run.numbers(pattern) != steps:
+            yield f"{pattern} is there for steps {sorted(run.numbers(pattern))}, not {sorted(steps)}"
+    for name, is_asked in (("hf", asked.export), ("adapter", asked.export and config.learner.lora)):
+        if any(run.folder.glob(f"{name}/*.safetensors")) != bool(is_asked):
+            yield f"{name}/ is {'missing' if is_asked else 'there'}"
+    if asked.profile_steps and not any(run.folder.glob("profile/rank_0*")) and not run.warns_of("run.profile_steps"):
+        yield "profile/ has no trace"
+    if "long.jsonl" in str(config.data.train) and "dropped" not in run.printed:
+        yield "long prompts were dropped without a word"
+
+
+def prompts_of(run):
+    """step -> (source, id) of its prompts."""
+    files = {step: run.folder / f"samples/step_{step:06d}.jsonl" for step in run.steps}
+    return {
+        step: [*dict.fromkeys((row["set"], row["prompt_id"]) for row in rows_of(file))] for step, file in files.items()
+    }
+
+
+def sees_each_prompt_once_an_epoch(stages, sizes):
+    """`stages`: the runs that share an order. `sizes`: source -> how many prompts fit, and how many a step has.
+
+    Those too few for a step wait for the next epoch. Recipes that replace prompts draw others besides.
+    """
+    steps = [prompts for run in stages for prompts in prompts_of(run).values()]
+    retires = any(run.config.recipe.retire_at for run in stages)
+    replaces = retires or any(run.config.recipe.backfill == "resample" for run in stages)
+    for source, (count, size) in sizes.items():
+        for first in range(0, len(steps), count // size):
+            epoch = steps[first : first + count // size]
+            seen = Counter(name for prompts in epoch for of, name in prompts if of == source or len(sizes) == 1)
+            if len(seen) < size * len(epoch) and not retires or seen.total() != size * len(epoch) and not replaces:
+                twice = sum(times > 1 for times in seen.values())
+                yield f"{len(epoch)} steps of an epoch of {source} had {len(seen)} prompts, {twice} of them twice"
+
+
+def is_as_uninterrupted(resumed, whole):
+    config = whole.config
+    if whole.command == "train" and not config.is_reproducible:  # the oracle checks the resumed run instead
+        if config.recipe.backfill != "resample" and not config.recipe.retire_at:  # else results choose prompts
+            yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
+        if not config.schedule.max_staleness and config.model.precision == "fp32":  # only rounding differs
+            yield from _differences("response", _responses(resumed), _responses(whole))
+        return
+    one, other = (
+        {(row["step"], k): v for row in metrics_of(run.folder) for k, v in row.items()} for run in (resumed, whole)
+    )
+    yield from _differences("metric", one, other)
+    yield from _differences("file", _results(resumed), _results(whole))
+
+
+def _responses(run):
+    files = run.folder.glob("samples/*")
+    return {(file.name, i): (row["response"], row["reward"]) for file in files for i, row in enumerate(rows_of(file))}
+
+
+def _results(run):
+    """What a run has made. A stop saves one more checkpoint, which counts among the latest."""
+    patterns = ("samples/*", "hf/*", "adapter/*.safetensors", "exports/*/hf/*", "exports/*/adapter/*.safetensors")
+    files = [file for pattern in patterns for file in run.folder.glob(pattern) if file.name != "README.md"]
+    found = {str(file.relative_to(run.folder)): hash(file.read_bytes()) for file in files}
+    for step in kept_for_a_reason(run):
+        if (checkpoint := run.folder / f"checkpoints/step_{step:06d}").exists():
+            digests = json.loads((checkpoint / "files.json").read_text())
+            found |= {f"{checkpoint.name}/{name}": digests[name] for name in digests if name.endswith(".distcp")}
+    return found
+
+
+def _differences(what, resumed, whole):
+    for key in whole | resumed:
+        if resumed.get(key) != whole.get(key):
+            yield f"{what} {key} is {resumed.get(key)} after the resume, and {whole.get(key)} without"

@@ -1,0 +1,44 @@
+"""Generated configs, as whole runs: a few fixed cases, and a fixed random sample. `make pairs` has all pairs."""
+
+import pytest
+
+from generated.advice import keys_in
+from generated.cases import Case, random_case
+from generated.conflicts import RULES
+from generated.factors import FACTORS
+from generated.settings import KEYS_OF
+from generated.trial import Trial, Violation, describe, reduced
+
+pytestmark = pytest.mark.processes
+
+FIXED = [
+    "family=qwen3_moe,packing=padded,experts=aux_loss,evaluation=truncated,retention=exports,stage=new_order,"
+    "interruption=SIGTERM_in_update,seed=1",
+    "recipe=critic,lora=on,kl=in_loss,teacher=other_vocabulary,staleness=drain,environment=scoring,"
+    "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
+]
+SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(16)]
+
+
+@pytest.fixture(scope="module")
+def cache(tmp_path_factory):
+    return tmp_path_factory.mktemp("cache")
+
+
+@pytest.mark.needs("bwrap")
+@pytest.mark.parametrize("case", [*FIXED, *SAMPLE])
+def test_a_generated_config_trains_correctly(case, tmp_path, cache):
+    trial = Trial(Case.parse(case), tmp_path / "case", cache)
+    try:
+        trial.run()
+    except Violation as violation:
+        pytest.fail(describe(*reduced(trial, violation)), pytrace=False)
+
+
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: " x ".join(levels[0] for levels in rule.values()))
+def test_a_conflict_is_refused_in_a_line_about_its_settings(rule, tmp_path, cache):
+    levels = {factor: among[0] for factor, among in rule.items()}
+    case = Case.of(**{"precision": "bf16"} | levels)
+    variants = {factor: FACTORS[factor][level][0] for factor, level in case.levels.items()}
+    trial = Trial(case, tmp_path / "case", cache, variants)
+    assert {*keys_in(trial.refusal() or "")} & {key for factor in levels for key in KEYS_OF[factor]}

@@ -1,0 +1,45 @@
+"""The table of factors is complete, and its conflicts are those that megarl refuses."""
+
+import pytest
+
+from generated import advice
+from generated.cases import Case, random_case
+from generated.factors import BASE, FACTORS, NOT_FACTORS
+from megarl.algorithms import RECIPES
+
+VARIANTS = [variant for levels in FACTORS.values() for variants in levels.values() for variant in variants]
+
+
+def test_every_config_key_is_varied_or_has_a_reason_why_not():
+    varied = {key for variant in VARIANTS for key, value in variant.items() if key not in BASE or value != BASE[key]}
+    varied |= {key for variant in VARIANTS for key in variant.get("+first", ())}
+    excused = {key for keys in NOT_FACTORS.values() for key in keys.split()}
+    varied = {key for key in varied if not key.startswith("+")} - {"recipe"}
+    assert sorted({*advice.KEYS} - varied - excused) == [], "add them to a factor, or to NOT_FACTORS"
+    assert sorted((varied | excused) - {*advice.KEYS}) == [], "these are no config keys"
+    assert sorted(varied & excused) == []
+
+
+def test_every_recipe_is_a_variant():
+    assert sorted(RECIPES.keys() - {variant.get("recipe") for variant in VARIANTS}) == []
+
+
+def test_a_case_is_named_by_a_text_that_gives_it_again():
+    assert all(Case.parse(str(case)) == case for case in map(random_case, range(20)))
+
+
+@pytest.mark.parametrize(
+    ("line", "ways"),
+    [
+        ("learner.offload=all frees memory; use offload=none", [{"learner.offload": "none"}]),
+        ("learner.replay_routes=true, but this model has no experts; use false", [{"learner.replay_routes": False}]),
+        (
+            "rollout.top_p=0.8: biased; use top_p=1 and top_k=0, or set rollout.allow_truncated_sampling=true",
+            [{"rollout.top_p": 1, "rollout.top_k": 0}, {"rollout.allow_truncated_sampling": True}],
+        ),
+        ("rollout.stop is for single turns; remove it", [{"rollout.stop": advice.REMOVED}]),
+        ("run.seed=1 is unlucky; try again", []),
+    ],
+)
+def test_advice_is_read_as_settings(line, ways):
+    assert advice.ways_on(line, {}) == ways

@@ -1,0 +1,209 @@
+"""Run a case through the command line, check its properties, and reduce a case that fails."""
+
+import contextlib
+import io
+import json
+import os
+import random
+import shlex
+import shutil
+import socket
+import tempfile
+from pathlib import Path
+
+import oracle
+from small_runs import rows_of
+from whole_runs import megarl
+
+from generated import inputs, properties
+from generated.cases import PLAIN
+from generated.factors import FACTORS
+from generated.settings import FIRST_STEPS, DeadEnd, Refused, Settings
+from megarl.config import load_config
+from megarl.types import UserError
+
+CHECKS = ("refusal", "finishing", "health", "outputs", "epochs", "leftovers", "oracle", "resume")  # in their order
+NEW_ORDER = ("data.train", "run.seed")
+HOOKS = Path(__file__).parents[1] / "support/without_torchvision"
+
+
+class Violation(Exception):
+    def __init__(self, check, lines):
+        super().__init__(f"{check}: " + "\n  ".join(lines[:4]))
+        self.check = check
+
+
+class Enough(Exception):
+    """The trial's last check has passed."""
+
+
+class Trial:
+    """A case in a folder of its own. `cache` keeps models between trials; `until` names the last check."""
+
+    def __init__(self, case, folder, cache, variants=None, until=CHECKS[-1]):
+        self.case, self.folder, self.cache, self.until = case, folder, cache, until
+        self.settings = Settings(case, variants)
+        self.unchecked = []  # by the oracle
+        self.commands = []  # that repeat it
+        self._judge, self._begun, self._finished = "http://127.0.0.1:9/v1", None, {}
+
+    def run(self):
+        """Raise Violation for the first property that doesn't hold."""
+        with inputs.judge() as self._judge, tempfile.TemporaryDirectory() as temporary:
+            self._temporary = Path(temporary)
+            try:
+                first, whole = self.settings.negotiate(self._start)
+            except DeadEnd as end:
+                raise Violation("refusal", [str(end)]) from None
+            with contextlib.chdir(self.folder), contextlib.suppress(Enough):
+                self._check_run(first, whole, self._temporary)
+                self._check("oracle", self._replay(whole))
+                self._check("resume", self._resume(first, whole))
+
+    def refusal(self):
+        """The line with which megarl refuses the settings as they are; None if they run."""
+        with tempfile.TemporaryDirectory() as temporary:
+            self._temporary = Path(temporary)
+            try:
+                self._start()
+            except Refused as refused:
+                return str(refused)
+        return None
+
+    def arguments(self, settings):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            values = {"JUDGE": self._judge, "PORT": str(free.getsockname()[1])}
+        texts = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
+        return [f"{key}={values.get(text, text)}" for key, text in texts.items() if not key.startswith("+")]
+
+    def _config(self, settings):
+        try:
+            with contextlib.redirect_stderr(io.StringIO()):
+                return load_config(inputs.base_config(self.cache), self.arguments(settings))
+        except UserError as error:
+            raise Refused(str(error).splitlines()[0]) from None
+
+    def _start(self):
+        """Run each stage, and return (the first or None, the last). A stage that is refused keeps the one before."""
+        stages = self.settings.stages()
+        configs = {name: self._config(settings) for name, settings in stages.items()}  # these checks cost no process
+        if self._begun != (begun := (self.settings.variants, stages.get("first"))):
+            shutil.rmtree(self.folder, ignore_errors=True)
+            inputs.write_inputs(self.folder, stages["whole"], self.cache)
+            self._begun, self._finished, self.commands = begun, {}, []
+        for name, settings in stages.items():
+            if name not in self._finished:
+                done = self._launch(name, settings)
+                if done.returncode:
+                    if lines := [*properties.is_a_refusal(done, self.folder / name)]:
+                        raise Violation("finishing", lines)
+                    self.commands.pop()
+                    raise Refused(done.stderr.partition("megarl: error: ")[2].splitlines()[0])
+                self._finished[name] = self._record(name, configs[name], settings, done)
+        return self._finished.get("first"), self._finished["whole"]
+
+    def _launch(self, name, settings, *flags, failpoint=""):
+        command, arguments = settings.get("+command", "train"), [*self.arguments(settings), *flags]
+        line = shlex.join(["megarl", command, "base.yaml", f"run.dir={name}", *arguments])
+        self.commands.append(f"MEGARL_FAILPOINT='{failpoint}' " * bool(failpoint) + line)
+        path = os.pathsep.join([str(HOOKS), *filter(None, [os.environ.get("PYTHONPATH")])])
+        where = {"folder": self.folder, "variables": {"TMPDIR": str(self._temporary), "PYTHONPATH": path}}
+        return megarl(command, "base.yaml", name, *arguments, failpoint=failpoint, **where)
+
+    def _record(self, name, config, settings, *attempts):
+        printed = "".join(done.stdout + done.stderr for done in attempts)
+        start = FIRST_STEPS * ("run.init_from" in settings)
+        return properties.Run(self.folder / name, config, settings.get("+command", "train"), printed, start)
+
+    def _check(self, name, violations):
+        if CHECKS.index(name) > CHECKS.index(self.until):
+            raise Enough
+        if lines := [*violations]:
+            raise Violation(name, lines)
+
+    def _check_run(self, first, run, temporary, name=None):
+        self._check(name or "health", properties.is_healthy(run))
+        self._check(name or "outputs", properties.has_all_it_asked_for(run))
+        if run.command == "train":
+            continues = first and not self.settings.variants["stage"]["+first"].keys() & NEW_ORDER
+            stages = [first, run] if continues else [run]
+            self._check(name or "epochs", properties.sees_each_prompt_once_an_epoch(stages, inputs.sizes(run.config)))
+        self._check(name or "leftovers", properties.leaves_nothing(run, temporary))
+
+    def _replay(self, run):
+        settings, folder = self.settings.stages()["whole"], run.folder
+        has_gradients = run.config.run.keep_every == 1 and run.config.run.checkpoint_format == "auto"
+        if run.config.model.precision == "bf16" and not has_gradients and "+first" not in settings:
+            kept = {"run.keep_every": 1, "run.checkpoint_format": "auto", "run.profile_steps": None}
+            done, folder = self._launch("gradients", settings | kept), self.folder / "gradients"
+            if done.returncode:
+                yield f"the run with every checkpoint ended with {done.stderr[-1500:]}"
+                return
+        report = oracle.replay(folder)
+        self.unchecked += report.unchecked
+        yield from report.differences
+
+    def _resume(self, first, whole):
+        settings = self.settings.stages()["whole"]
+        signal, phase = settings["+interrupt"]
+        is_asked_to_stop = signal == "SIGTERM"
+        ended = self._launch("resumed", settings, failpoint=self._failpoint(whole, phase) + " term" * is_asked_to_stop)
+        # SIGTERM ends a run at once before its first step, and not at all in its last export.
+        if "Traceback" in ended.stderr or ended.returncode not in ((0, 1, 130) if is_asked_to_stop else (1,)):
+            yield f"{signal} ended the run with status {ended.returncode}: {ended.stderr[-1500:]}"
+            return
+        done = self._launch("resumed", settings, "--resume")
+        if done.returncode:
+            yield f"the resumed run ended with status {done.returncode}: {done.stderr[-1500:]}"
+            return
+        resumed = self._record("resumed", whole.config, settings, ended, done)
+        self._check_run(first, resumed, self._temporary if ended.returncode != 1 else None, "resume")
+        yield from properties.is_as_uninterrupted(resumed, whole)
+        if not whole.config.is_reproducible and whole.config.model.precision == "fp32":
+            yield from self._replay(resumed)
+
+    def _failpoint(self, whole, phase):
+        """A random rank, and a random one of the times that it reaches this phase; else one of its updates."""
+        rng, rows = random.Random(self.case.seed), rows_of(whole.folder / "metrics.jsonl")
+        phase = "validation" if (whole.command, phase) == ("sft", "evaluate") else phase
+        timed = {"weight_round": "weight_sync", "saving": "checkpoint"}.get(phase, phase)
+        times = sum(f"time/{timed}" in row for row in rows)
+        times += bool(times) and phase in ("evaluate", "validation")  # before training
+        times += phase == "export" and whole.command == "train" and whole.config.run.export
+        phase, times = (phase, times) if times else ("update", len(whole.steps))
+        ranks = whole.config.learner.world_size or whole.config.learner.fewest_ranks
+        return f"rank {rng.randrange(ranks)} {phase} {rng.randint(1, times)}"
+
+
+def reduced(trial, violation):
+    """A trial that violates the same property with as many factors plain as possible, and its violation."""
+    plain = {factor: FACTORS[factor][level][0] for factor, level in PLAIN.items()}
+    chunks, folder = [[factor for factor in FACTORS if trial.settings.variants[factor] != plain[factor]]], trial.folder
+    while chunks:
+        chunk = chunks.pop()
+        variants = trial.settings.variants | {factor: plain[factor] for factor in chunk}
+        simpler = Trial(trial.case, folder.with_suffix(".reduced"), trial.cache, variants, violation.check)
+        try:
+            simpler.run()
+        except Violation as found:
+            if _is_alike(found, violation):
+                shutil.rmtree(folder, ignore_errors=True)
+                with contextlib.suppress(FileNotFoundError):  # the config was refused
+                    simpler.folder.rename(folder)
+                simpler.folder, trial, violation = folder, simpler, found
+                continue
+        shutil.rmtree(simpler.folder, ignore_errors=True)
+        chunks += [chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :]] if len(chunk) > 1 else []
+    return trial, violation
+
+
+def _is_alike(one, other):
+    """Making a factor plain may cause a refusal of its own."""
+    return one.check == other.check and (one.check != "refusal" or str(one)[-40:] == str(other)[-40:])
+
+
+def describe(trial, violation):
+    """The violation, and the commands that repeat it."""
+    refused = shlex.join(["megarl", "train", "base.yaml", *trial.arguments(trial.settings.stages()["whole"])])
+    commands = [*trial.commands, *[refused] * str(violation).startswith("refusal")]
+    return "\n".join([str(violation), f"cd {trial.folder}", *commands, f"case: {trial.case}"])

@@ -1,0 +1,54 @@
+"""The rewards, environments and recipe functions of generated configs. Scores are hashes, so any model has a signal."""
+
+import zlib
+
+
+def hashed(text, values):
+    return zlib.crc32(text.encode()) % values
+
+
+def coin(response, answer):
+    return float(hashed(response, 2))
+
+
+def graded(completions, **columns):  # as for TRL
+    return [hashed(str(text), 5) / 4 for text in completions]
+
+
+async def compute_score(data_source, solution_str, ground_truth, extra_info):  # as for verl
+    return {"score": hashed(solution_str, 3) / 2, "length": len(solution_str)}
+
+
+def abstaining(completions, **columns):
+    return [[None, 0.0, 1.0, 0.0, 1.0][hashed(str(text), 5)] for text in completions]
+
+
+async def _turns(episode):
+    first = await episode.generate(max_tokens=3)
+    if hashed(first, 3):
+        episode.say("+1")
+        return first + await episode.generate(stop=["5"])
+    return first
+
+
+async def two_turns(episode):
+    await _turns(episode)
+
+
+async def scored_turns(episode):
+    return float(hashed(await _turns(episode), 2))
+
+
+async def chat(episode):
+    message = await episode.chat(max_tokens=3)
+    if hashed(message["content"] or "", 3):
+        episode.say("1", role="user")
+        await episode.chat()
+
+
+def advantage(rewards, prompts, correct, lengths):
+    return rewards - rewards.mean() + 0.1 * correct - 0.01 * lengths
+
+
+def objective(logprobs, log_ratio, advantages):
+    return advantages * log_ratio.exp().tanh() + 0.01 * logprobs
