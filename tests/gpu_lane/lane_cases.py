@@ -42,6 +42,7 @@ WORDS = {
         f"learner.megatron.{name}=false"
         for name in ("bias_activation_fusion", "gradient_accumulation_fusion", "moe_permute_fusion", "moe_grouped_gemm")
     ],
+    "balance": ["learner.router_aux_loss=1.0", "learner.micro_batch_tokens=4096"],  # defined per micro-batch: one
     "triton": [],  # megarl's kernels run in Triton's interpreter
     "apex": [],  # Apex is installed
 }
@@ -85,6 +86,8 @@ BF16_ONLY = [
     "qwen2 2 lora overlap per_rank",
     "qwen3_moe 4 tp=2 ep=2",
     "qwen3_moe 4 tp=2 ep=2 etp=1 overlap per_rank",
+    "qwen3_moe 2 tp=2 balance recompute=selective",
+    "glm4_moe 2 cp=2 balance recompute=full",
     "glm4_moe 4 pp=4",
     "qwen3_5_text 2 tp=2 sequence_parallel=false packing=false",
     "qwen3_5_text 2 tp=2 lora per_rank",
@@ -132,7 +135,9 @@ class Case:
     @property
     def reference(self) -> "Case":
         """The same training on one rank."""
-        return Case(" ".join([self.model, "1", *(word for word in self.words if word in ("critic", "lora"))]))
+        return Case(
+            " ".join([self.model, "1", *(word for word in self.words if word in ("critic", "lora", "balance"))])
+        )
 
     def config(self, folder: str, precision: str = "bf16") -> Config:
         values = yaml.safe_load(BASE) | {"model": {"path": f"{folder}/{self.model}", "precision": precision}}
