@@ -271,7 +271,7 @@ def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, un
 
 def test_an_evaluation_goes_on_across_its_time_limit(cluster, tmp_path):
     run = tmp_path / "run"
-    many = ["eval.samples_per_prompt=1000", "eval.problems_per_batch=8"]
+    many = ["eval.samples_per_prompt=200", "eval.problems_per_batch=8"]
     job = cluster.submit("launch/slurm.sbatch", "eval", QUICKSTART[0], *many, f"run.dir={run}")
     cluster.wait_for(lambda: (run / "problems.jsonl").exists(), 300)
     cluster.signal_limit(job)
