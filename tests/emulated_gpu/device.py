@@ -1,7 +1,7 @@
 """ATen's kernels for the emulated device. Its tensors are ordinary torch.Tensors on cuda:0; the CPU computes them.
 
 Without `state.values`, kernels on large floating-point tensors only allocate their results, which read as zeros.
-Integers (positions, routes, split sizes) are always computed.
+Integers (positions, routes, split sizes) are computed, unless `state.integers` is off too.
 """
 
 import hashlib
@@ -35,6 +35,7 @@ class State:
     """The mode of the device, and what it has counted."""
 
     values: bool = True
+    integers: bool = True  # false: without `values`, large integer tensors aren't computed either
     alone: bool = False  # no other rank is real; may be set until the first process group is made
     skew: float = 1.0  # shapes only: the first experts get this many times their share of the tokens
     flop: int = 0  # of GEMMs and attention
@@ -75,7 +76,7 @@ def host(x):
 
 
 def is_payload(t):
-    return t.dtype.is_floating_point or t.dtype is torch.uint8
+    return t.dtype.is_floating_point or t.dtype is torch.uint8 or not state.integers
 
 
 def is_skipped(t):

@@ -28,7 +28,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
-from megarl.models.family import read_hf_config
+from megarl.models.family import read_hf_config, rotary
 from megarl.planner.sync_time import colocated_plan
 from megarl.resharding.layouts import learner_shards, model_boxes
 from megarl.resharding.steps import steps_of
@@ -81,7 +81,7 @@ def published_config(name, overrides=(), **changes):
     """Yield a shipped config whose model folder holds only the published model's config.json, with these changes."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(MODELS[name][1] | changes))
-        read_hf_config(folder)  # imports the family's part of transformers before ranks are forked
+        rotary(read_hf_config(folder))  # imports the family's part of transformers before ranks are forked
         yield load_config(name, [f"model.path={folder}", *overrides])
 
 
@@ -197,7 +197,9 @@ def _sync(config, learner, counts):
     with learner.shards() as shards, _Downloads() as downloads:
         assert shards.boxes == learner_shards(learner.arch, config.learner, mesh.world_size)[mesh.rank]
         sender.send(shards, 1, Clock(), lambda: None)
+        state.integers = False  # sums over the bits of weights that have no values
         sender.checksums(shards)
+        state.integers = True
     counts.staging, counts.downloaded = (native.peak() - before) / GIB, downloads.size
 
 

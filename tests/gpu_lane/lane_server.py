@@ -38,12 +38,12 @@ def main():
     from emulated_gpu.ranks import fork_ranks
     from lane_cases import Case
 
-    from megarl.models.family import read_hf_config
+    from megarl.models.family import read_hf_config, rotary
 
     folder = sys.argv[1]
     for line in sys.stdin:
         text, bug = json.loads(line)
-        read_hf_config(Path(folder, Case(text).model))  # imports the family's part of transformers
+        rotary(read_hf_config(Path(folder, Case(text).model)))  # imports the family's part of transformers
         with tempfile.TemporaryDirectory() as scratch:
             try:
                 fork_ranks(run_rank, Case(text).ranks, text, bug, folder, scratch)
