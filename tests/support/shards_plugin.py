@@ -11,7 +11,7 @@ import pytest
 from shards import DURATIONS, SHARDS, Durations, shard_of
 
 STATE = "build/test-full"
-UNKNOWN_SECONDS = 60  # of a file that starts processes and has no recorded duration
+GUESS = {"quick": 3, "full": 30}  # seconds of a test that starts processes, in a file without a recorded duration
 
 
 def pytest_addoption(parser):
@@ -85,8 +85,8 @@ class Run:
         recorded, parts = Durations.read(self.root), defaultdict(dict)
         for item in items:
             file, kind = file_of(item.nodeid), self.collected[item.nodeid]
-            guess = UNKNOWN_SECONDS if item.get_closest_marker("processes") else 0
-            parts[file][kind] = getattr(recorded, kind).get(file, max(guess, parts[file].get(kind, 0)))
+            guess = GUESS[kind] if item.get_closest_marker("processes") else 0
+            parts[file][kind] = getattr(recorded, kind).get(file, guess + parts[file].get(kind, 0))
         items.sort(key=lambda item: -sum(parts[file_of(item.nodeid)].values()))
         if self.is_worker:
             self.config.workeroutput["tests"] = self.collected, self.selected
