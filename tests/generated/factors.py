@@ -130,7 +130,12 @@ FACTORS = {
     "recipe": RECIPE,
     "precision": {
         "fp32": [{}],
-        "bf16": [BF16, BF16 | learner(fp32_logits=False)],
+        "bf16": [
+            BF16 | {"+policy": ("all_experts",)},
+            BF16 | {"+policy": ("all_experts",)} | learner(fp32_logits=False),
+            # Rounding changes a random model's routes, and one in a prompt moves all of a few responses' log-probs.
+            BF16 | rollout(max_logprob_difference=0.5),
+        ],
     },
     "layout": {
         "one_rank": [{}],
@@ -384,7 +389,6 @@ NOT_FACTORS = {
     "a refusal's advice sets it": "recipe.old_policy rollout.allow_truncated_sampling",
     "needs an outside service": "run.wandb_project data.subset",
     "needs several nodes: tests/rollout has them": "rollout.nodes_per_engine reward.all_nodes environment.all_nodes",
-    "a healthy run must pass at the default limit": "rollout.max_logprob_difference",
     "only `megarl eval` reads it": "eval.problems_per_batch",
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",

@@ -5,6 +5,7 @@ import csv
 import json
 import shutil
 import threading
+import zlib
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -114,7 +115,11 @@ def model(cache, traits, seed):
         del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN
     elif "yarn" in traits:
         changes["rope_parameters"] = FAMILIES[family].keys.get("rope_parameters", {}) | YARN
-    folder = cache / "+".join([family, *(trait for trait in traits if trait in TRAITS), str(seed)])
+    if "all_experts" in traits and family in FAMILIES and FAMILIES[family].experts:
+        keys = FAMILIES[FAMILIES[family].wraps or family].keys
+        count = next(keys[name] for name in ("num_experts", "n_routed_experts", "num_local_experts") if name in keys)
+        changes |= {"num_experts_per_tok": count} | ({"topk_group": keys["n_group"]} if "n_group" in keys else {})
+    folder = cache / f"{family}-{seed}-{zlib.crc32(repr(changes).encode()):x}"
     if not folder.exists():
         made = Path(f"{folder}.{threading.get_native_id()}")
         if family == "built-in":
