@@ -21,6 +21,7 @@ from megarl.models.weights import manifest
 from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
+from megarl.rollout.journal import KeptResponses
 from megarl.rollout.source import RolloutSource
 from megarl.run.models import with_models
 from megarl.types import Metrics, Rollout
@@ -189,6 +190,8 @@ def _export_again(job: Job) -> None:
     with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as job.log:
         log = job.log
         log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
+        if job.mesh.rank == 0:
+            KeptResponses(log.folder, log.say).close()  # deletes the journal of saved steps, which a kill has left
         if config.run.export or job.lacks_export():
             learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
             job.restore(learner)
