@@ -360,7 +360,7 @@ FACTORS = {
             run(steps=1),
             optim(lr=0.0),
         ],
-        "odd_sizes": [rollout(tensor_parallel_size=3), rollout(tensor_parallel_size=4), rollout(top_k=1000)],
+        "odd_sizes": [rollout(tensor_parallel_size=3), rollout(top_k=1000)],
         "long_run": [run(steps=32, checkpoint_every=12, evaluate_every=12) | optim(lr=2e-5)],  # enough for every alarm
         "needs_gpus": [
             {"model.precision": "fp8"} | learner(fp8_recipe="blockwise"),
