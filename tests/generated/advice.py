@@ -9,6 +9,7 @@ from megarl.config import Config
 
 REMOVED = object()
 VALUE = r"[\w./@-]*[\w]"
+ONE_VALUE = r"(?:use|leave it at)(?: at least| at most| fp32 or)? (\d[\d.e-]*|true|false|auto|none|bf16)(?: here)?"
 
 
 def config_keys(section=Config, prefix=""):
@@ -23,7 +24,8 @@ KEYS = [*config_keys()]
 
 def keys_in(text):
     """The config keys that a text names, in its order."""
-    return [word for word in re.findall(r"[a-z_][\w.]*\w", text) if word in KEYS or word == "learner.lora"]
+    words = re.findall(r"[a-z_][\w.]*\w", text)  # data.eval.NAME is an entry of data.eval
+    return [key for word in words for key in (word, word.rpartition(".")[0]) if key in KEYS]
 
 
 def ways_on(line, settings):
@@ -39,9 +41,7 @@ def ways_on(line, settings):
             _full(key, named): yaml.safe_load(value) for key, value in re.findall(rf"([\w.]+)=({VALUE})", alternative)
         }
         if not changes and named:
-            if found := re.fullmatch(
-                r"(?:use|leave it at)(?: at least| at most)? (\d[\d.e-]*|true|false|auto|bf16)(?: here)?", alternative
-            ):
+            if found := re.fullmatch(ONE_VALUE, alternative):
                 changes = {named[0]: yaml.safe_load(found[1])}
             elif re.fullmatch(r"use (less|at most that|at least that)", alternative):
                 changes = {named[0]: int(re.findall(r"\d+", facts)[-1])}
