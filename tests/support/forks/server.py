@@ -18,7 +18,7 @@ from pathlib import Path
 
 IDLE_SECONDS = 240  # then it gives its memory back; the next proxy starts another
 JOURNAL = "MEGARL_TEST_JOURNAL"  # names a folder for the journal's files, which a run deletes after its checkpoints
-MODELS = ("llama", "qwen2", "qwen3", "qwen3_moe")
+MODELS = ("llama", "qwen2", "qwen3", "qwen3_moe", "glm4_moe")
 SHARED = (
     "megarl.__main__",
     "megarl.cli",
