@@ -1,5 +1,6 @@
-"""The pairs of levels that megarl refuses, whatever the other factors are. It must accept all other pairs."""
+"""What megarl rightly refuses: pairs of levels, and some variants of other pairs. It must accept everything else."""
 
+import re
 from itertools import product
 
 from model_families import families_with
@@ -33,3 +34,16 @@ RULES = [  # each level of the first factor, with each of the second
 CONFLICTS = {
     frozenset(zip(rule, levels, strict=True)) for rule in RULES for levels in product(*rule.values())
 }  # of two (factor, level)
+
+
+# Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
+OF_VARIANTS = {
+    "holds no critic": lambda settings: True,
+    "are only in this model's experts": lambda settings: True,
+    "vLLM's kernel for CPUs needs each shard": lambda settings: True,
+    "compares with answers": lambda settings: settings["reward.name"] != "math" or "data.eval" in settings,
+}
+
+
+def rightly_refuses(line, settings):
+    return any(re.search(pattern, line) and is_right(settings) for pattern, is_right in OF_VARIANTS.items())

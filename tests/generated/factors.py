@@ -111,7 +111,10 @@ RECIPE = {  # by the code paths that they take
         recipe("grpo", advantage="user_code:advantage", baseline="none", scale="none"),
         recipe("rloo", token_objective="user_code:objective"),
     ],
-    "distillation": [recipe("on_policy_distillation"), recipe("on_policy_distillation", reward_coef=0.5)],
+    "distillation": [
+        recipe("on_policy_distillation") | reward(name="math"),  # the default, which it has no use for
+        recipe("on_policy_distillation", reward_coef=0.5),
+    ],
     "sft": [{"+command": "sft"}],
 }
 

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 
 from generated import advice
+from generated.conflicts import rightly_refuses
 from generated.factors import BASE, FACTORS
 
 FIRST_STEPS = 2  # of a first stage: not a whole epoch
@@ -16,6 +17,10 @@ KEYS_OF = {
 
 class Refused(Exception):
     """megarl's line."""
+
+
+class Contradiction(Refused):
+    """Of the config alone, without its models and data."""
 
 
 class DeadEnd(Exception):
@@ -75,22 +80,23 @@ class Settings:
             try:
                 return attempt()
             except Refused as refused:
-                self._react(str(refused))
+                self._react(str(refused), isinstance(refused, Contradiction))
         raise DeadEnd(f"no variant of these levels is accepted: {self._drawn_for.most_common(1)[0][0]}")
 
-    def _react(self, line):
+    def _react(self, line, is_contradiction):
         """Follow advice that leaves all variants as they are, or is about the boundary; else draw other variants."""
         named, boundary = {*advice.keys_in(line)}, self.variants["boundary"]
         is_about_boundary = named & boundary.keys() or "+teacher" in boundary and "model.reference" in named
         own = set() if is_about_boundary else {key for variant in self.variants.values() for key in variant}
-        ways = [way for way in advice.ways_on(line, BASE | self._merged(self.advised)) if not way.keys() & own]
+        settings = BASE | self._merged(self.advised)
+        ways = [way for way in advice.ways_on(line, settings) if not way.keys() & own]
         if ways and line in self.refusals:
             raise DeadEnd(f"refused again after following its advice: {line}")
         if ways:
             self.refusals.append(line)
             self.advised |= ways[0] if self.is_fixed else self.rng.choice(ways)
-        elif self.is_fixed or is_about_boundary:
-            raise DeadEnd(f"no advice to follow: {line}")
+        elif self.is_fixed or is_about_boundary or not (is_contradiction or rightly_refuses(line, settings)):
+            raise DeadEnd(f"valid settings are refused, or the advice can't be followed: {line}")
         else:
             again = [factor for factor, variant in self.variants.items() if named & variant.keys()]
             again += [name for name in ("recipe", "family", "teacher", "stage") if self.rng.random() < 0.5]

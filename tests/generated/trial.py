@@ -18,7 +18,7 @@ from whole_runs import megarl
 from generated import inputs, properties
 from generated.cases import PLAIN
 from generated.factors import FACTORS
-from generated.settings import FIRST_STEPS, DeadEnd, Refused, Settings
+from generated.settings import FIRST_STEPS, Contradiction, DeadEnd, Refused, Settings
 from megarl.config import load_config
 from megarl.types import UserError
 
@@ -81,7 +81,7 @@ class Trial:
             with contextlib.redirect_stderr(io.StringIO()):
                 return load_config(inputs.base_config(self.cache), self.arguments(settings))
         except UserError as error:
-            raise Refused(str(error).splitlines()[0]) from None
+            raise Contradiction(str(error).splitlines()[0]) from None
 
     def _start(self):
         """Run each stage, and return (the first or None, the last). A stage that is refused keeps the one before."""
