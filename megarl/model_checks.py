@@ -17,6 +17,7 @@ from megarl.models.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
 from megarl.run.resume import held_by
 from megarl.runtime.machine import usable_gpus
+from megarl.runtime.imports import without_wandb
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -100,7 +101,8 @@ def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_pa
         raise UserError("learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto")
     options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
     if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
-        from megarl.learner.model import check_options  # only then, as it imports Megatron
+        with without_wandb():
+            from megarl.learner.model import check_options  # only then, as it imports Megatron
 
         check_options(learner, config.model.precision, hf_config)
     if config.model.precision == "bf16" and (reason := missing_here(arch, learner)):

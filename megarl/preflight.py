@@ -22,6 +22,7 @@ from megarl.run.launcher import rank_count
 from megarl.run.resume import check_inputs, check_run_folder, held_by
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
+from megarl.runtime.imports import without_wandb
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
 from megarl.runtime.terminal import warn
 from megarl.runtime.versions import package_versions
@@ -131,7 +132,8 @@ def check_precision(config: Config) -> None:
     import torch
 
     if config.model.precision == "fp8":  # only then: this imports Megatron
-        from megarl.learner.model import check_precision
+        with without_wandb():
+            from megarl.learner.model import check_precision
 
         check_precision(config.model.precision)
     if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):

@@ -15,7 +15,7 @@ from megarl.config import Config
 from megarl.rollout.engines.engine import engine_environment
 from megarl.run.launcher import rank_count
 from megarl.runtime import startup
-from megarl.runtime.imports import hidden, importing
+from megarl.runtime.imports import importing, without_wandb
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.standby import fork_standby, set_title
 
@@ -59,7 +59,7 @@ def _import_shared() -> None:
 def _prepare_rank(config: Config, command: str, rank: int) -> None:
     if rank == 0 and command == "train":
         _fork_engines(config)
-    with hidden("wandb"):  # Megatron would import it for timers that nothing logs
+    with without_wandb():
         importlib.import_module(f"megarl.{command}")
 
 

@@ -20,7 +20,7 @@ from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
 from megarl.runtime.files import path
-from megarl.runtime.imports import importing
+from megarl.runtime.imports import importing, without_wandb
 from megarl.runtime.machine import raise_file_limit
 from megarl.runtime.rank import join_launcher, launched_by_megarl
 from megarl.types import UserError
@@ -66,14 +66,14 @@ def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Na
 
 
 def _train(config: Config, problems: Splits, resume: bool) -> None:
-    with importing():
+    with importing(), without_wandb():
         from megarl.train import train
 
     train(config, problems, resume)
 
 
 def _sft(config: Config, problems: Splits, resume: bool) -> None:
-    with importing():
+    with importing(), without_wandb():
         from megarl.sft import sft
 
     sft(config, problems, resume)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 
 @contextmanager
@@ -35,3 +35,9 @@ def hidden(*modules: str) -> Iterator[None]:
     finally:
         for module in absent:
             del sys.modules[module]
+
+
+def without_wandb() -> AbstractContextManager[None]:
+    """For importing Megatron, which would import wandb for timers that nothing logs. That import makes temporary
+    folders, which a process that ends with an error leaves behind."""
+    return hidden("wandb")
