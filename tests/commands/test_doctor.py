@@ -121,6 +121,7 @@ def test_a_run_needs_room_for_the_checkpoints_that_it_writes():
     assert sizes == pytest.approx([sizes[0] * count for count in (1, 2, 3)])
 
 
+@pytest.mark.fresh
 @pytest.mark.processes
 def test_a_torch_that_cannot_be_imported_is_a_finding_and_every_other_command_says_who_knows(tmp_path):
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so.12: cannot open shared object file')")

@@ -74,6 +74,7 @@ def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     run.communicate()
 
 
+@pytest.mark.fresh
 @pytest.mark.full
 def test_the_ranks_of_an_engine_end_with_it_even_one_that_is_stuck(qwen2, tmp_path):
     """On GPUs they would keep the memory that the next engine needs."""

@@ -5,9 +5,8 @@ the fork take its arguments, environment, folder and files, passes signals on, a
 with it. There is one server for each of `server.IMPORTS` and each set of variables that imports read, shared by all
 pytest workers. As in a real run, no process imports both vLLM and the learner.
 
-A proxy is not its fork: its pid has none of the fork's memory, children or ports, and SIGSTOP doesn't reach the fork
-(a failpoint does). Tests of such things, and of how megarl itself starts, are marked `fresh` and get new interpreters.
-MEGARL_TEST_FORKS=0 gives them to all.
+A proxy is not its fork: its pid has none of the fork's memory, children or ports. Tests of such things, and of how
+megarl itself starts, are marked `fresh` and get new interpreters. MEGARL_TEST_FORKS=0 gives them to all.
 """
 
 import contextlib
@@ -15,6 +14,7 @@ import hashlib
 import json
 import multiprocessing.util
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -38,6 +38,7 @@ def serving():
             held.callback(os.environ.pop, FOLDER)
             Path(folder, "owner").write_text(str(os.getpid()))
         held.callback(setattr, subprocess.Popen, "__init__", redirect_popen())
+        held.callback(setattr, os, "kill", redirect_kill())
         yield
 
 
@@ -50,6 +51,21 @@ def redirect_popen():
         self.args = args
 
     subprocess.Popen.__init__ = init
+    return original
+
+
+def redirect_kill():
+    """Have os.kill send a fork the signals that its proxy can't pass on; return the function that it was."""
+    original = os.kill
+
+    def kill(pid, number):
+        if number in (signal.SIGSTOP, signal.SIGCONT, signal.SIGKILL):
+            with contextlib.suppress(OSError):
+                if (name := Path(f"/proc/{pid}/comm").read_text()).startswith("proxy of"):
+                    original(int(name.removeprefix("proxy of")), number)
+        original(pid, number)
+
+    os.kill = kill
     return original
 
 

@@ -80,6 +80,8 @@ def main():
     for line in connection.makefile():
         match line.split():
             case ["pid", pid]:
+                with open("/proc/self/comm", "w") as name:
+                    name.write(f"proxy of{pid}")  # 15 characters at most
                 for number in {*PASSED_ON} - {*ignored}:
                     signal.signal(number, lambda number, _, pid=int(pid): pass_on(pid, number))
             case ["end_with_parent"]:
