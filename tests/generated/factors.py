@@ -272,7 +272,7 @@ FACTORS = {
         "abstaining": [reward(name="user_code:abstaining", cpu_seconds=5.0, timeout_seconds=90.0, memory_mib=1024)],
         "sum": [
             reward(name="0.5 * math + 0.5 * user_code:coin", correct_at=0.5, lenient=True),
-            reward(name="0.1 * format + 0.9 * user_code:coin", correct_at=0.9),
+            reward(name="0.1 * math_verify + 0.9 * user_code:coin", correct_at=0.9),
             reward(name="0.5 * code + 0.5 * user_code:coin", correct_at=0.5) | {"reward.code.tests_key": "checks"},
         ],
         "judge": [

@@ -26,7 +26,7 @@ def cache(tmp_path_factory):
 
 
 @pytest.mark.needs("bwrap")
-@pytest.mark.parametrize("case", [*FIXED, *SAMPLE])
+@pytest.mark.parametrize("case", [*(pytest.param(case, id=f"fixed {i}") for i, case in enumerate(FIXED)), *SAMPLE])
 def test_a_generated_config_trains_correctly(case, tmp_path, cache):
     trial = Trial(Case.parse(case), tmp_path / "case", cache)
     try:
@@ -38,7 +38,8 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: " x ".join(levels[0] for levels in rule.values()))
 def test_a_conflict_is_refused_in_a_line_about_its_settings(rule, tmp_path, cache):
     levels = {factor: among[0] for factor, among in rule.items()}
-    case = Case.of(**{"precision": "bf16"} | levels)
+    teacher = "alike" if levels.get("recipe") == "distillation" else "none"
+    case = Case.of(**{"precision": "bf16", "teacher": teacher} | levels)
     variants = {factor: FACTORS[factor][level][0] for factor, level in case.levels.items()}
     trial = Trial(case, tmp_path / "case", cache, variants)
     assert {*keys_in(trial.refusal() or "")} & {key for factor in levels for key in KEYS_OF[factor]}
