@@ -111,7 +111,7 @@ def model(cache, traits, seed):
     family, changes = traits[0], {key: value for trait in traits for key, value in TRAITS.get(trait, {}).items()}
     if family == "built-in" and changes:
         family = "qwen2"
-    if family in FAMILIES and (FAMILIES[family].hybrid or "gemma" in family) and "yarn" in traits:
+    if family in FAMILIES and (FAMILIES[family].hybrid or family.startswith(("gemma", "glm"))) and "yarn" in traits:
         del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN
     elif "yarn" in traits:
         changes["rope_parameters"] = FAMILIES[family].keys.get("rope_parameters", {}) | YARN
