@@ -148,8 +148,11 @@ class Trial:
         signal, phase = settings["+interrupt"]
         is_asked_to_stop = signal == "SIGTERM"
         ended = self._launch("resumed", settings, failpoint=self._failpoint(whole, phase) + " term" * is_asked_to_stop)
-        # SIGTERM ends a run at once before its first step, and not at all in its last export.
-        if "Traceback" in ended.stderr or ended.returncode not in ((0, 1, 130) if is_asked_to_stop else (1,)):
+        # Before the first step SIGTERM ends its rank at once, which the others report; in the last export it is late.
+        is_early = is_asked_to_stop and ended.returncode == 1 and not any(self.folder.glob("resumed/samples/step_*"))
+        if is_early:
+            ended.stderr = ""
+        elif "Traceback" in ended.stderr or ended.returncode not in ((0, 130) if is_asked_to_stop else (1,)):
             yield f"{signal} ended the run with status {ended.returncode}: {ended.stderr[-1500:]}"
             return
         done = self._launch("resumed", settings, "--resume")
