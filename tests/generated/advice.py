@@ -31,7 +31,7 @@ def keys_in(text):
 def ways_on(line, settings):
     """The alternatives that a line offers: each is changes of settings."""
     facts, advice = line.rsplit("; ", 1) if "; " in line else line.rsplit(": ", 1) if ": " in line else (line, "")
-    named = keys_in(facts)
+    named = keys_in(re.sub(r"^model\.reference=\S+: ", "", facts))  # that only says which model it is about
     for pattern, follow in IN_WORDS.items():
         if re.search(pattern, line):
             return follow(named, settings)

@@ -39,6 +39,7 @@ CONFLICTS = {
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
     "holds no critic": lambda settings: True,
+    "model.reference=.* can't share a prompt": lambda settings: True,
     "are only in this model's experts": lambda settings: True,
     "vLLM's kernel for CPUs needs each shard": lambda settings: True,
     "compares with answers": lambda settings: settings["reward.name"] != "math" or "data.eval" in settings,
