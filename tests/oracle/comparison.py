@@ -153,7 +153,7 @@ class Comparison:
             raise Inconsistent(f"{kind} lacks or adds {min(stored.keys() ^ exact.keys())}")
 
         def rounding(name: str, trace: Trace) -> float:
-            return distance(of(trace)[name], exact[name])
+            return distance(of(trace).get(name, initial[name]), exact[name])  # a replay may have had no update yet
 
         differences, unchecked = len(report.differences), len(report.unchecked)
         for name, tensor in exact.items():
