@@ -54,7 +54,8 @@ class Settings:
         if "+first" not in last:
             return {"whole": last}
         without, changes = last.get("+first_without", ()), last["+first"] | {"run.steps": FIRST_STEPS}
-        advised = {key: value for key, value in self.advised.items() if not any(key in KEYS_OF[f] for f in without)}
+        reset = {key for factor in without for key in KEYS_OF[factor]} - self.variants["boundary"].keys()
+        advised = {key: value for key, value in self.advised.items() if key not in reset}
         first = self._merged(advised, [*without, "retention", "monitoring"]) | changes
         if "recipe" in without:
             first = {key: value for key, value in first.items() if not key.startswith(("recipe.", "run.track_kl"))}
