@@ -16,8 +16,8 @@ from megarl.models.family import Architecture, architecture, config_corrections,
 from megarl.models.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
 from megarl.run.resume import held_by
-from megarl.runtime.machine import usable_gpus
 from megarl.runtime.imports import without_wandb
+from megarl.runtime.machine import usable_gpus
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
