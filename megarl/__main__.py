@@ -3,8 +3,8 @@
 import os
 import sys
 
+from megarl.runtime.fork.startup import restart_to_fork
 from megarl.runtime.imports import importing
-from megarl.runtime.startup import restart_to_fork
 
 
 def _use_utf8() -> None:

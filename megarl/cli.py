@@ -21,14 +21,14 @@ from contextlib import suppress
 from megarl.commands.help import HelpFormatter
 from megarl.commands.table import COMMANDS
 from megarl.run.stopping import Stopped, got_sigterm
-from megarl.runtime.files import refusal
-from megarl.runtime.rank import (
+from megarl.runtime.distributed.rank import (
     LOST_A_RANK,
     USER_ERROR,
     is_loss_of_a_rank,
     leave_launcher,
     say_last_words,
 )
+from megarl.runtime.files import refusal
 from megarl.types import UserError
 
 

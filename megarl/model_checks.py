@@ -13,7 +13,7 @@ from megarl.config import Config
 from megarl.config.attention import missing_here
 from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles, model_files
+from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
 from megarl.run.resume import held_by
 from megarl.runtime.imports import without_wandb

@@ -49,7 +49,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
         check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
     check_reward(config, command, problems)
     if config.environment.name and command != "sft":
-        from megarl.rollout.episodes import check_environment
+        from megarl.rollout.multi_turn.episodes import check_environment
 
         check_environment(config)
     check_prompts(config, command, problems)
@@ -216,9 +216,9 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
     from megarl.data import prompt_checks as faithful
     from megarl.data.demonstrations import is_legacy, text_only
     from megarl.data.tokenizer import load_tokenizer
-    from megarl.models.find_checkpoint import latest_checkpoint
+    from megarl.models.storage.find_checkpoint import latest_checkpoint
     from megarl.rollout.decoding import Reader
-    from megarl.rollout.parsing import Parser
+    from megarl.rollout.multi_turn.parsing import Parser
 
     tokenizer = load_tokenizer(config.model.path)
     vocabulary = read_hf_config(config.model.path).vocab_size
@@ -247,7 +247,7 @@ def check_lengths(config: Config, command: str, problems: Splits) -> None:
     from megarl.data.demonstrations import Demonstrations, is_legacy
     from megarl.data.prompts import checked_prompts
     from megarl.data.tokenizer import load_tokenizer
-    from megarl.models.find_checkpoint import latest_checkpoint
+    from megarl.models.storage.find_checkpoint import latest_checkpoint
 
     tokenizer, folder = load_tokenizer(config.model.path), Path(config.run.dir)
     for split, members in problems.items():

@@ -20,6 +20,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
     {"ops", "types"},
     {"batch", "runtime"},
     {"models", "plugins"},
+    {"workers"},
     {"algorithms", "environments", "rewards"},
     {"config"},
     {"data", "resharding"},
@@ -48,7 +49,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "transformer_engine": ["learner/"],
     "vllm": [
         "rollout/engines/vllm_engine.py",
-        "rollout/parser_worker.py",
+        "rollout/multi_turn/parser_worker.py",
         "rollout/weight_sync/vllm_",
     ],
     "ray": ["rollout/engines/ray.py"],

@@ -17,7 +17,7 @@ from megarl.config.sections import Config, DataConfig, ModelConfig, RolloutConfi
 from megarl.data import arithmetic
 from megarl.data.demonstrations import is_legacy
 from megarl.data.prompts import stable_hash
-from megarl.models.generation import generation_settings
+from megarl.models.storage.generation import generation_settings
 from megarl.report.status import read_status
 from megarl.sft import Demonstrations
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.models.family import FAMILIES, config_corrections, read_hf_config
-from megarl.models.hugging_face import copy_model_files
+from megarl.models.storage.hugging_face import copy_model_files
 from megarl.models.wrappers import wrapper_of
 from megarl.types import UserError
 

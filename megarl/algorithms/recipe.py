@@ -19,7 +19,7 @@ from megarl._compat.arguments import with_rejection
 from megarl.algorithms.definitions import DEFINITIONS, VARIANTS, variant_fields
 from megarl.algorithms.fields import RecipeFields, clipped
 from megarl.algorithms.validation import ACTS, CLIP_BOUNDS, contradictions, effective
-from megarl.runtime.rank import warn_for_job
+from megarl.runtime.distributed.rank import warn_for_job
 from megarl.types import UserError
 
 # Field -> the bounds that depend on it, which no longer apply when it changes.

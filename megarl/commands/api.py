@@ -16,8 +16,8 @@ from megarl.preflight import check_run
 from megarl.run import launcher
 from megarl.run.metrics_file import read_metrics
 from megarl.run.models import with_models
+from megarl.runtime.distributed.rank import leave_launcher
 from megarl.runtime.machine import raise_file_limit
-from megarl.runtime.rank import leave_launcher
 from megarl.types import Metrics, UserError
 
 

@@ -18,8 +18,8 @@ from megarl.config import Config, parse_config
 from megarl.config.sections import ALONE
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.find_model import find_model, hf_folder
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.find_model import find_model, hf_folder
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
@@ -101,7 +101,7 @@ def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[R
 
 def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:
     from megarl.learner.agreement import LIMITS
-    from megarl.learner.compare import first_parted, read_by_megarl, read_by_transformers
+    from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers
     from megarl.learner.mesh import Mesh
     from megarl.learner.model import build_model, params_dtype, transformer_config
     from megarl.learner.weights import load_hf_weights

@@ -13,7 +13,7 @@ from megarl.data.columns import Row, has, names_of, value_of
 from megarl.data.sources import Rows, is_file_name
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.find_model import model_folder
+from megarl.models.storage.find_model import model_folder
 from megarl.planner.flops import GPUS, Gpu, gpu_named
 from megarl.planner.search import _ranked, layouts
 from megarl.rewards.extraction import is_solution

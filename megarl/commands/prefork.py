@@ -14,10 +14,10 @@ from functools import partial
 from megarl.config import Config
 from megarl.rollout.engines.engine import engine_environment
 from megarl.run.launcher import rank_count
-from megarl.runtime import startup
+from megarl.runtime.fork import startup
+from megarl.runtime.fork.standby import fork_standby, set_title
 from megarl.runtime.imports import importing, without_wandb
 from megarl.runtime.machine import usable_gpus
-from megarl.runtime.standby import fork_standby, set_title
 
 RANK, ENGINE = "megarl.cli", "megarl.rollout.engines.worker"
 MOST = 8  # forks of each kind: the config has not been checked yet. Further ones start as new interpreters.

@@ -19,7 +19,7 @@ from rich.table import Table
 
 from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
-from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.run.metrics_file import read_metrics
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.machine import usable_gpus

@@ -19,10 +19,10 @@ from megarl.preflight import check_run
 from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
+from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
 from megarl.runtime.files import path
 from megarl.runtime.imports import importing, without_wandb
 from megarl.runtime.machine import raise_file_limit
-from megarl.runtime.rank import join_launcher, launched_by_megarl
 from megarl.types import UserError
 
 Parser = argparse.ArgumentParser

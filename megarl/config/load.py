@@ -26,8 +26,8 @@ from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
+from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
-from megarl.runtime.rank import warn_for_job
 from megarl.runtime.records import config_file, recorded_in
 from megarl.types import UserError
 

@@ -8,7 +8,7 @@ from pydantic import Field, field_serializer, field_validator
 
 from megarl.config.section import PathText, Section
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
-from megarl.models.hub import pinned_name
+from megarl.models.storage.hub import pinned_name
 
 Precision = Literal["fp32", "bf16", "fp8"]
 

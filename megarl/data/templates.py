@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
 from megarl.data.conversations import Turn
-from megarl.models.generation import generation_settings, stop_tokens
+from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.types import UserError
 
 Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.data.tiktoken_model import needs_conversion
-from megarl.models.hub import pinned_name
+from megarl.models.storage.hub import pinned_name
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 

@@ -1,4 +1,4 @@
-"""A process that plays episodes, all at once, for megarl.rollout.episodes. It knows nothing of tokens."""
+"""A process that plays episodes, all at once, for megarl.rollout.multi_turn.episodes. It knows nothing of tokens."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typing import Any
 from megarl.environments.episode import Episode
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
-from megarl.plugins.process import MAX_ERROR, join_parent
-from megarl.runtime.ipc import Stream
+from megarl.workers.ipc import Stream
+from megarl.workers.process import MAX_ERROR, join_parent
 
 THREADS = 4096  # most threads of asyncio.to_thread, for episodes whose code awaits nothing
 

@@ -27,7 +27,6 @@ from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out
 from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.live_shards import LiveShards
-from megarl.learner.lora import add_adapters, merged, save_adapters, without_adapters
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
     Stage,
@@ -39,13 +38,14 @@ from megarl.learner.model import (
     token_multiple,
     transformer_config,
 )
+from megarl.learner.modules.lora import add_adapters, merged, save_adapters, without_adapters
+from megarl.learner.modules.routing import Routes, engine_routes, watch_routers
 from megarl.learner.offload import Offload
 from megarl.learner.passes import Head, Outputs, run_pass
-from megarl.learner.routing import Routes, engine_routes, watch_routers
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.hugging_face import export_model
+from megarl.models.storage.hugging_face import export_model
 from megarl.models.weights import to_store
 from megarl.ops.linear import linear_logprob
 from megarl.ops.transfer import upload

@@ -15,7 +15,7 @@ from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 
 from megarl.config import LearnerConfig
 from megarl.learner import megatron_patches
-from megarl.runtime.rendezvous import init_process_group
+from megarl.runtime.distributed.rendezvous import init_process_group
 from megarl.types import UserError
 
 T = TypeVar("T")

@@ -13,7 +13,6 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.config.attention import has_fused_layers, missing_here
-from megarl.learner.experts import group_experts
 from megarl.learner.families import builder_of
 from megarl.learner.fast_paths import check_attention_backend, fast_paths
 from megarl.learner.megatron_patches import (
@@ -24,6 +23,7 @@ from megarl.learner.megatron_patches import (
     without_apex_check,
 )
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules.experts import group_experts
 from megarl.learner.pass_through import megatron_config
 from megarl.learner.update_configs import ddp_config, optimizer_config
 from megarl.models.family import Architecture, architecture, layers_of_stages

@@ -15,13 +15,13 @@ import xxhash
 
 from megarl.config import Config, dump_config
 from megarl.config.checkpoint_format import GATHERED, checkpoint_bytes, choose_format
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
 from megarl.models.family import architecture, read_hf_config
 from megarl.run.fingerprints import inputs
+from megarl.runtime.distributed.rendezvous import reach_ray_engines
 from megarl.runtime.processes import memory_limit
-from megarl.runtime.rendezvous import reach_ray_engines
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 

@@ -13,8 +13,8 @@ from torch import Tensor
 from megarl.batch import Batch
 from megarl.data.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
-from megarl.learner.packed import PackedSequences
-from megarl.learner.routing import Routes, of_micro_batch, padding_mask, weigh_balance
+from megarl.learner.modules.packed import PackedSequences
+from megarl.learner.modules.routing import Routes, of_micro_batch, padding_mask, weigh_balance
 from megarl.ops.transfer import upload
 from megarl.runtime.phases import get_on
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, is_value_head, name_in_chunk
 from megarl.models.family import Architecture
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import Weight, join, split, weight_table
 from megarl.types import UserError
 

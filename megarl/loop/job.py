@@ -15,10 +15,10 @@ from megarl.data.batching import Update
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
-from megarl.learner.checkpoint import open_verified
+from megarl.learner.checkpoints.checkpoint import open_verified
 from megarl.learner.learner import Learner
 from megarl.learner.nodes import join_run
-from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarms import Alarms
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler

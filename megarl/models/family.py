@@ -10,7 +10,8 @@ from typing import Any
 
 from torch import Tensor
 
-from megarl.models import (
+from megarl.models.architecture import Architecture as Architecture
+from megarl.models.families import (
     deepseek_v3,
     gemma3,
     glm4_moe,
@@ -23,10 +24,9 @@ from megarl.models import (
     qwen3_5_moe,
     qwen3_moe,
 )
-from megarl.models.architecture import Architecture as Architecture
 from megarl.models.keys import check_keys, check_values
-from megarl.models.quantization import refuse_quantized
-from megarl.models.weight_files import has_own_head
+from megarl.models.storage.quantization import refuse_quantized
+from megarl.models.storage.weight_files import has_own_head
 from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError

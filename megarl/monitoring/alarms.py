@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from megarl.config import Config
 from megarl.data.batching import Update
-from megarl.models.find_checkpoint import latest_checkpoint
+from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
 from megarl.monitoring.logger import RunLog
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident

@@ -20,12 +20,12 @@ from megarl.monitoring.progress import Bars
 from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
 from megarl.runtime.console import PlainConsole
+from megarl.runtime.distributed.watchdog import Watchdog
 from megarl.runtime.files import write_whole
 from megarl.runtime.memory import SPARE_BYTES, give_back, gpu_used
 from megarl.runtime.phases import Watch, phase
 from megarl.runtime.records import config_name
 from megarl.runtime.versions import package_versions
-from megarl.runtime.watchdog import Watchdog
 from megarl.types import Metrics, Rollout, SampleGroup
 
 SHOWN = {

@@ -6,7 +6,7 @@ import re
 
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
-from megarl.runtime.rendezvous import LOOPBACK, on_one_node
+from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.types import Metrics, UserError
 
 

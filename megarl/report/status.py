@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import mean
 
-from megarl.models.find_checkpoint import complete_checkpoints, step_of
+from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.logger import SHOWN, in_short
 from megarl.monitoring.progress import RECENT, span

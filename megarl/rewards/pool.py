@@ -15,14 +15,14 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from megarl.plugins.process import Node
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards import Reward, parts_of, reward_named
 from megarl.rewards.messages import Load
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
-from megarl.runtime.background import Background
 from megarl.types import Prompt, RewardStatus, UserError
+from megarl.workers.background import Background
+from megarl.workers.process import Node
 
 CACHED_VERDICTS = 1 << 14
 MAX_REFERENCE_CHARACTERS = 4096

@@ -15,12 +15,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from megarl.plugins.process import HERE, Command, Node, ProcessLost, UserProcess
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
 from megarl.rewards.scoring import Limits, Score
 from megarl.runtime.processes import describe_exit
 from megarl.types import RewardStatus, UserError
+from megarl.workers.process import HERE, Command, Node, ProcessLost, UserProcess
 
 # sympy's search order depends on hashes; each of malloc's arenas takes 64 MiB of the address space.
 COMMAND = Command("megarl.rewards.worker", {"PYTHONHASHSEED": "0", "MALLOC_ARENA_MAX": "2"})

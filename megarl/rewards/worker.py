@@ -19,10 +19,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from megarl.plugins.loader import own_line
-from megarl.plugins.process import MAX_ERROR, join_parent
 from megarl.rewards import reward_named
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
 from megarl.rewards.scoring import Score, Scorer
+from megarl.workers.process import MAX_ERROR, join_parent
 
 THREAD_BYTES = 32 << 20  # of the address space for each thread of asyncio.to_thread; its stack takes a quarter
 

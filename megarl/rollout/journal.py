@@ -23,8 +23,8 @@ from typing import IO, Any
 import numpy as np
 import xxhash
 
-from megarl.models.find_checkpoint import complete_checkpoints, step_of
-from megarl.models.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
+from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
+from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 from megarl.rollout.engines.messages import FIRST, Request, Response
 from megarl.runtime.outputs import remove_own
 

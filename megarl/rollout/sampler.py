@@ -17,7 +17,6 @@ from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
 from megarl.plugins.loader import terms
-from megarl.plugins.process import Node
 from megarl.rewards.pool import RewardPool, worker_count
 from megarl.rewards.references import CHECKED
 from megarl.rewards.scoring import TrainerState
@@ -25,13 +24,14 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.episodes import Episodes
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import KeptResponses
+from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
 from megarl.runtime.processes import cores
 from megarl.types import Prompt, Sample, SampleGroup
+from megarl.workers.process import Node
 
 
 class Log(Protocol):

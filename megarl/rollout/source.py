@@ -18,7 +18,6 @@ from megarl.data.prompts import PromptSet, Splits, checked_prompts
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.resharding.boxes import Source
-from megarl.rollout.engines.connection import Invitation
 from megarl.rollout.engines.hosts import Host, Nodes
 from megarl.rollout.engines.wake_check import WakeCheck
 from megarl.rollout.probe import sample_probe
@@ -29,6 +28,7 @@ from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.run.data_order import in_order
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
+from megarl.workers.connection import Invitation
 
 Weights = Callable[[], AbstractContextManager[Source]]  # provides this rank's shards; collective
 RESENT = 1  # how often a failed weight sync is repeated

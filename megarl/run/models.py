@@ -7,8 +7,8 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.model import ModelConfig
-from megarl.models.find_model import model_folder
-from megarl.models.hub import is_hub_id
+from megarl.models.storage.find_model import model_folder
+from megarl.models.storage.hub import is_hub_id
 from megarl.run.resume import held_by, recorded_config
 
 COMMIT = re.compile(r"@[0-9a-f]{40}$")

@@ -19,7 +19,7 @@ from typing import Any
 
 from megarl.config import Config, load_config
 from megarl.data.prompts import Splits, load_splits
-from megarl.models.find_checkpoint import latest_checkpoint, step_folders, step_of
+from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.run.fingerprints import compared, inputs
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole

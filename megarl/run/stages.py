@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from megarl.config import Config
-from megarl.models.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
+from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.outputs import check_own

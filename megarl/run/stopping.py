@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import torch
 
-from megarl.models.find_checkpoint import step_folders
+from megarl.models.storage.find_checkpoint import step_folders
 from megarl.types import Metrics
 
 STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line

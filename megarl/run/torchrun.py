@@ -27,11 +27,11 @@ from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from torch.distributed.run import config_from_args, parse_args
 
 from megarl.run.stopping import TERMINATED, TIME_IS_UP
+from megarl.runtime.distributed.rank import LOST_A_RANK, USER_ERROR
+from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
+from megarl.runtime.distributed.watchdog import STALLED
+from megarl.runtime.fork.standby import standby_pids, take_standby
 from megarl.runtime.processes import describe_exit
-from megarl.runtime.rank import LOST_A_RANK, USER_ERROR
-from megarl.runtime.rendezvous import LOOPBACK, loopback_store
-from megarl.runtime.standby import standby_pids, take_standby
-from megarl.runtime.watchdog import STALLED
 
 INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
 KILLED_LATER_SECONDS = 20  # torchrun kills the ranks that are still there 30 s after the first has failed

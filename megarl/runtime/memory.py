@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from megarl.runtime.startup import READ_AT_LOAD
+from megarl.runtime.fork.startup import READ_AT_LOAD
 from megarl.types import Metrics
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
-from megarl.runtime.rank import LAUNCHER_VARIABLES
-from megarl.runtime.standby import take_standby
+from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES
+from megarl.runtime.fork.standby import take_standby
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 GROUPS, OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")

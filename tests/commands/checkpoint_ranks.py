@@ -14,7 +14,7 @@ import torch
 
 from megarl.algorithms.recipes import SFT
 from megarl.config import LearnerConfig, parse_config
-from megarl.learner.checkpoint import CheckpointStore, load_model
+from megarl.learner.checkpoints.checkpoint import CheckpointStore, load_model
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import build_model, transformer_config

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from megarl.config import LearnerConfig
-from megarl.learner.convert import convert
+from megarl.learner.conversion.convert import convert
 from megarl.learner.mesh import Mesh
 from megarl.types import UserError
 

@@ -3,7 +3,7 @@
 import pytest
 
 from megarl.config import dump_config, load_config
-from megarl.runtime.rank import LAST_WORDS
+from megarl.runtime.distributed.rank import LAST_WORDS
 from megarl.study.config import load_study
 
 GRPO, K2 = ["recipe=grpo"], "recipe.kl_estimator=k2"

@@ -17,7 +17,7 @@ from megarl.config import load_config
 from megarl.data import arithmetic
 from megarl.data.prompts import load_prompts
 from megarl.evaluate import _with_room, results
-from megarl.models.find_model import find_model
+from megarl.models.storage.find_model import find_model
 from megarl.preflight import check_run_folder
 from megarl.run.eval_store import EvaluationFolder, check_continues
 from megarl.runtime.files import fingerprint

@@ -11,7 +11,7 @@ from tiny_models import make_served_model
 from transformers import AutoModelForCausalLM
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.convert import convert
+from megarl.learner.conversion.convert import convert
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 WITH_ADAPTERS = "qwen3"  # and a tensor-parallel engine

@@ -16,7 +16,7 @@ from small_runs import gone, processes_of, start, write_config
 
 from megarl.commands.prove_resume import compare
 from megarl.config import load_config
-from megarl.models.find_checkpoint import latest_checkpoint, step_of
+from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 

@@ -6,7 +6,7 @@ import socket
 
 import torch
 
-from megarl.runtime.rank import end_with_parent
+from megarl.runtime.distributed.rank import end_with_parent
 
 
 def fork_ranks(function, ranks, *args):

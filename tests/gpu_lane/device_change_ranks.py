@@ -10,7 +10,7 @@ from lane_cases import Case
 from lane_gradients import make_learner, the_batch
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 
 

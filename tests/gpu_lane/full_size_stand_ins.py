@@ -6,8 +6,9 @@ from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.transformer.attention import Attention
 
-from megarl.learner import delta_net, learner
+from megarl.learner import learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules import delta_net
 
 
 def without_weight_files():

@@ -20,8 +20,8 @@ ON_CPU = re.compile(r"is_cpu|== 'cpu'|not .*(is_cuda|transformer_engine|config\.
 FUNCTIONS = {  # file -> a pattern for the names of its GPU-only functions
     "learner/fast_paths.py": "free_fp8_weights",
     "learner/megatron_patches.py": "has_apex",
-    "learner/packed.py": "keys",
-    "learner/shared_prompts.py": ".*",
+    "learner/modules/packed.py": "keys",
+    "learner/modules/shared_prompts.py": ".*",
     "learner/trainable.py": "_give_placeholder_grad",
     "learner/mesh.py": "device_index|check_devices",
     "ops/kernels.py": "logit_stats|merge_stats|logit_grad|policy_epilogue|_or",
@@ -52,7 +52,7 @@ def main() -> None:
     recorded = coverage.Coverage(f"{sys.argv[1]}/.coverage")
     recorded.combine(keep=True)
     root, total, missed = Path(megarl.__file__).parent, 0, []
-    for file in sorted([*root.glob("learner/*.py"), *root.glob("ops/*.py")]):
+    for file in sorted([*root.glob("learner/**/*.py"), *root.glob("ops/*.py")]):
         name = str(file.relative_to(root))
         if name != "learner/cpu.py":
             _, statements, _, not_run, _ = recorded.analysis2(str(file))

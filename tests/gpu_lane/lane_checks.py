@@ -15,7 +15,7 @@ from lane_cases import TOLERANCES, Case
 from lane_gradients import make_learner, measure, the_batch
 
 from megarl.learner import passes
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 
 HANG_SECONDS = 900

@@ -8,8 +8,8 @@ from dealing import collected, dealt, only_update
 from layout_ranks import make_batch, unsettle
 
 from megarl.learner.learner import Learner
+from megarl.learner.modules.routing import Routes
 from megarl.learner.optimizer_state import parts_of
-from megarl.learner.routing import Routes
 from megarl.learner.weights import WeightStream
 from megarl.models.family import read_hf_config
 

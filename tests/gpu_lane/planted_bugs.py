@@ -52,7 +52,7 @@ BUGS = {
         "log-probs",
     ),
     "the norm fused into a linear layer is skipped by its adapter": Bug(
-        "megarl.learner.lora:Adapter.forward",
+        "megarl.learner.modules.lora:Adapter.forward",
         "is not None:",
         "is not None and False:",
         "qwen2 1 lora",
@@ -73,7 +73,7 @@ BUGS = {
         "step: |must be equally long, not empty",
     ),
     "master weights' remainders aren't saved": Bug(
-        "megarl.learner.optimizer_checkpoint:_get",
+        "megarl.learner.checkpoints.optimizer_checkpoint:_get",
         "view(torch.int32) + tensor.int())",
         "view(torch.int32))",
         "qwen2 1 precision_aware_optimizer=true",

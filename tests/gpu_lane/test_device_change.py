@@ -14,7 +14,7 @@ from lane_gradients import make_learner, the_batch
 from tiny_models import make_model
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.convert import convert
+from megarl.learner.conversion.convert import convert
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 CASES = ["qwen3_moe 2 ep=2 optimizer_cpu_offload=true", "qwen3_moe 2 overlap precision_aware_optimizer=true"]

@@ -14,7 +14,7 @@ from layout_ranks import Layout, config_for
 
 from megarl.algorithms.recipes import SFT
 from megarl.config.checkpoint_format import GATHERED, PER_RANK, checkpoint_bytes
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.family import read_hf_config

@@ -11,10 +11,10 @@ import torch
 from layout_ranks import config_for, make_batch
 
 from megarl.algorithms.recipes import RECIPES
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.saving import METADATA
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.learner.saving import METADATA
 from megarl.models.family import read_hf_config
 
 

@@ -17,9 +17,10 @@ from megatron.core.distributed import finalize_model_grads
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner import model as model_module
-from megarl.learner import packed, passes
+from megarl.learner import passes
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules import packed
 from megarl.models.family import read_hf_config
 from megarl.ops.linear import VocabularySlice
 

@@ -24,7 +24,7 @@ from megarl.batch import Batch
 from megarl.config import LoraConfig, parse_config
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.learner.routing import Routes
+from megarl.learner.modules.routing import Routes
 from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, global_name
 from megarl.models.family import read_hf_config

@@ -15,7 +15,7 @@ from layout_ranks import Layout, config_for, make_batch
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import LoraConfig
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.models.family import read_hf_config

@@ -15,12 +15,12 @@ from tiny_models import make_model
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.checkpoint import CheckpointStore
-from megarl.learner.convert import convert
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.saving import Saving
+from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
-from megarl.learner.saving import Saving
 from megarl.models.family import read_hf_config
-from megarl.models.find_checkpoint import step_folders
+from megarl.models.storage.find_checkpoint import step_folders
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 
@@ -131,7 +131,7 @@ def test_a_node_with_too_little_memory_left_writes_per_rank(qwen2, mesh, tmp_pat
     learner = Learner(config_for(str(qwen2), LAYOUT), RECIPE, read_hf_config(qwen2), mesh)
     store = CheckpointStore(tmp_path, mesh, keep=2, gathering_bytes=2000)
     assert not (save(store, 1, learner, qwen2) / "buckets.json").exists()
-    monkeypatch.setattr("megarl.learner.checkpoint.memory_left", lambda: 1000)
+    monkeypatch.setattr("megarl.learner.checkpoints.checkpoint.memory_left", lambda: 1000)
     assert (save(store, 2, learner, qwen2) / "buckets.json").exists()
     assert "too little host memory is left to gather" in capfd.readouterr().err
 

@@ -8,8 +8,8 @@ import torch
 from model_families import DISTINCT
 
 from megarl.config import LearnerConfig
-from megarl.learner.certificate import certificate
-from megarl.learner.compare import first_parted, read_by_megarl, read_by_transformers
+from megarl.learner.conversion.certificate import certificate
+from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers
 from megarl.learner.model import build_model, transformer_config
 from megarl.learner.weights import load_hf_weights
 from megarl.models.family import architecture, read_hf_config
@@ -86,13 +86,15 @@ def test_the_bf16_rounding_of_transformers_refuses_no_conversion(mesh, qwen2, mo
         readings = read_by_transformers(folder, dtype, sequences)
         return [replace(one, logprobs=one.logprobs - 0.2 * (dtype == torch.bfloat16)) for one in readings]
 
-    monkeypatch.setattr("megarl.learner.certificate.read_by_transformers", noisy_in_bf16)
+    monkeypatch.setattr("megarl.learner.conversion.certificate.read_by_transformers", noisy_in_bf16)
     model, arch = make(qwen2, mesh, "bf16")
     found = json.loads(certificate(model, arch, "bf16", qwen2, qwen2, mesh))["logprobs_against_transformers"]
     assert found["compared"].endswith("in torch.float32") and found["mean_difference"] < 0.05
 
     with monkeypatch.context() as patch:  # no room for fp32
-        patch.setattr("megarl.learner.certificate.memory_left", lambda: sum(p.nbytes for p in model.parameters()))
+        patch.setattr(
+            "megarl.learner.conversion.certificate.memory_left", lambda: sum(p.nbytes for p in model.parameters())
+        )
         with pytest.raises(UserError, match="log-probs differ"):
             certificate(model, arch, "bf16", qwen2, qwen2, mesh)
 

@@ -10,7 +10,7 @@ import torch
 from model_families import families_with
 from safetensors.torch import load_file
 
-from megarl.learner.convert import convert
+from megarl.learner.conversion.convert import convert
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 

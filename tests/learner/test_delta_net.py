@@ -15,12 +15,12 @@ from megarl.commands import diff
 from megarl.config import LearnerConfig, parse_config
 from megarl.config.overrides import apply_overrides
 from megarl.learner import megatron_patches
-from megarl.learner.compare import _hidden
-from megarl.learner.convert import convert
+from megarl.learner.conversion.compare import _hidden
+from megarl.learner.conversion.convert import convert
 from megarl.learner.families import builder_of
 from megarl.learner.learner import Learner
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
+from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.weights import to_store
 from megarl.planner.memory import cached_per_sequence
 from megarl.preflight import check_model, check_reference

@@ -5,8 +5,8 @@ import torch
 from layout_ranks import config_for
 from tiny_models import make_model
 
-from megarl.learner.experts import GroupedExperts
 from megarl.learner.model import build_model, transformer_config
+from megarl.learner.modules.experts import GroupedExperts
 from megarl.models.family import read_hf_config
 
 LAYOUT = (1, 1, 200, True, "none", True)

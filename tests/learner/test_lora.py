@@ -12,13 +12,13 @@ from safetensors.torch import load_file
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import LoraConfig
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
-from megarl.learner.lora import save_adapters
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import name_in_chunk
+from megarl.learner.modules.lora import save_adapters
 from megarl.models.family import read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 
 LAYOUT = (1, 1, 200, True, "none", True)
 LORA = LoraConfig(rank=3, alpha=6)

@@ -38,7 +38,7 @@ def test_a_rank_whose_torchrun_has_ended_elsewhere_does_not_wait_for_it(monkeypa
         address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(bound.getsockname()[1])}
         for name, value in {"RANK": "1", "WORLD_SIZE": "2", "TORCHELASTIC_USE_AGENT_STORE": "True", **address}.items():
             monkeypatch.setenv(name, value)
-        monkeypatch.setattr("megarl.runtime.rendezvous.START_SECONDS", 1)
+        monkeypatch.setattr("megarl.runtime.distributed.rendezvous.START_SECONDS", 1)
         monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
         with pytest.raises(UserError, match="torchrun has ended on 127.0.0.1; its output says why"):
             Mesh(LearnerConfig())

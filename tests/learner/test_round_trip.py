@@ -15,9 +15,9 @@ from small_runs import assert_same_folders
 from tiny_models import make_model
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK
-from megarl.learner.convert import certificate_of, convert
-from megarl.models.find_model import find_model
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.learner.conversion.convert import certificate_of, convert
+from megarl.models.storage.find_model import find_model
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes

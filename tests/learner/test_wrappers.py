@@ -20,14 +20,14 @@ from transformers import AutoConfig, AutoModelForImageTextToText
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import LoraConfig
-from megarl.learner.checkpoint import CheckpointStore
-from megarl.learner.convert import certificate_of, convert
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
+from megarl.learner.conversion.convert import certificate_of, convert
 from megarl.learner.learner import Learner
-from megarl.models.carried import CARRIED, compare_carried
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.generation import generation_settings
-from megarl.models.hugging_face import HuggingFaceFiles, save_hf_model
-from megarl.models.weight_files import SINGLE
+from megarl.models.storage.carried import CARRIED, compare_carried
+from megarl.models.storage.generation import generation_settings
+from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
+from megarl.models.storage.weight_files import SINGLE
 from megarl.models.weights import stored_shapes, to_store
 from megarl.planner.memory import parameters
 from megarl.rollout.engines.engine import engine_options

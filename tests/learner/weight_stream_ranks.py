@@ -12,7 +12,7 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import build_model, transformer_config
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 
 
 def main() -> None:

@@ -9,11 +9,11 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from megarl.models import dequantize as module
-from megarl.models.dequantize import dequantize, from_fp8, from_mxfp4
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
-from megarl.models.weight_files import INDEX, SINGLE
+from megarl.models.storage import dequantize as module
+from megarl.models.storage.dequantize import dequantize, from_fp8, from_mxfp4
+from megarl.models.storage.hugging_face import HuggingFaceFiles
+from megarl.models.storage.weight_files import INDEX, SINGLE
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
 
@@ -181,7 +181,7 @@ def test_memory_holds_one_file_and_one_tensor(qwen3_moe, tmp_path, monkeypatch):
         return result
 
     monkeypatch.setattr(module, "from_fp8", watched)
-    monkeypatch.setattr("megarl.models.hugging_face.SHARD_BYTES", 100_000)
+    monkeypatch.setattr("megarl.models.storage.hugging_face.SHARD_BYTES", 100_000)
     tensors, exact = in_fp8(qwen3_moe)
     dequantize(write(tmp_path / "fp8", qwen3_moe, BLOCKS, tensors), tmp_path / "out")
     assert max(held) <= 100_000 + 2 * 128 * 128 < sum(2 * tensor.numel() for tensor in exact.values()) / 8

@@ -17,7 +17,15 @@ from megarl.config import DataConfig
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import FAMILIES, architecture, read_hf_config
-from megarl.models.hugging_face import EMBEDDING, HEAD, INDEX, SINGLE, HuggingFaceFiles, export_model, save_hf_model
+from megarl.models.storage.hugging_face import (
+    EMBEDDING,
+    HEAD,
+    INDEX,
+    SINGLE,
+    HuggingFaceFiles,
+    export_model,
+    save_hf_model,
+)
 from megarl.models.weights import to_store
 
 
@@ -185,7 +193,7 @@ def test_an_export_replaces_the_last_one_and_keeps_what_the_user_added_or_change
     (tmp_path / "disk").mkdir()
     (folder := tmp_path / "hf").symlink_to("disk")
     with monkeypatch.context() as patch:
-        patch.setattr("megarl.models.hugging_face.SHARD_BYTES", 200_000)
+        patch.setattr("megarl.models.storage.hugging_face.SHARD_BYTES", 200_000)
         assert INDEX in contents(export(source, folder))
     weights = (source / SINGLE).read_bytes()
     mine = dict.fromkeys(["mine.safetensors", "adapter_model.safetensors", "model-00001-of-00099.safetensors"], weights)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from megarl.models.find_checkpoint import (
+from megarl.models.storage.find_checkpoint import (
     candidates,
     complete_checkpoints,
     find_checkpoint,

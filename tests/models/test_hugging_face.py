@@ -9,7 +9,15 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import EMBEDDING, HEAD, INDEX, SINGLE, HuggingFaceFiles, copy_model_files, save_hf_model
+from megarl.models.storage.hugging_face import (
+    EMBEDDING,
+    HEAD,
+    INDEX,
+    SINGLE,
+    HuggingFaceFiles,
+    copy_model_files,
+    save_hf_model,
+)
 from megarl.types import UserError
 
 
@@ -324,7 +332,7 @@ def test_a_large_model_is_written_in_files_that_transformers_loads_and_over_one_
 ):
     tensors, target = tensors_of(qwen2), tmp_path / "saved"
     for size in (200_000, 10**9, 300_000):
-        monkeypatch.setattr("megarl.models.hugging_face.SHARD_BYTES", size)
+        monkeypatch.setattr("megarl.models.storage.hugging_face.SHARD_BYTES", size)
         save_hf_model(target, qwen2, tensors.items())
         files = {file.name for file in target.glob("*.safetensors")}
         assert (len(files) > 3) == (size < 10**9) == (target / INDEX).exists()

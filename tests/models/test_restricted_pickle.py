@@ -6,7 +6,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from megarl.models.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
+from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 
 
 class TouchesFile:

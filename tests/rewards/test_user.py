@@ -11,7 +11,7 @@ from megarl.config import DataConfig, RewardConfig, parse_config
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_reward
 from megarl.rewards.pool import RewardPool
-from megarl.runtime.startup import MALLOC
+from megarl.runtime.fork.startup import MALLOC
 from megarl.types import Prompt, UserError
 
 pytestmark = pytest.mark.processes

@@ -17,9 +17,9 @@ from megarl.data.packing import lay_out
 from megarl.data.templates import Unwritable, render
 from megarl.environments.messages import Over
 from megarl.rollout.decoding import Reader
-from megarl.rollout.dialogue import Dialogue
 from megarl.rollout.engines.messages import Request, Response
-from megarl.rollout.parsing import Parsed, Parser, parse_harmony
+from megarl.rollout.multi_turn.dialogue import Dialogue
+from megarl.rollout.multi_turn.parsing import Parsed, Parser, parse_harmony
 from megarl.types import Prompt, Sample, SampleGroup, UserError
 
 WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")

@@ -9,11 +9,11 @@ from megarl.config import parse_config
 from megarl.data.prompts import load_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.reward_alarms import Alarm
-from megarl.rollout import episodes
-from megarl.rollout.episodes import Episodes, check_environment
+from megarl.rollout.multi_turn import episodes
+from megarl.rollout.multi_turn.episodes import Episodes, check_environment
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.rollout.source import check_staleness
 from megarl.types import RewardStatus, Rollout, UserError

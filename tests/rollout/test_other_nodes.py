@@ -15,9 +15,9 @@ from megarl.rewards.pool import RewardPool
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.hosts import Host, Nodes
 from megarl.rollout.engines.messages import Request, Sampling
-from megarl.rollout.episodes import Episodes
-from megarl.runtime.background import Background
+from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.types import Prompt
+from megarl.workers.background import Background
 
 pytestmark = pytest.mark.processes
 

@@ -15,7 +15,7 @@ from megarl.config import parse_config
 from megarl.data.prompts import load_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.sampler import Sampler

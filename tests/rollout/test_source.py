@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.rollout.engines.connection import Invitation
 from megarl.rollout.source import StalenessError, check_staleness, start_host
 from megarl.types import Prompt, Rollout, Sample, SampleGroup, UserError
+from megarl.workers.connection import Invitation
 
 
 def sample(*versions):

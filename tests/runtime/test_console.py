@@ -4,7 +4,7 @@ from rich.table import Table
 from rich.text import Text
 
 from megarl.runtime.console import PlainConsole
-from megarl.runtime.rank import say_last_words
+from megarl.runtime.distributed.rank import say_last_words
 
 ODD, SHOWN = "\x1b[31m14 :smile: [bold]\x9b\u202e", r"\x1b[31m14 :smile: [bold]\x9b\u202e"
 

@@ -9,8 +9,14 @@ import sys
 import pytest
 import torch
 
+from megarl.runtime.distributed.rank import (
+    check_rendezvous,
+    first_host,
+    is_loss_of_a_rank,
+    join_launcher,
+    srun_variables,
+)
 from megarl.runtime.processes import python_command, python_path
-from megarl.runtime.rank import check_rendezvous, first_host, is_loss_of_a_rank, join_launcher, srun_variables
 from megarl.types import UserError
 
 TASK = {
@@ -79,7 +85,11 @@ def test_a_shell_in_an_allocation_is_not_a_task(change):
 
 @pytest.mark.processes
 def test_who_types_behind_srun_pty_is_not_a_task_and_what_is_started_there_with_srun_is():
-    command = [sys.executable, "-c", "from megarl.runtime.rank import join_launcher; print(join_launcher())"]
+    command = [
+        sys.executable,
+        "-c",
+        "from megarl.runtime.distributed.rank import join_launcher; print(join_launcher())",
+    ]
     environment = {**os.environ, **TASK, "SLURM_PTY_PORT": "4242"}
     for task, expected in ((["bash", "-c", f"{shlex.join(command)}; true"], b"False"), (command, b"True")):
         child, terminal = pty.fork()

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from megarl.commands import doctor
-from megarl.runtime import rdma
+from megarl.runtime.distributed import rdma
 from megarl.runtime.processes import python_path
 
 # Two adapters, of which only the second opens, as in a container that was given one.
@@ -108,6 +108,10 @@ def test_adapters_are_selected_as_nccl_does(monkeypatch, value, selected):
 def test_only_adapters_that_libibverbs_opens_count(tmp_path):
     command = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", tmp_path / "libibverbs.so.1"]
     subprocess.run(command, input=VERBS, text=True, check=True)
-    command = [sys.executable, "-c", "from megarl.runtime.rdma import verbs_devices; print(verbs_devices())"]
+    command = [
+        sys.executable,
+        "-c",
+        "from megarl.runtime.distributed.rdma import verbs_devices; print(verbs_devices())",
+    ]
     environment = os.environ | python_path() | {"LD_LIBRARY_PATH": str(tmp_path)}
     assert subprocess.run(command, env=environment, capture_output=True, text=True).stdout == "['mlx5_1']\n"

@@ -7,7 +7,7 @@ import psutil
 import pytest
 import torch.distributed as dist
 
-from megarl.runtime.rendezvous import fresh_keys, loopback_store, on_one_node
+from megarl.runtime.distributed.rendezvous import fresh_keys, loopback_store, on_one_node
 from megarl.types import UserError
 
 

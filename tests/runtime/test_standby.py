@@ -10,7 +10,7 @@ import textwrap
 import psutil
 import pytest
 
-from megarl.runtime import startup
+from megarl.runtime.fork import startup
 from megarl.runtime.imports import hidden, importing
 from megarl.runtime.processes import python_path
 
@@ -29,7 +29,7 @@ PARENT = """
 import os, socket, sys, threading, time
 from pathlib import Path
 from megarl.runtime.processes import start_child
-from megarl.runtime.standby import fork_standby, set_title, standby_pids
+from megarl.runtime.fork.standby import fork_standby, set_title, standby_pids
 def prepare():
     set_title("my.title")
     print("importing")

@@ -8,15 +8,15 @@ import sys
 import pytest
 from small_runs import write_config
 
+from megarl.runtime.distributed.watchdog import STALLED, Watchdog
 from megarl.runtime.processes import python_path
-from megarl.runtime.watchdog import STALLED, Watchdog
 
 pytestmark = pytest.mark.processes
 RANK = """
 import sys, time
 from pathlib import Path
 from megarl.runtime import phases
-from megarl.runtime import watchdog
+from megarl.runtime.distributed import watchdog
 watchdog.ANSWER_SECONDS = 2
 with phases.phase("update") as running:
     watchdog.Watchdog(Path(sys.argv[1]), seconds=2)

@@ -13,7 +13,7 @@ from pathlib import Path
 import megarl.learner.learner  # noqa: F401
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.models.family import architecture, read_hf_config
-from megarl.runtime.rank import end_with_parent
+from megarl.runtime.distributed.rank import end_with_parent
 
 AGAIN = 75
 

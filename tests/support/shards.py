@@ -25,7 +25,7 @@ SHARDS = {
     ),
     "rollout": Shard(
         "rollout/ rewards/ environments/",
-        "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/",
+        "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
     ),
     "faults": Shard(
         "e2e/ run/ runtime/ monitoring/ compat/",

@@ -45,7 +45,7 @@ def sample(options: argparse.Namespace) -> None:
     from megarl.data.prompts import encode_prompts, stable_hash
     from megarl.data.tokenizer import load_tokenizer
     from megarl.models.family import architecture, read_hf_config
-    from megarl.models.hugging_face import HuggingFaceFiles
+    from megarl.models.storage.hugging_face import HuggingFaceFiles
     from megarl.models.weights import manifest
     from megarl.rollout.decoding import Reader
     from megarl.rollout.engines.messages import Request, Sampling

@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from gpu.models import make_config, random_model  # noqa: E402
 
 from megarl.models.family import architecture, read_hf_config  # noqa: E402
-from megarl.models.hugging_face import HuggingFaceFiles  # noqa: E402
+from megarl.models.storage.hugging_face import HuggingFaceFiles  # noqa: E402
 from megarl.models.weights import manifest  # noqa: E402
 from megarl.rollout.engines.member import Member  # noqa: E402
 from megarl.rollout.engines.messages import Finished, Request, Sampling  # noqa: E402

@@ -31,7 +31,7 @@ from megarl.config import load_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data import arithmetic
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.find_model import model_folder
+from megarl.models.storage.find_model import model_folder
 from megarl.planner.memory import parameters
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.processes import cores, kill_tree

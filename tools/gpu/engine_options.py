@@ -17,7 +17,7 @@ from megarl.batch import Credit, Kept
 from megarl.data.batching import Deal
 from megarl.learner.agreement import LIMITS
 from megarl.learner.learner import Learner
-from megarl.learner.routing import Routes
+from megarl.learner.modules.routing import Routes
 from megarl.models.weights import manifest
 from megarl.rollout.engines.engine import check_engine_options
 from megarl.rollout.engines.messages import Request, Sampling

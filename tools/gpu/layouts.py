@@ -15,7 +15,7 @@ from gpu.models import mesh as one_rank
 from gpu.ranks import RANK, RANKS, fits, laid_out, report_memory_outside_torch, together
 from gpu.report import Report
 from megarl.learner.mesh import Mesh
-from megarl.runtime.rank import LAUNCHER_VARIABLES
+from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES
 
 KEYS = {
     "TP": "tensor_model_parallel_size",

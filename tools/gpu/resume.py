@@ -10,7 +10,7 @@ from gpu.gradients import DENSE, MOE, Case, toy_batch, weights_of, worst
 from gpu.models import only_update
 from gpu.ranks import RANK, RANKS, laid_out, together
 from gpu.report import Report
-from megarl.learner.checkpoint import CheckpointStore
+from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 
 FORMATS = ("fully_reshardable", "dp_reshardable")

@@ -8,10 +8,10 @@ from megarl.learner.families.gemma3 import Gemma3Builder
 from megarl.learner.families.gpt_oss import GptOssBuilder
 from megarl.learner.families.qwen3_5 import Qwen3_5Builder
 from megarl.models.architecture import Architecture
-from megarl.models.deepseek_v3 import DeepseekV3
-from megarl.models.gemma3 import Gemma3
-from megarl.models.gpt_oss import GptOss
-from megarl.models.qwen3_5 import Qwen3_5
+from megarl.models.families.deepseek_v3 import DeepseekV3
+from megarl.models.families.gemma3 import Gemma3
+from megarl.models.families.gpt_oss import GptOss
+from megarl.models.families.qwen3_5 import Qwen3_5
 
 BUILDERS: dict[type[Architecture], type[Builder]] = {
     Architecture: Builder,

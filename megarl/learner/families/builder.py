@@ -11,8 +11,8 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig
-from megarl.learner.layers import local_block_spec
-from megarl.learner.shared_prompts import support_shared_prompts
+from megarl.learner.modules.layers import local_block_spec
+from megarl.learner.modules.shared_prompts import support_shared_prompts
 from megarl.models.architecture import Architecture
 
 

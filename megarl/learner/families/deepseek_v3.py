@@ -16,9 +16,9 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
-from megarl.learner.layers import RMSNorm, RotaryAttention
-from megarl.learner.packed import PackedSequences
-from megarl.models.deepseek_v3 import LATENT_EPS, DeepseekV3
+from megarl.learner.modules.layers import RMSNorm, RotaryAttention
+from megarl.learner.modules.packed import PackedSequences
+from megarl.models.families.deepseek_v3 import LATENT_EPS, DeepseekV3
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.ops.transfer import upload
 from megarl.types import UserError

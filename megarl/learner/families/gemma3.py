@@ -16,7 +16,7 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
-from megarl.learner.layers import RMSNorm
+from megarl.learner.modules.layers import RMSNorm
 
 
 @dataclass

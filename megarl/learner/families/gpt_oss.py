@@ -14,8 +14,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megarl.config import LearnerConfig
-from megarl.learner.experts import share_of_bias
 from megarl.learner.families.builder import Builder
+from megarl.learner.modules.experts import share_of_bias
 
 
 @dataclass

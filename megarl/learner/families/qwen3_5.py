@@ -12,10 +12,10 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig
-from megarl.learner.delta_net import DeltaNet, GatedNorm
 from megarl.learner.families.builder import Builder
-from megarl.learner.layers import layer_numbers
-from megarl.models.qwen3_5 import LINEAR_KEYS, Qwen3_5
+from megarl.learner.modules.delta_net import DeltaNet, GatedNorm
+from megarl.learner.modules.layers import layer_numbers
+from megarl.models.families.qwen3_5 import LINEAR_KEYS, Qwen3_5
 from megarl.types import UserError
 
 

@@ -27,8 +27,8 @@ from typing import IO, Any
 import psutil
 
 from megarl.plugins.loader import Unusable
-from megarl.plugins.process import waited_for_core
 from megarl.runtime.memfd import memfd_create
+from megarl.workers.process import waited_for_core
 
 NOBODY = 65534
 # Not all of /usr: containers keep projects in /usr/src.

@@ -1,3 +1,3 @@
 """The engines' event loop on a thread."""
 
-from megarl.runtime.background import Background as Background
+from megarl.workers.background import Background as Background

@@ -26,14 +26,14 @@ from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.latent_attention import latent_options
 from megarl.rollout.engines.messages import Broken
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
-from megarl.runtime.ipc import Stream
+from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB, LARGE_PAGES
 from megarl.runtime.phases import PROCESS
 from megarl.runtime.processes import SCRATCH, describe_exit, kill_tree, socket_folder, start_child
-from megarl.runtime.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
+from megarl.workers.ipc import Stream
 
 KILL_SECONDS = 5  # to wait for a killed engine's end
 END_SECONDS = 60  # to wait for the end of an engine that has closed its connection

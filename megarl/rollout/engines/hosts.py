@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
-from megarl.plugins.process import Child, Command, ProcessGroup, ProcessLost
-from megarl.rollout.engines.connection import Door, Invitation, limit_delivery
 from megarl.rollout.engines.engine import (
     EngineDied,
     Here,
@@ -25,10 +23,12 @@ from megarl.rollout.engines.engine import (
 )
 from megarl.rollout.engines.messages import Ended, Kill, Launch, Spawn
 from megarl.rollout.engines.multi_node import NodeGroup
-from megarl.runtime.background import Background
-from megarl.runtime.ipc import Stream
 from megarl.runtime.processes import describe_exit
 from megarl.types import UserError
+from megarl.workers.background import Background
+from megarl.workers.connection import Door, Invitation, limit_delivery
+from megarl.workers.ipc import Stream
+from megarl.workers.process import Child, Command, ProcessGroup, ProcessLost
 
 JOIN_SECONDS = 300.0  # for a host to connect to rank 0, and for each engine that it launches after that
 END_SECONDS = 10.0  # for a host to report how an engine ended, after its connection was lost

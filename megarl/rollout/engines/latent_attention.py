@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from megarl.models.deepseek_v3 import FAMILY, LATENT_EPS
+from megarl.models.families.deepseek_v3 import FAMILY, LATENT_EPS
 from megarl.runtime.files import read_json
 
 VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention")

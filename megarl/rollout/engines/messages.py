@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from megarl.models.weights import Manifest
-from megarl.plugins.process import Command
 from megarl.rollout.engines.usage import Usage
+from megarl.workers.process import Command
 
 FIRST = -1  # the `due` of requests that start before those of any training step
 

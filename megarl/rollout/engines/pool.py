@@ -20,9 +20,9 @@ from megarl.rollout.engines.messages import CallWorkers, FinishUpdate, Profile, 
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import Results, WeightSync
 from megarl.rollout.weight_sync.sources import Alone, Tensors, WholeTensors
-from megarl.runtime.background import Background
+from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.runtime.phases import get_on, phase
-from megarl.runtime.rendezvous import LOOPBACK, on_one_node
+from megarl.workers.background import Background
 
 
 class RolloutPool(Fleet):

@@ -21,11 +21,11 @@ from ray.util import get_node_ip_address, placement_group, remove_placement_grou
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
-from megarl.rollout.engines.connection import Invitation
 from megarl.rollout.engines.engine import EngineDied, check_engine_options
 from megarl.rollout.engines.hosts import JOIN_SECONDS, Host, Nodes
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
+from megarl.workers.connection import Invitation
 
 REACH_SECONDS = 10.0
 Resources = dict[str, float]

@@ -37,8 +37,8 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.memory import SPARE_BYTES, give_back
-from megarl.runtime.rank import end_with_parent
 
 PROGRESS_SECONDS = 1.0
 

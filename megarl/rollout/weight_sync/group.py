@@ -21,7 +21,7 @@ from torch import Tensor
 
 from megarl.resharding.steps import Step
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.runtime.rendezvous import LOOPBACK, loopback_store
+from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
 
 
 class Group(Protocol):

@@ -14,7 +14,7 @@ from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
 from megarl.rollout.weight_sync.vllm_model import EngineModel
-from megarl.runtime.rank import end_with_parent
+from megarl.runtime.distributed.rank import end_with_parent
 
 if engine := multiprocessing.parent_process():  # one of several: else it would wait for the others, and keep its GPU
     end_with_parent()

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 import pytest
 
-from megarl.rollout.engines import connection
-from megarl.rollout.engines.connection import Door
-from megarl.runtime.ipc import Stream
+from megarl.workers import connection
+from megarl.workers.connection import Door
+from megarl.workers.ipc import Stream
 
 NUMBER = 5
 

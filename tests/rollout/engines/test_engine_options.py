@@ -14,7 +14,7 @@ from megarl.config.overrides import apply_overrides
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.config.vllm_arguments import OWNED, WITHOUT_DRAFT_MODEL, check_not_owned, engine_arguments
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.preflight import check_machine
 from megarl.rollout.engines.engine import engine_environment, engine_options, local_caches

@@ -9,7 +9,7 @@ import torch
 
 from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.hosts import Host, Nodes
 from megarl.rollout.engines.messages import Request, Sampling

@@ -6,7 +6,7 @@ from inspecting import ask, inspect_engines
 
 from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.hugging_face import HuggingFaceFiles
+from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.pool import RolloutPool
 

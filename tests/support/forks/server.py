@@ -52,7 +52,8 @@ class Server:
         before = dict(os.environ)
         sys.path.append(str(Path(__file__).parents[1]))
         gc.disable()
-        from megarl.runtime import imports, rank
+        from megarl.runtime import imports
+        from megarl.runtime.distributed import rank
 
         self.own_end_with_parent, rank.end_with_parent = rank.end_with_parent, self.end_with_parent
         kind = self.path.name.partition("-")[0]
@@ -175,7 +176,7 @@ def keep_journal(folder):
 
 
 def run(arguments):
-    from megarl.runtime.standby import _run
+    from megarl.runtime.fork.standby import _run
 
     if JOURNAL in os.environ:
         keep_journal(Path(os.environ[JOURNAL]))

@@ -1,0 +1,45 @@
+"""Find the model that a checkpoint of adapters belongs to, by the records of the run that wrote it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from megarl.config import LoraConfig
+from megarl.config.load import read_yaml
+from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
+from megarl.models.storage.hub import download, is_hub_id
+from megarl.runtime.files import fingerprint, read_json
+from megarl.types import UserError
+
+
+def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConfig]:
+    """Return the base model's folder, `given` or else the run's model.path, and the adapters' settings.
+
+    Raises UserError unless the folder has the weights that the run was trained on.
+    """
+    records = ("config.yaml", "inputs.json")
+    above = checkpoint.resolve().parents
+    run = next((folder for folder in above if all((folder / name).is_file() for name in records)), None)
+    if run is None:
+        raise UserError(
+            f"{checkpoint} holds only adapters (learner.lora), and needs its run's {' and '.join(records)}; put it "
+            "back into its run folder"
+        )
+    values = read_yaml(run / "config.yaml", "a run's config")  # as data: a config may name code, which isn't needed
+    try:
+        path, lora = values["model"]["path"], LoraConfig(**values["learner"]["lora"])
+        base = given or (BUILT_IN_MODEL if path == BUILT_IN else Path(path))
+        hub_id = given is None and is_hub_id(path)
+    except (KeyError, TypeError, ValueError):
+        raise UserError(f"{run / 'config.yaml'} lacks the model.path and learner.lora of {checkpoint}") from None
+    if hub_id:
+        base = download(path)
+    for key, expected in read_json(run / "inputs.json").items():
+        file = base / Path(key).name
+        is_weights = key.startswith("model.path/") and key.endswith(".safetensors")
+        if is_weights and not (file.is_file() and fingerprint(file) == expected):
+            raise UserError(
+                f"{checkpoint} holds only adapters, and {file} is not the file that they were trained on; name the "
+                "base model with `megarl convert to-hf --base-model FOLDER`"
+            )
+    return base, lora

@@ -1,0 +1,346 @@
+"""Checkpoints: Megatron distributed checkpoints, committed atomically, resumed exactly.
+
+    checkpoints/step_000040/   model and optimizer shards, state.json, hf/ (model configuration and tokenizer; the
+                               model's untrained tensors);
+                               critic/ (the critic's shards, if the recipe has one); reference/ (the reference's, if it
+                               moves); files.json (size and hash of each file, checked before anything is read)
+    checkpoints/LATEST         name of the newest complete checkpoint
+
+A checkpoint is written under a temporary name while the run goes on, flushed to disk, renamed, and only then named in
+LATEST: after a crash at any point the previous one is still the latest. models/storage/find_checkpoint.py picks the
+checkpoint that a run resumes from.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+
+from megarl.config.checkpoint_format import GATHERED, PER_RANK, Format
+from megarl.learner.checkpoints import optimizer_checkpoint
+from megarl.learner.checkpoints.integrity import digest, find_damage, record, recorded
+from megarl.learner.checkpoints.optimizer_checkpoint import INDEX, OtherLayout
+from megarl.learner.checkpoints.saving import METADATA, Saving
+from megarl.learner.checkpoints.shards import Shards, Unreadable, pieces, tensors_of
+from megarl.learner.mesh import Mesh
+from megarl.learner.model import Stage
+from megarl.learner.modules.lora import trained_state
+from megarl.learner.trainable import Trainable
+from megarl.models.storage.carried import CARRIED, save_carried
+from megarl.models.storage.find_checkpoint import (
+    OWN_FILES,
+    candidates,
+    complete_checkpoints,
+    instead_of,
+    passed_over,
+    step_folders,
+    step_of,
+)
+from megarl.models.storage.hugging_face import copy_model_files, model_files
+from megarl.models.weights import FLOAT32
+from megarl.runtime.files import NotWritten, write_whole
+from megarl.runtime.outputs import move_into, remove_own
+from megarl.runtime.phases import phase
+from megarl.runtime.processes import memory_left
+from megarl.types import UserError
+
+T = TypeVar("T")
+Models = Mapping[str, Trainable | Stage]  # a Stage is a reference: it has no optimizer
+PARTIAL = re.compile(r"step_\d+(\.\d+)?\.partial")
+
+
+class CheckpointStore:
+    """The checkpoints of one run folder. Every method is collective.
+
+    `format` is that of the optimizer's state in new checkpoints. If a node has less than `gathering_bytes` of memory
+    left when one is due, it is written per rank instead.
+    """
+
+    def __init__(
+        self, folder: Path, mesh: Mesh, keep: int, format: Format = GATHERED, gathering_bytes: int = 0
+    ) -> None:
+        self.folder, self.mesh, self.keep = folder, mesh, keep
+        self.format, self._gathering_bytes = format, gathering_bytes
+        self._writing: tuple[int, Path, Saving] | None = None  # step and folder of the checkpoint being written
+        self.spared: Callable[[list[int]], set[int]] = lambda steps: set()  # those that stay besides the latest
+        self._hf_files: list[str] = []  # what a checkpoint's hf/ holds
+
+    def latest(self) -> Path | None:
+        """Return the best of `candidates` whose files are as they were written, and print which others are passed over.
+        Collective. Raises UserError if all are damaged."""
+        found = self.mesh.broadcast(candidates(self.folder) if self.mesh.rank == 0 else None)
+        if found and self.mesh.rank == 0 and (words := passed_over(found[0])):
+            print(f"megarl: {words}", file=sys.stderr)
+        for path in found:
+            damage = find_damage(path, self.mesh)
+            if damage is None:
+                return path
+            if self.mesh.rank == 0:
+                print(f"megarl: {path} is damaged ({damage}): it is skipped", file=sys.stderr)
+        if found:
+            raise UserError(f"{found[0]} is damaged, like all before it: restore one, or start another run")
+        return None
+
+    def write(
+        self, step: int, models: Models, hf_folder: str | Path, state: dict[str, Any], ends: Iterable[int] = ()
+    ) -> None:
+        """Start to write a checkpoint, which `commit` makes the latest; the models may change once this returns.
+
+        `state` must be JSON; hf_folder and ends are as for `copy_model_files`.
+        """
+        self.commit(wait=True)
+        if self.mesh.rank == 0:
+            names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
+            self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
+            for left in self.folder.glob("step_*.partial"):  # of a run that ended while it was writing
+                if PARTIAL.fullmatch(left.name):
+                    self._remove(left)
+        if refused := self.mesh.broadcast(self._lacks_room() if self.mesh.rank == 0 else None):
+            raise NotWritten(refused)
+        partial = self.mesh.broadcast(self._new_partial(step) if self.mesh.rank == 0 else None)
+        if self.mesh.rank == 0:
+            for name in models:
+                _folder_of(name, partial).mkdir(parents=True, exist_ok=True)
+            copy_model_files(hf_folder, partial / "hf", ends)
+            (partial / "state.json").write_text(json.dumps({"step": step, **state}, indent=2))
+        self.mesh.barrier()
+        format = self._format_now()
+        folders = {_folder_of(name, partial): model for name, model in models.items()}
+        states = {folder: self._sharded_state(model, folder, format) for folder, model in folders.items()}
+        shards = f"__{self.mesh.rank}_*"  # torch's names for this rank's files
+        needs_base = any(not isinstance(model, Stage) and model.frozen for model in models.values())  # adapters
+
+        def complete() -> dict[Path, list[Any]]:
+            carried = save_carried(hf_folder, partial / "hf") if self.mesh.rank == 0 and not needs_base else []
+            return {file: digest(file) for file in (*partial.rglob(shards), *carried)}
+
+        self._writing = step, partial, Saving(states, complete, format=format)
+
+    def _new_partial(self, step: int) -> Path:
+        paths = (self.folder / f"step_{step:06d}{f'.{i}' if i else ''}.partial" for i in count())
+        return next(path for path in paths if not os.path.lexists(path))
+
+    def _format_now(self) -> Format:
+        if self.format == PER_RANK or not any(self.mesh.gather(memory_left() < self._gathering_bytes)):
+            return self.format
+        if self.mesh.rank == 0:
+            print(f"megarl: too little host memory is left to gather a checkpoint: it is {PER_RANK}", file=sys.stderr)
+        return PER_RANK
+
+    def _sharded_state(self, model: Trainable | Stage, folder: Path, format: Format) -> dict[str, Any]:
+        """Return what to save of a model; for a per-rank checkpoint, write the index of its buckets."""
+        weights = _model_state(model)
+        if isinstance(model, Stage):
+            return {"model": weights}
+        if format == PER_RANK and (
+            found := self.mesh.collect(optimizer_checkpoint.bucket_index(model.optimizer, weights))
+        ):
+            places = {name: place for of_rank in found for name, place in of_rank.items()}
+            (folder / INDEX).write_text(json.dumps({"layout": _fixed_layout(model), "parameters": places}))
+        return {"model": weights, "optimizer": optimizer_checkpoint.sharded_state(model.optimizer, weights, format)}
+
+    def _remove(self, checkpoint: Path) -> None:
+        """Remove the files that megarl wrote in a checkpoint, first the one that makes it count as complete."""
+        if checkpoint.is_symlink():
+            return
+        names = [*self._hf_files, *(recorded(checkpoint) or ())]
+        remove_own(checkpoint, r"metadata\.json")
+        remove_own(checkpoint, "|".join([f"((critic|reference)/)?({OWN_FILES})", *map(re.escape, names)]))
+        for name in ("hf", "critic", "reference", ""):  # they may have been empty from the start
+            with suppress(OSError):
+                (checkpoint / name).rmdir()
+
+    def _lacks_room(self) -> str | None:
+        """Return an error message if the disk has less space left than the last checkpoint takes. For rank 0."""
+        last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
+        if last is None or not (written := recorded(last)):
+            return None
+        needed = sum(size for size, _ in written.values())
+        free = shutil.disk_usage(self.folder).free
+        if free >= needed:
+            return None
+        return (
+            f"{self.folder} has {free >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make room "
+            f"and continue with --resume, from {last.name}"
+        )
+
+    def commit(self, wait: bool = False) -> None:
+        """Make the checkpoint being written the latest, if all ranks are done with it; `wait` waits for them. Of the
+        complete checkpoints before it, `keep` - 1 stay, and the `spared` ones."""
+        if self._writing is None:
+            return
+        step, partial, saving = self._writing
+        if not wait and not all(self.mesh.gather(saving.is_done())):
+            return
+        self._writing = None
+        with phase("saving"):
+            found = self.mesh.gather(saving.finish())
+        if self.mesh.rank == 0:
+            target = self.folder / f"step_{step:06d}"
+            record(partial, {file: known for of_rank in found for file, known in of_rank.items()})
+            _make_durable(partial)
+            move_into(partial, target)
+            _sync(self.folder)  # before LATEST, which might otherwise outlive the renaming
+            write_whole(self.folder / "LATEST", target.name + "\n")
+            _sync(self.folder)
+            self._remove(partial)
+            complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
+            kept, spared = complete[-self.keep :], self.spared([step_of(path) for path in complete])
+            for other in step_folders(self.folder):
+                half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
+                is_old = step_of(other) < step_of(kept[0]) and step_of(other) not in spared
+                if is_old and (other in complete or half_removed):
+                    self._remove(other)
+        self.mesh.barrier()
+
+    def load(self, path: Path, models: Models) -> dict[str, Any]:
+        """Restore models and optimizers in place from a checkpoint that `latest` has verified; return the saved state.
+
+        Any layout may have written it, except that a per-rank checkpoint needs the same tensor-parallel sizes.
+        """
+        for name, model in models.items():
+            misplaced = _on_all_ranks(self.mesh, lambda: _restore(model, path, name))  # noqa: B023, called at once
+            if (keys := sorted({key for of_rank in misplaced for key in of_rank})) and self.mesh.rank == 0:
+                print(
+                    f"megarl: warning: in {_folder_of(name, path)}, the optimizer's state of {', '.join(keys[:3])}"
+                    f"{', ...' * (len(keys) > 3)} doesn't match the weights; their moments start again at zero",
+                    file=sys.stderr,
+                )
+        return json.loads((path / "state.json").read_text())
+
+
+def _restore(model: Trainable | Stage, checkpoint: Path, name: str) -> list[str]:
+    weights = _model_state(model)
+    try:
+        shards = Shards(_folder_of(name, checkpoint))
+        shards.fill(tensors_of(weights))
+        return [] if isinstance(model, Stage) else optimizer_checkpoint.restore(model.optimizer, weights, shards)
+    except Unreadable as error:
+        raise UserError(f"{checkpoint} can't be loaded: {error}; {instead_of(checkpoint)}") from None
+    except OtherLayout as error:
+        raise UserError(
+            f"{checkpoint} is a {PER_RANK} checkpoint, which resumes only with {error}; to change that, resume with "
+            f"these sizes and run.checkpoint_format={GATHERED}, and change them after the next checkpoint"
+        ) from None
+
+
+def _on_all_ranks(mesh: Mesh, work: Callable[[], T]) -> list[T]:
+    """Return every rank's result of `work`; if it raises UserError on any rank, raise the first one on all."""
+    result: Any = None
+    refusal = None
+    try:
+        result = work()
+    except UserError as error:
+        refusal = str(error)
+    results, refusals = zip(*mesh.gather((result, refusal)), strict=True)
+    if any(refusals):
+        raise UserError(next(filter(None, refusals)))
+    return list(results)
+
+
+def save_model(model: Any, mesh: Mesh, folder: Path, hf_folder: str | Path) -> None:
+    """Write only the model and hf/, no optimizer: `load_model` reads this, but no run resumes from it. Collective."""
+    if mesh.rank == 0:
+        folder.mkdir(parents=True, exist_ok=True)
+    mesh.barrier()
+    Saving({folder: {"model": model.sharded_state_dict(metadata=dict(METADATA))}}, copies=False).finish()
+    if mesh.rank == 0:
+        save_carried(hf_folder, folder / "hf")
+        record(folder, {})
+        copy_model_files(hf_folder, folder / "hf")
+    mesh.barrier()
+
+
+def open_verified(folder: Path, mesh: Mesh) -> Shards:
+    """Return the reader of a checkpoint that passes the check of a resume. Collective. Raises UserError."""
+    if damage := find_damage(folder, mesh):
+        earlier = [path for path in complete_checkpoints(folder.parent) if path.name < folder.name]
+        instead = f", or name {earlier[-1]}" if earlier and folder in step_folders(folder.parent) else ""
+        raise UserError(f"{folder} can't be loaded: it is damaged ({damage}); restore it{instead}")
+    try:
+        return Shards(folder)
+    except Unreadable as error:
+        raise UserError(f"{folder} can't be loaded: {error}") from None
+
+
+def load_model(model: Any, mesh: Mesh, folder: Path) -> None:
+    """Fill the model from a checkpoint of any layout, with or without an optimizer's state. Collective.
+
+    Raises UserError, on all ranks, if the checkpoint is damaged, lacks tensors, has unknown ones or doesn't fit.
+    """
+    fill_model(model, mesh, open_verified(folder, mesh))
+
+
+def fill_model(model: Stage, mesh: Mesh, shards: Shards) -> None:
+    """Do what `load_model` does with a checkpoint that is open; of a model with adapters, fill only those."""
+    parts = tensors_of(trained_state(model) if model.adapters else _model_state(model))
+    asked = set().union(*mesh.gather({piece.key for part in parts for piece in pieces(part)}))
+    stored = shards.weights.keys()
+    for what, keys in (("lacks", asked - stored), ("has unknown tensors", stored - asked)):
+        if keys:
+            raise UserError(f"{shards.folder} {what}: {', '.join(sorted(keys)[:3])}{', ...' * (len(keys) > 3)}")
+
+    def fill() -> None:
+        try:
+            shards.fill(parts)
+        except Unreadable as error:
+            raise UserError(f"{shards.folder} can't be loaded: {error}") from None
+
+    _on_all_ranks(mesh, fill)
+
+
+def stored_dtypes(folder: Path | Shards) -> set[torch.dtype]:
+    """Return the dtypes of the model's tensors in a checkpoint, except those that are always float32."""
+    return {dtype for key, dtype in _opened(folder).weights.items() if not key.endswith(FLOAT32)}
+
+
+def has_adapters(folder: Path | Shards) -> bool:
+    """Return whether a checkpoint holds only the adapters of its model."""
+    return any(key.startswith("adapters.") for key in _opened(folder).weights)
+
+
+def _opened(folder: Path | Shards) -> Shards:
+    return folder if isinstance(folder, Shards) else Shards(folder)
+
+
+def _folder_of(name: str, checkpoint: Path) -> Path:
+    """Return the folder of a model's shards: the checkpoint itself for the policy, else a subfolder of that name."""
+    return checkpoint if name == "policy" else checkpoint / name
+
+
+def _model_state(model: Trainable | Stage) -> dict[str, Any]:
+    if isinstance(model, Stage):
+        return model.sharded_state_dict(metadata=dict(METADATA))
+    return trained_state(model.module) if model.frozen else _model_state(model.module)
+
+
+def _fixed_layout(model: Trainable) -> dict[str, int]:
+    """Return the settings that must stay the same for a per-rank checkpoint of this model to be resumed."""
+    config = model.module.config
+    names = ["tensor_model_parallel_size"] + ["expert_tensor_parallel_size"] * bool(config.num_moe_experts)
+    return {f"learner.{name}": getattr(config, name) for name in names}
+
+
+def _make_durable(path: Path) -> None:
+    """Flush a file, or a folder with all it holds, to disk."""
+    for entry in [path, *path.rglob("*")]:
+        _sync(entry)
+    _sync(path.parent)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,1 @@
+"""Conversion between Hugging Face folders and Megatron checkpoints, and its verification."""

@@ -1,0 +1,114 @@
+"""Compare megarl's model with transformers': log-probs of the same tokens, and the output of every part."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from megarl.learner.families import builder_of
+from megarl.learner.mesh import Mesh
+from megarl.learner.model import Stage, output_weight
+from megarl.learner.modules.layers import PackedSequences
+from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.ops.linear import linear_logprob
+
+PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
+
+
+@dataclass(frozen=True)
+class Reading:
+    """A model's outputs for a sequence of S tokens."""
+
+    logprobs: Tensor  # f32[S - 1], of each token but the first
+    parts: dict[str, Tensor]  # name of a part -> f32[S, H], its output; in order of computation
+
+
+def read_by_megarl(model: Stage, arch: Architecture, mesh: Mesh, tokens: Tensor) -> Reading:
+    """Run megarl's model, which is whole on this rank, on tokens i64[S]."""
+    (whole,) = model.chunks
+    parts = {"embedding": whole.embedding}
+    for i, layer in enumerate(model.layers):
+        parts |= {f"attention of layer {i}": layer.self_attention, f"MLP of layer {i}": layer.mlp}
+    tokens = tokens.to(mesh.device)
+    packed = PackedSequences.of(torch.tensor([0, len(tokens)], dtype=torch.int32), None, mesh.device)
+
+    def logprobs() -> Tensor:
+        hidden = whole(tokens[None], None, None, packed_seq_params=packed).flatten(0, 1)
+        found, _ = linear_logprob(hidden[:-1], output_weight(model), tokens[1:], vocab_size=arch.vocab_size)
+        return found
+
+    return _read(parts, logprobs)
+
+
+def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[Tensor]) -> list[Reading]:
+    """Run the transformers model in `folder` on several sequences, on the CPU."""
+    from transformers import AutoModelForCausalLM
+    from transformers.utils.logging import disable_progress_bar
+
+    disable_progress_bar()
+    with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
+        model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
+    builder, decoder = builder_of(architecture(read_hf_config(folder))), model.get_decoder()
+    parts = {"embedding": decoder.embed_tokens}
+    for i, layer in enumerate(decoder.layers):
+        added = builder.compared_parts(layer)
+        parts |= {f"attention of layer {i}": added[0], f"MLP of layer {i}": added[1]}
+
+    def logprobs(tokens: Tensor) -> Tensor:
+        logits = model(tokens[None]).logits[0, :-1].float()
+        return logits.log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1)
+
+    return [_read(parts, partial(logprobs, tokens)) for tokens in sequences]
+
+
+@contextmanager
+def _hidden(package: str) -> Iterator[None]:
+    """Make imports of a package fail while the block runs."""
+    modules: dict[str, Any] = sys.modules
+    before = {package: modules[package]} if package in modules else {}
+    modules[package] = None
+    try:
+        yield
+    finally:
+        del modules[package]
+        modules |= before
+
+
+def first_parted(one: Reading, other: Reading, dtype: torch.dtype) -> tuple[str, float] | None:
+    """Return the first part whose outputs differ by more than rounding, and their relative difference."""
+    for name, found in one.parts.items():
+        expected = other.parts[name]
+        difference = float((found - expected).norm() / expected.norm())
+        if not difference <= PARTED[dtype]:
+            return name, difference
+    return None
+
+
+def _read(parts: dict[str, torch.nn.Module], logprobs: Callable[[], Tensor]) -> Reading:
+    outputs: dict[str, Tensor] = {}
+
+    def keep(name: str) -> Callable[..., None]:
+        def hook(_: Any, __: Any, output: Any) -> None:
+            tensor = output[0] if isinstance(output, tuple) else output
+            if isinstance(output, tuple) and output[1] is not None and output[1].dim() == 1:
+                tensor = tensor + output[1]  # a bias, which Megatron leaves to the layer to add
+            outputs[name] = tensor.detach().reshape(-1, tensor.size(-1)).float().cpu()
+
+        return hook
+
+    hooks = [module.register_forward_hook(keep(name)) for name, module in parts.items()]
+    try:
+        with torch.no_grad():
+            found = logprobs().float().cpu()
+    finally:
+        for hook in hooks:
+            hook.remove()
+    return Reading(found, outputs)

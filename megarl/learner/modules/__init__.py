@@ -1,0 +1,1 @@
+"""The layers that megarl adds to Megatron's or puts in their place."""

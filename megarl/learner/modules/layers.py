@@ -1,0 +1,209 @@
+"""Megatron's layers without Transformer Engine: causal attention (grouped queries, packed or padded, rotary), RMSNorm.
+
+Plain torch, so it runs on a CPU and, where Transformer Engine is missing, on a GPU.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
+from megatron.core.parallel_state import get_context_parallel_group
+from megatron.core.tensor_parallel.mappings import all_to_all
+from megatron.core.transformer.module import MegatronModule
+from megatron.core.transformer.spec_utils import ModuleSpec
+from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
+from megatron.core.transformer.transformer_config import TransformerConfig
+from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
+from megatron.core.transformer.utils import is_layer_window_attention, make_sharded_tensors_for_checkpoint
+from torch import Tensor
+
+from megarl.learner.modules.packed import PackedSequences as PackedSequences
+from megarl.learner.modules.packed import Rectangle as Rectangle
+from megarl.ops.transfer import upload
+
+
+def layer_numbers(config: TransformerConfig, virtual_stage: int | None = None) -> range:
+    """Return the global numbers, from 0, of this pipeline stage's layers."""
+    first = get_transformer_layer_offset(config, virtual_stage)
+    return range(first, first + get_num_layers_to_build(config, virtual_stage))
+
+
+def local_block_spec(config: TransformerConfig, virtual_stage: int | None = None) -> TransformerBlockSubmodules:
+    """Return the spec of this pipeline stage: Megatron's local GPT layers with megarl's attention and norm."""
+    layers = layer_numbers(config, virtual_stage)
+    experts = [config.num_moe_experts if config.layers_with_experts[layer] else None for layer in layers]
+    return TransformerBlockSubmodules(layer_specs=[_layer(config, count) for count in experts], layer_norm=RMSNorm)
+
+
+def _layer(config: TransformerConfig, experts: int | None) -> ModuleSpec:
+    layer = get_gpt_layer_local_spec(num_experts=experts, qk_layernorm=config.qk_layernorm, normalization="RMSNorm")
+    attention = layer.submodules.self_attention.submodules
+    attention.core_attention = RotaryAttention
+    if config.qk_layernorm:
+        attention.q_layernorm = attention.k_layernorm = RMSNorm
+    layer.submodules.input_layernorm = RMSNorm
+    layer.submodules.pre_mlp_layernorm = RMSNorm
+    if experts:  # Transformer Engine's checkpoints store the norm before experts under its own name
+        names = layer.submodules.sharded_state_dict_keys_map
+        layer.submodules.sharded_state_dict_keys_map = {n: to for n, to in names.items() if n != "pre_mlp_layernorm."}
+    return layer
+
+
+class ContextExchange:
+    """Exchange between context-parallel ranks (Ulysses, arXiv 2309.14509): a rank holds all heads of some tokens, but
+    computes attention for some heads of all tokens. Without context parallelism both are the same."""
+
+    def __init__(self, config: TransformerConfig, heads: int, packed: PackedSequences) -> None:
+        self.ranks, self.heads, self.packed = config.context_parallel_size, heads, packed
+        if self.ranks == 1:
+            return
+        self.group = get_context_parallel_group()
+        self.shares = [len(part) for part in torch.arange(heads).tensor_split(self.ranks)]
+        self.mine = [self.shares[self.group.rank()]] * self.ranks
+
+    def of_all_tokens(self, x: Tensor) -> Tensor:
+        """[S / ranks, heads or groups, D] -> [S, heads of this rank, D]"""
+        if self.ranks == 1:
+            return x
+        x = x.repeat_interleave(self.heads // x.size(1), dim=1).transpose(0, 1).contiguous()
+        x = all_to_all(self.group, x, self.mine, self.shares).unflatten(0, (self.ranks, -1))
+        return x.transpose(1, 2).flatten(0, 1)[self.packed.gathered]
+
+    def of_own_heads(self, x: Tensor | None) -> Tensor | None:
+        """[heads] -> [heads of this rank]"""
+        return x if x is None or self.ranks == 1 else x.split(self.shares)[self.group.rank()]
+
+    def of_own_tokens(self, x: Tensor) -> Tensor:
+        """Undo `of_all_tokens`: [S, heads of this rank, D] -> [S / ranks, heads, D]"""
+        if self.ranks == 1:
+            return x
+        x = x[self.packed.dealt].unflatten(0, (self.ranks, -1)).transpose(1, 2).flatten(0, 1)
+        return all_to_all(self.group, x, self.shares, self.mine).transpose(0, 1)
+
+
+class RotaryAttention(MegatronModule):
+    """Causal self-attention that also applies rotary embeddings: packed positions then cost one gather per layer."""
+
+    def __init__(
+        self, config: TransformerConfig, layer_number: int, softmax_scale: float | None = None, **_: Any
+    ) -> None:
+        super().__init__(config=config)
+        self.softmax_scale = softmax_scale
+        windowed = is_layer_window_attention(config.window_size, config.window_attn_skip_freq, layer_number)
+        own = config.rotary_inv_freq_of_windows if windowed else None
+        self.inv_freq = config.rotary_inv_freq if own is None else own  # f32[D/2]
+        self.window = config.window_size[0] + 1 if windowed else None  # tokens that a query sees, its own included
+        self.softmax_offset = None  # f[n], the sinks: per head, the logit of an extra key whose value is zero
+        if config.softmax_type == "learnable":
+            heads = config.num_attention_heads // config.tensor_model_parallel_size
+            self.softmax_offset = torch.nn.Parameter(torch.zeros(heads, dtype=config.params_dtype))
+
+    def sharded_state_dict(self, prefix: str = "", sharded_offsets: Any = (), metadata: Any = None) -> dict[str, Any]:
+        state = self.state_dict(prefix="", keep_vars=True)
+        return make_sharded_tensors_for_checkpoint(state, prefix, {"softmax_offset": 0}, sharded_offsets)
+
+    def forward(
+        self,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        attention_mask: Tensor | None = None,
+        packed_seq_params: PackedSequences | None = None,
+        **_: Any,
+    ) -> Tensor:
+        """query [S, B, n, D], key and value [S, B, g, D] -> [S, B, n D]; packed: [T, n, D] -> [T, n D].
+
+        Padding must be at the end of a row, where the causal mask hides it from the tokens before it.
+        """
+        self.inv_freq = upload(self.inv_freq, query.device)
+        if packed_seq_params is None:  # never under context parallelism, which packs
+            positions = torch.arange(query.size(0), device=query.device)
+            query, key = (_rotate(x, positions[:, None], self.inv_freq) for x in (query, key))
+            query, key, value = (x.transpose(0, 1) for x in (query, key, value))
+            seen = self._seen(positions[None], positions[None])
+            return self._attend(query, key, value, seen, self.softmax_offset).transpose(0, 1).flatten(2)
+        heads = ContextExchange(self.config, query.size(1), packed_seq_params)
+        query, key, value = (heads.of_all_tokens(x) for x in (query, key, value))
+        query, key = (_rotate(x, packed_seq_params.positions, self.inv_freq) for x in (query, key))
+        places, sinks = packed_seq_params.positions, heads.of_own_heads(self.softmax_offset)
+        outputs = []
+        for r in packed_seq_params.rectangles:
+            seen = self._seen(places[r.query], places[r.key], r.mask) if self.window else r.mask
+            padded = self._attend(_rows(query, r.query), _rows(key, r.key), _rows(value, r.key), seen, sinks)
+            outputs.append(_rows(padded.flatten(0, 1), r.places))
+        return heads.of_own_tokens(_rows(torch.cat(outputs), packed_seq_params.order)).flatten(1)
+
+    def _seen(self, query: Tensor, key: Tensor, mask: Tensor | None = None) -> Tensor | None:
+        """Return which keys the queries see: positions i64[B, S], i64[B, K] -> bool[B, 1, S, K]; None: causal."""
+        if self.window is None or key.size(1) <= self.window:
+            return mask
+        if mask is None:
+            mask = torch.ones(query.size(1), key.size(1), dtype=torch.bool, device=query.device).tril()
+        return mask & (query[:, None, :, None] - key[:, None, None, :] < self.window)
+
+    def _attend(
+        self, query: Tensor, key: Tensor, value: Tensor, seen: Tensor | None = None, sinks: Tensor | None = None
+    ) -> Tensor:
+        """query [B, S, n, D], key and value [B, K, g, D], sinks [n] -> [B, S, n, D]"""
+        query, key, value = (x.transpose(1, 2) for x in (query, key, value))
+        tokens, size = query.shape[2:]
+        scale = self.softmax_scale or size**-0.5
+        # On a GPU, grouped-query attention in float32 or with a mask keeps the whole matrix, so repeat the groups.
+        if query.is_cuda and (seen is not None or query.dtype is torch.float32):
+            key, value = (x.repeat_interleave(query.size(1) // x.size(1), dim=1) for x in (key, value))
+        if sinks is not None:
+            query, key, value, seen = _with_sinks(query, key, value, seen, sinks / scale)
+        grouped = key.size(1) < query.size(1)
+        output = F.scaled_dot_product_attention(
+            query, key, value, seen, is_causal=seen is None, scale=scale, enable_gqa=grouped
+        )
+        return output[..., -tokens:, :size].transpose(1, 2)
+
+
+def _rows(x: Tensor, index: Tensor) -> Tensor:
+    """Return x[index]. index_select and its backward pass copy whole rows, but on a GPU they add in no fixed order."""
+    return x[index] if x.is_cuda else x.index_select(0, index.flatten()).unflatten(0, index.shape)
+
+
+def _with_sinks(
+    query: Tensor, key: Tensor, value: Tensor, seen: Tensor | None, sinks: Tensor
+) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
+    """Add the sinks as a first key that all queries see and whose value is zero.
+
+    An extra feature is 1 in this key and the head's sink in every query, so their product is the sink. Any kernel then
+    computes the sinks' gradient, and none needs the whole attention matrix. Causal attention also gets a first query,
+    so that queries and keys stay aligned.
+    """
+    size, causal = query.size(-1), seen is None
+    more = 8 - size % 8  # kernels want multiples of 8
+    query = F.pad(query, (0, more, int(causal), 0))
+    key, value = (F.pad(x, (0, more, 1, 0)) for x in (key, value))
+    query[..., size] = sinks[:, None]
+    key[:, :, 0, size] = 1
+    return query, key, value, None if seen is None else F.pad(seen, (1, 0), value=True)
+
+
+def _rotate(x: Tensor, positions: Tensor, inv_freq: Tensor) -> Tensor:
+    """Apply rotary embeddings (arXiv 2104.09864, halves rotated as in Llama) to x [..., heads, D]. With fewer than D/2
+    frequencies only the first dimensions are rotated."""
+    angle = positions[..., None].float() * inv_freq
+    cos, sin = (f(angle).to(x.dtype).unsqueeze(-2) for f in (torch.cos, torch.sin))
+    half = len(inv_freq)
+    first, second, rest = x.split([half, half, x.size(-1) - 2 * half], dim=-1)
+    return torch.cat([first * cos - second * sin, second * cos + first * sin, rest], dim=-1)
+
+
+class RMSNorm(torch.nn.Module):
+    """Root-mean-square norm, computed in fp32."""
+
+    def __init__(self, config: TransformerConfig, hidden_size: int, eps: float = 1e-5, **_: Any) -> None:
+        super().__init__()
+        self.eps, self.least = eps, float(config.layernorm_zero_centered_gamma)  # least is added to the weights
+        self.weight = torch.nn.Parameter(torch.full((hidden_size,), 1 - self.least, dtype=config.params_dtype))
+        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]  # Megatron sums grads
+
+    def forward(self, x: Tensor) -> Tensor:
+        return F.rms_norm(x.float(), (x.size(-1),), self.weight.float() + self.least, self.eps).to(x.dtype)

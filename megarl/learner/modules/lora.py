@@ -1,0 +1,183 @@
+"""LoRA: train only small matrices beside the frozen linear layers (Hu et al., arXiv 2106.09685).
+
+W x becomes W x + alpha / rank * B A x, under tensor and sequence parallelism as well. Engines and exports get the
+merged weight W + alpha / rank * B A.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.ssm.utils import _split_tensor_factory
+from megatron.core.tensor_parallel import mappings
+from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
+from megatron.core.utils import make_sharded_tensor_for_checkpoint, make_tp_sharded_tensor_for_checkpoint
+from torch import Tensor
+
+from megarl.config import LoraConfig
+from megarl.learner.mesh import Mesh
+from megarl.learner.model import Stage, is_value_head, name_in_chunk
+from megarl.learner.weights import global_name
+from megarl.models.family import Architecture
+from megarl.models.storage.export import exporting, save_tensors
+from megarl.models.weights import Layout, join, lora_target, weight_table
+from megarl.models.wrappers import IN_MEMORY, wrapper_of
+
+CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
+
+
+class Adapter(torch.nn.Module):
+    """The adapter B A of one linear layer; a tensor-parallel rank holds the part that its shard needs.
+
+    If the layer's outputs are split over the ranks, so are B's rows; if its inputs are, so are A's columns. The other
+    matrix is the same on all ranks. A's initial values depend only on the layer's `name` in the whole model; B starts
+    at zero.
+    """
+
+    def __init__(self, name: str, layer: Any, lora: LoraConfig, mesh: Mesh) -> None:
+        super().__init__()
+        self.layer = (layer,)  # in a tuple, so that it doesn't become a submodule
+        self.scale, self.active, self.cuts_outputs = lora.scale, True, lora_target(name) in CUTS_OUTPUTS
+        self.sequence_parallel = layer.config.sequence_parallel
+        outputs, inputs = layer.weight.shape
+        width = inputs if self.cuts_outputs else inputs * mesh.tp_size
+        a = torch.rand(lora.rank, width, generator=torch.Generator().manual_seed(zlib.crc32(name.encode())))
+        a = (2 * a - 1) / math.sqrt(width)
+        if not self.cuts_outputs:
+            a = a.chunk(mesh.tp_size, dim=1)[mesh.tp_rank]
+        self.a = torch.nn.Parameter(a.to(layer.weight))  # [rank, inputs]
+        self.b = torch.nn.Parameter(layer.weight.new_zeros(outputs, lora.rank))
+        # Tell Megatron how a parameter is split, or that each rank's gradient covers only the rank's own tokens.
+        cut, common, dim = (self.b, self.a, 0) if self.cuts_outputs else (self.a, self.b, 1)
+        cut.tensor_model_parallel, cut.partition_dim = True, dim  # type: ignore[attr-defined]
+        common.sequence_parallel = self.sequence_parallel  # type: ignore[attr-defined]
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return what to add to the layer's output for input x: [S, B, inputs] -> [S, B, outputs]."""
+        (layer,) = self.layer
+        if (norm := getattr(layer, "layer_norm_weight", None)) is not None:  # Transformer Engine fuses in the norm
+            eps, size = layer.config.layernorm_epsilon, (x.size(-1),)
+            if layer.config.layernorm_zero_centered_gamma:  # in bf16, adding 1 would round the weights
+                x = F.rms_norm(x.float(), size, norm.float() + 1, eps).to(x.dtype)
+            else:
+                x = F.rms_norm(x, size, norm, eps)
+        low = torch.matmul(x, self.a.t())
+        if self.cuts_outputs:
+            copy, gather = mappings.copy_to_tensor_model_parallel_region, mappings.gather_from_sequence_parallel_region
+            low = (gather if self.sequence_parallel else copy)(low)
+        else:
+            add, scatter = (
+                mappings.reduce_from_tensor_model_parallel_region,
+                mappings.reduce_scatter_to_sequence_parallel_region,
+            )
+            low = (scatter if self.sequence_parallel else add)(low)
+        return self.scale * torch.matmul(low, self.b.t())
+
+    def merged(self) -> Tensor:
+        """Return this rank's shard of the layer's weight with the adapter merged into it."""
+        weight = self.layer[0].weight.detach()
+        return (weight.float() + self.scale * (self.b.detach().float() @ self.a.detach().float())).to(weight.dtype)
+
+
+def add_adapters(model: Stage, lora: LoraConfig, mesh: Mesh) -> None:
+    """Freeze the model, except a critic's value head, and add adapters to its linear layers."""
+    for name, param in model.named_parameters():
+        param.requires_grad_(is_value_head(model, name))
+    for i, chunk in enumerate(model.chunks):
+        chunk.adapters = torch.nn.ModuleDict()
+        for name, layer in chunk.decoder.named_modules():
+            if lora_target(name) in lora.targets and ".experts." not in name:
+                place = global_name(model, f"chunks.{i}.decoder.{name}")
+                adapter = chunk.adapters[place.replace(".", "/")] = Adapter(place, layer, lora, mesh)
+                layer.register_forward_hook(_beside(adapter))
+    if mesh.is_first_stage:  # recomputation needs an input that requires a gradient
+        model.chunks[0].embedding.register_forward_hook(lambda _, __, out: out.requires_grad_(torch.is_grad_enabled()))
+
+
+def _beside(adapter: Adapter) -> Callable[..., Any]:
+    def add(_: Any, inputs: tuple[Tensor, ...], output: tuple[Tensor, Any]) -> tuple[Tensor, Any]:
+        product, bias = output
+        return (product + adapter(inputs[0]), bias) if adapter.active else output
+
+    return add
+
+
+@contextmanager
+def without_adapters(model: Any) -> Iterator[None]:
+    """Switch all adapters of the model off while the block runs."""
+    adapters = [module for module in model.modules() if isinstance(module, Adapter)]
+    for adapter in adapters:
+        adapter.active = False
+    try:
+        yield
+    finally:
+        for adapter in adapters:
+            adapter.active = True
+
+
+def merged(model: Stage) -> Callable[[Tensor], Tensor]:
+    """Return a function: parameter -> its value, with its adapter, if it has one, merged into it."""
+    adapters = {adapter.layer[0].weight: adapter for adapter in model.modules() if isinstance(adapter, Adapter)}
+    return lambda param: adapters[param].merged() if param in adapters else param.data
+
+
+def trained_state(model: Stage) -> dict[str, Any]:
+    """Return the sharded state of all parameters that aren't frozen, for Megatron's checkpoints."""
+    state = {}
+    for name, param in model.named_parameters():
+        if param.requires_grad:
+            key = name_in_chunk(name)
+            if getattr(param, "tensor_model_parallel", False):
+                state[name] = make_tp_sharded_tensor_for_checkpoint(param, key, param.partition_dim)  # type: ignore[attr-defined]
+            else:
+                state[name] = make_sharded_tensor_for_checkpoint(param, key)
+            if name.endswith("linear_fc1.b") and model.config.gated_linear_unit:  # each rank has rows of gate and of up
+                state[name] = apply_swiglu_sharded_factory(state[name], ())
+            elif name.endswith("in_proj.b"):  # and here of queries, keys, values and gates
+                sections = model.get_submodule(name.removesuffix(".b")).layer[0].sections  # type: ignore[index, union-attr]
+                state[name] = _split_tensor_factory(state[name], [*sections.values()], [*sections], 0)
+    return state
+
+
+def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConfig, mesh: Mesh, base: str) -> None:
+    """Write the adapters, on rank 0, as a folder that PEFT and vLLM load beside the model `base`. Collective."""
+    adapters = model.adapters.items() if mesh.copy == 0 else ()
+    # Copies: parameters are views of one buffer, all of which would be sent with each of them.
+    copies = {name.replace("/", "."): [x.data.to("cpu", copy=True) for x in (own.a, own.b)] for name, own in adapters}
+    everyone = mesh.collect(copies)
+    if everyone is None:
+        return
+    rows = {weight.megatron.removesuffix(".weight"): weight for weight in weight_table(arch)}
+    tensors, targets, decoder = {}, set(), IN_MEMORY if (wrapper := wrapper_of(base)) else "model."
+    for name in dict.fromkeys(name for shards in everyone for name in shards):
+        a, b = zip(*(shards[name] for shards in everyone if name in shards), strict=True)  # in the order of the ranks
+        of_rows = rows[name].layout is not Layout.ROW
+        whole_a = a[0] if of_rows else torch.cat(a, dim=1)
+        for hf, part in zip(rows[name].hf, join(rows[name].layout, list(b), arch) if of_rows else b[:1], strict=True):
+            module = decoder + hf.removeprefix("model.").removesuffix(".weight")
+            targets.add(module.rpartition(".")[2])
+            tensors[f"base_model.model.{module}.lora_A.weight"] = whole_a.clone()
+            tensors[f"base_model.model.{module}.lora_B.weight"] = part.contiguous().clone()
+    settings = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base,
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
+        "lora_dropout": 0.0,
+        "bias": "none",
+        # A vision tower has modules of the same names; PEFT takes a string for a pattern of whole names.
+        "target_modules": rf"{re.escape(decoder)}.+\.({'|'.join(sorted(targets))})" if wrapper else sorted(targets),
+    }
+    with exporting(folder, "adapter_model") as new:
+        save_tensors(tensors, new / "adapter_model.safetensors")
+        (new / "adapter_config.json").write_text(json.dumps(settings, indent=2) + "\n")

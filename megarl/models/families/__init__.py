@@ -1,0 +1,1 @@
+"""One `Architecture` per model family. The Megatron side is in learner/families."""

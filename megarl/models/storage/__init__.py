@@ -1,0 +1,1 @@
+"""Models on disk and on the hub: finding, reading, dequantizing and exporting them."""

@@ -1,0 +1,230 @@
+"""Read the tensors of Hugging Face folders, copy their other files, and write whole models."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from megarl.models.buckets import bucketfuls
+from megarl.models.family import Architecture, config_corrections
+from megarl.models.storage.carried import carried_tensors
+from megarl.models.storage.export import exporting, remove_weights, save_tensors
+from megarl.models.storage.generation import generation_settings, stop_tokens
+from megarl.models.storage.weight_files import (
+    EMBEDDING,
+    HEAD,
+    INDEX,
+    NAMED_FILE,
+    OTHER_WEIGHTS,
+    SINGLE,
+    has_own_head,
+    listed,
+    stored_tensors,
+    weight_files,
+)
+from megarl.models.weights import hf_names, stored_as, stored_shapes
+from megarl.models.wrappers import TEXT, wrapper_of
+from megarl.runtime.files import read_json
+from megarl.runtime.phases import get_on
+from megarl.types import UserError
+
+SHARD_BYTES = 5 * 10**9  # size limit of a file
+_DTYPES = ("F64", "F32", "F16", "BF16")  # numbers stored as another type are not the weights themselves
+_WEIGHT_FILES = (".safetensors", ".index.json", *OTHER_WEIGHTS)
+_IGNORED = re.compile(r"rotary_emb\.inv_freq$")  # a buffer in old exports; megarl computes it
+_EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
+
+
+class HuggingFaceFiles:
+    """The tensors that transformers would load from a folder, read one at a time under the weight table's names.
+
+    `unread` names the folder's other safetensors files, and tensors beside the language model, such as a value head.
+    The tensors that a multimodal model carries over are not among them.
+    """
+
+    def __init__(self, folder: str | Path) -> None:
+        stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
+        self._stored = {name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))}
+        index, files = weight_files(Path(folder))
+        present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
+        beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
+        self.unread = sorted(present - {index, *files}) + sorted(beside)
+
+    def check_names(self, arch: Architecture, folder: str | Path) -> None:
+        """Raises UserError, naming the tensors, if some are missing, have a wrong shape or are read by no layer here.
+
+        Also if they are stored as a type that isn't a number's, or contradict the configuration.
+        """
+        drafts = tuple(f"model.layers.{arch.num_layers + i}." for i in range(arch.draft_layers))
+        present = {name for name in self._stored if not _IGNORED.search(name) and not name.startswith(drafts)}
+        shapes = self._shapes(arch)
+        if missing := shapes.keys() - present:
+            raise UserError(f"model.path={folder} lacks: {listed(missing)}")
+        if unknown := present - shapes.keys() - {*self.unread}:
+            raise UserError(
+                f"model.path={folder} does not fit its config.json (correct that, or save the model again with "
+                f"transformers); it has unknown tensors: {listed(unknown)}"
+            )
+        for name in sorted(shapes):
+            stored = self._stored[name].view
+            shape, implied = stored.get_shape(), list(shapes[name])
+            if shape != implied:
+                raise UserError(f"model.path={folder}: {name} has shape {shape}, config.json implies {implied}")
+            if stored.get_dtype() not in _DTYPES:
+                raise UserError(
+                    f"model.path={folder}: {name} is stored as {stored.get_dtype()}, expected one of "
+                    f"{', '.join(_DTYPES)}; quantised weights are not supported"
+                )
+        if arch.tied_embeddings and {HEAD, EMBEDDING} <= present and has_own_head(Path(folder)):
+            raise UserError(f"model.path={folder}: {HEAD} differs from {EMBEDDING}, but the architecture ties them")
+
+    def _shapes(self, arch: Architecture) -> dict[str, tuple[int, ...]]:
+        """Return the shapes that the tensors must have, in the form in which this folder stores them."""
+        shapes = {}
+        for name, shape in stored_shapes(arch).items():
+            if (fused := self._fused(name)) and arch.experts:
+                name, _, part = fused
+                shape = (arch.experts.count, shape[0] * (1 if part == "down" else 2), shape[1])
+            shapes[name] = shape
+        if arch.tied_embeddings and HEAD in self._stored:
+            shapes[HEAD] = shapes[EMBEDDING] if EMBEDDING in self._stored else shapes.pop(EMBEDDING)
+        return shapes
+
+    def _fused(self, name: str) -> tuple[str, int, str] | None:
+        """If an expert's matrix is stored in one tensor for all experts, return it, the expert, and which matrix."""
+        if found := _EXPERT.fullmatch(name):
+            fused = f"{found[1]}.{'down' if found[3] == 'down' else 'gate_up'}_proj"
+            if fused in self._stored:
+                return fused, int(found[2]), found[3]
+        return None
+
+    def __getitem__(self, name: str) -> Tensor:
+        if fused := self._fused(name):
+            stored, expert, part = fused
+            matrix = self._stored[stored].view[expert]
+            return matrix if part == "down" else matrix.chunk(2)[part == "up"]
+        if name == EMBEDDING and name not in self._stored:  # of tied tensors, either may be the one that is stored
+            name = HEAD
+        stored, place = stored_as(name)
+        return self._stored[stored].read() if place is None else self._stored[stored].view[place]
+
+    def tensors(self, arch: Architecture) -> Iterator[tuple[str, Tensor]]:
+        """Yield (name, tensor) for all that a model of this architecture needs."""
+        return ((name, self[name]) for name in sorted(hf_names(arch)))
+
+
+def model_files(folder: str | Path) -> list[Path]:
+    """Return all files of a Hugging Face folder except weights: configuration, generation configuration, tokenizer."""
+    files = [*Path(folder).iterdir(), *Path(folder).glob("additional_chat_templates/*")]
+    return [file for file in files if file.is_file() and not file.name.endswith(_WEIGHT_FILES)]
+
+
+def copy_model_files(source: str | Path, target: Path, ends: Iterable[int] = ()) -> None:
+    """Copy the contents of `model_files`, nothing else: a source may be read-only, links, or `target` itself.
+
+    config.json gets its `config_corrections`, and generation_config.json also names the tokens `ends` as ends of a
+    response. Files that need no change keep their bytes.
+    """
+    target.mkdir(parents=True, exist_ok=True)
+    if target.samefile(source):
+        return
+    for file in model_files(source):
+        copy = target / file.relative_to(source)
+        copy.parent.mkdir(exist_ok=True)
+        copy.unlink(missing_ok=True)
+        shutil.copyfile(file, copy)
+    if (target / "config.json").is_file():
+        _change(target / "config.json", config_corrections(source), without=NAMED_FILE)
+    settings = generation_settings(target)
+    known = stop_tokens(settings)
+    if further := sorted({*ends} - {*known}):
+        _write_json(target / "generation_config.json", settings | {"eos_token_id": [*known, *further]})
+
+
+def _change(file: Path, changes: dict[str, Any], without: str = "") -> None:
+    old = read_json(file)
+    if (new := {key: value for key, value in (old | changes).items() if key != without}) != old:
+        _write_json(file, new)
+
+
+def _write_json(file: Path, values: dict[str, Any]) -> None:
+    file.write_text(json.dumps(values, indent=2) + "\n")
+
+
+def edit_config(folder: Path, edit: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Apply `edit` to the keys of config.json, and to those of its text_config. Unchanged, the file keeps its bytes."""
+    old = read_json(folder / "config.json")
+    new = edit(old) | ({TEXT: edit(old[TEXT])} if isinstance(old.get(TEXT), dict) else {})
+    if new != old:
+        _write_json(folder / "config.json", new)
+
+
+def name_dtype(folder: Path, dtype: torch.dtype | None) -> None:
+    """Write the type of the weights into config.json, under each key that it has for it."""
+    name, known = str(dtype).removeprefix("torch."), {"dtype", "torch_dtype"}  # the latter: before transformers 4.56
+    if not known & read_json(folder / "config.json").keys():
+        _change(folder / "config.json", {"dtype": name})
+    edit_config(folder, lambda keys: keys | dict.fromkeys(known & keys.keys(), name))
+
+
+def save_hf_model(
+    target: Path,
+    source: str | Path,
+    tensors: Iterable[tuple[str, Tensor]],
+    ends: Iterable[int] = (),
+    carried_from: Path | None = None,
+) -> None:
+    """Write a Hugging Face folder with these weights, and everything else as `copy_model_files` does.
+
+    It replaces a model in `target`, as `exporting` describes. Memory holds the weights of one file at a time.
+    The untrained tensors (a vision tower, MTP layers) come from `carried_from` or else `source`.
+    """
+    if wrapper := wrapper_of(source):
+        tensors = ((wrapper.stored_name(name), tensor) for name, tensor in tensors)
+    carried = carried_tensors(carried_from or source)
+    tensors = chain(tensors, ((name, stored.read()) for name, stored in carried.items()))
+    copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
+    with exporting(target) as new:
+        copy_model_files(source, new, ends)
+        name_dtype(new, save_weights(new, copies))
+
+
+def export_model(
+    target: Path, source: str | Path, tensors: Iterable[tuple[str, Tensor]], ends: Iterable[int] = ()
+) -> None:
+    """Write a run's model. Earlier weights are removed first, so that a failed export never leaves an older model."""
+    remove_weights(target)
+    save_hf_model(target, source, tensors, ends)
+
+
+def save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.dtype | None:
+    """Write the tensors into a new folder, with an index if they take several files; return the first one's dtype.
+
+    They are on the CPU, contiguous, and don't change meanwhile.
+    """
+    dtype, shards = None, []
+    for number, shard in enumerate(bucketfuls(tensors, SHARD_BYTES), start=1):
+        dtype = dtype or shard[0][1].dtype
+        shards.append({name: tensor.nbytes for name, tensor in shard})
+        save_tensors(dict(shard), folder / f"{number}.safetensors")
+        shard.clear()
+        get_on()
+    names = [f"model-{i + 1:05d}-of-{len(shards):05d}.safetensors" for i in range(len(shards))]
+    if len(shards) == 1:
+        names = [SINGLE]
+    else:
+        places = {name: file for file, shard in zip(names, shards, strict=True) for name in shard}
+        size = sum(sum(shard.values()) for shard in shards)
+        index = {"metadata": {"total_size": size}, "weight_map": places}
+        _write_json(folder / INDEX, index)
+    for number, name in enumerate(names, start=1):
+        (folder / f"{number}.safetensors").rename(folder / name)
+    return dtype

@@ -1,0 +1,1 @@
+"""Multi-turn rollout: episodes in users' environments, their chat histories and tool calls."""

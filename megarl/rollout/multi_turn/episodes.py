@@ -1,0 +1,314 @@
+"""Plays episodes: the environment's code runs in processes of its own, the policy's tokens stay in this one."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from megarl.config import ENVIRONMENTS, Config
+from megarl.data.templates import Unwritable
+from megarl.environments.messages import (
+    Begin,
+    End,
+    Failed,
+    Generate,
+    Open,
+    Over,
+    Ping,
+    Pong,
+    Said,
+    Say,
+)
+from megarl.plugins.snapshot import Snapshot
+from megarl.rewards.pool import worker_count
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.scheduling import Affinity
+from megarl.rollout.multi_turn.dialogue import Dialogue
+from megarl.rollout.multi_turn.parsing import Parser
+from megarl.runtime.processes import cores, without_proxy
+from megarl.types import Prompt, UserError
+from megarl.workers.process import HERE, Command, Node, ProcessLost, UserProcess
+
+STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
+PARTS = 20  # of environment.seconds, in which an episode's silence is counted
+ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
+SPREAD = 16  # processes for the second attempt, and at a time for the third
+Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
+
+
+class Episodes:
+    """Plays the environment of a config, in one event loop, in processes on this node and on `nodes`. Call `close` at
+    the end."""
+
+    def __init__(
+        self,
+        config: Config,
+        reader: Reader,
+        pool: RolloutPool,
+        log_dir: Path,
+        say: Callable[[str], object],
+        nodes: Sequence[Node] = (),
+    ) -> None:
+        self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
+        self._say, self._has_said = say, False
+        self._files = Snapshot([config.environment.name or ""])
+        self._numbers = itertools.count()
+        self._parser = Parser(config, reader, log_dir / "parser.log")
+        environment = config.environment
+        self._nodes: list[Node] = [HERE, *(nodes if environment.all_nodes else ())]
+        self._workers, self._turns = environment.workers or worker_count(cores()), itertools.count()
+        self._room: AbstractAsyncContextManager[Any] = (
+            asyncio.Semaphore(environment.concurrency) if environment.concurrency else nullcontext()
+        )
+        self._shared: dict[tuple[Node, int], asyncio.Task[_Process]] = {}
+        self._alone = asyncio.Semaphore(SPREAD)
+        self._processes: list[_Process] = []
+
+    async def play(
+        self,
+        prompts: Sequence[Prompt],
+        requests: Sequence[Request],
+        sampling: Sampling,
+        on_response: Callable[[int, Response], object],
+    ) -> list[Response]:
+        """Return a response for each request, as `RolloutPool.generate` does; each prompt has equally many requests."""
+        group = len(requests) // max(len(prompts), 1)
+        # All turns of a prompt's episodes go to one engine, whose prefix cache has what came before.
+        engines = [partial(self.pool.generate, first=i, affinity=Affinity()) for i in range(len(prompts))]
+
+        async def one(place: int, request: Request) -> Response:
+            async with self._room:
+                response = await self._played(prompts[place // group], request, sampling, engines[place // group])
+            on_response(place, response)
+            return response
+
+        tasks = [asyncio.create_task(one(place, request)) for place, request in enumerate(requests)]
+        try:
+            return await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    def close(self) -> None:
+        """Kill the processes; only when no episode is being played any more."""
+        self._parser.close()
+        for process in self._processes:
+            process.kill()
+
+    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, generate: Generator) -> Response:
+        """Play an episode to its end; return its response, which names the failure if there was one."""
+        reason = ""
+        for attempt in range(ATTEMPTS):
+            dialogue = Dialogue(self.config, self.reader, prompt, request, sampling.max_tokens)
+            try:
+                async with self._process(attempt) as process:
+                    over = await self._episode(process, dialogue, prompt, sampling, generate)
+                    return dialogue.response(self.pool.version or 0, over)
+            except ProcessLost as lost:
+                reason = f"{lost}, {attempt + 1} times"
+                if not self._has_said:
+                    self._has_said = True
+                    blocks = ": await what takes time, or call it by asyncio.to_thread" if "stuck" in str(lost) else ""
+                    self._say(f"alarm: {lost}; its episodes begin again, the slow way{blocks}")
+        return dialogue.response(self.pool.version or 0, Failed(0, reason))
+
+    async def _episode(
+        self,
+        process: _Process,
+        dialogue: Dialogue,
+        prompt: Prompt,
+        sampling: Sampling,
+        generate: Generator,
+    ) -> Over | Failed | None:
+        """Play an episode in this process. Return how it ended; None: all tokens were used up."""
+        if process.is_lost:
+            raise ProcessLost("the environment's process is gone")
+        number = next(self._numbers)
+        process.episodes[number] = asyncio.Queue()
+        row = prompt.text, prompt.answer, prompt.source, prompt.columns
+        kwargs = self.config.data.chat_template_kwargs
+        process.stream.send(Begin(number, *row, dialogue.conversation, dialogue.tools, kwargs))
+        try:
+            while True:
+                match await process.next(number, self.config.environment.seconds):
+                    case Open(_, conversation, tools):
+                        dialogue.open(conversation, tools)
+                    case Say(_, words):
+                        dialogue.say(words)
+                    case Generate() as asked:
+                        if not (said := await self._turn(dialogue, asked, sampling, generate)):
+                            return None
+                        process.stream.send(said)
+                    case Over() | Failed() as end:
+                        if isinstance(end, Over):
+                            dialogue.flush()
+                        return end
+        except Unwritable as reason:
+            return Failed(0, str(reason))
+        finally:
+            del process.episodes[number]
+            if not process.is_lost:
+                process.stream.send(End(number))
+
+    async def _turn(self, dialogue: Dialogue, asked: Generate, sampling: Sampling, generate: Generator) -> Said | None:
+        """Sample the policy's next turn. Return None if the episode's tokens are used up."""
+        dialogue.flush()
+        if not dialogue.room:
+            return None
+        request, limit = dialogue.next_request(), min(dialogue.room, asked.max_tokens or dialogue.room)
+        (response,) = await generate([request], replace(sampling, max_tokens=limit, stop=asked.stop))
+        dialogue.hear(response)
+        if response.finish_reason == "length" and not dialogue.room:
+            return None
+        text, message = _up_to(asked.stop, self.reader.text_of(response.token_ids)), {}
+        if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
+            content = min([text, *map(text.removesuffix, asked.stop)], key=len)
+            tools = dialogue.tools if asked.parse == "tools" else ()
+            message = dialogue.message(await self._parser.parse(content, tools))
+        counts = len(request.prompt_ids), len(response.token_ids)
+        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message)
+
+    @asynccontextmanager
+    async def _process(self, attempt: int) -> AsyncIterator[_Process]:
+        """Yield the process for an attempt at an episode: each node's workers take turns. Later attempts run on this
+        node, in one of SPREAD further processes, and at last in one of their own."""
+        if attempt == ATTEMPTS - 1:
+            async with self._alone:
+                process = await self._start(HERE)
+                try:
+                    yield process
+                finally:
+                    process.kill()
+            return
+        turn, node = divmod(next(self._turns), 1 if attempt else len(self._nodes))
+        place = self._nodes[node], self._workers + turn % SPREAD if attempt else turn % self._workers
+        shared = self._shared.get(place)
+        if shared is None or shared.done() and (shared.exception() or shared.result().is_lost):
+            self._shared[place] = shared = asyncio.create_task(self._start(place[0]))
+        try:
+            process = await asyncio.shield(shared)
+        except (UserError, ProcessLost) as error:
+            if place[0] is HERE:
+                raise
+            if place[0] in self._nodes:
+                self._nodes.remove(place[0])
+                self._say(f"warning: the environment runs without {place[0].name}: {error}")
+            async with self._process(attempt) as process:
+                yield process
+        else:
+            yield process
+
+    async def _start(self, node: Node) -> _Process:
+        log = self.log_path if node is HERE else self.log_path.with_stem(f"environment_{node.name.replace(' ', '_')}")
+        process = _Process(await start_process(self.config, node, self._files, log.absolute()))
+        self._processes = [other for other in self._processes if not other.is_lost] + [process]
+        return process
+
+
+class _Process:
+    """A process that plays episodes, and the messages that it sends about each."""
+
+    def __init__(self, process: UserProcess) -> None:
+        self._process, self.stream = process, process.stream
+        self.episodes: dict[int, asyncio.Queue[Any]] = {}
+        self.is_lost = False
+        self._pongs: deque[asyncio.Future[None]] = deque()  # one for each ping that is under way
+        self._heard = 0  # messages of episodes so far
+        self._hearing = asyncio.create_task(self._hear())
+
+    async def next(self, number: int, seconds: float) -> Any:
+        """Return an episode's next message, or Failed after `seconds` of silence. Raises ProcessLost.
+
+        The seconds pass in parts, and between two parts the process has to answer a ping. So however long the code of
+        other episodes, or the machine, holds the process up, that costs this episode one part.
+        """
+        message, patience = asyncio.create_task(self.episodes[number].get()), max(seconds, STUCK_SECONDS)
+        try:
+            for _ in range(PARTS):
+                await asyncio.wait([message], timeout=seconds / PARTS)
+                if not message.done():
+                    patience = await self._ping(message, patience)
+                if message.done():
+                    if isinstance(message.result(), ProcessLost):
+                        raise message.result()
+                    return message.result()
+            return Failed(number, f"the environment was silent for {seconds:g} s")
+        finally:
+            message.cancel()
+
+    async def _ping(self, message: asyncio.Task[Any], patience: float) -> float:
+        """Wait for the answer to a ping, or for this message; return the seconds of patience that are left.
+
+        Waiting in which no episode says anything uses them up. Without any, the process is stuck, and is killed.
+        """
+        self._pongs.append(pong := asyncio.Future[None]())
+        self.stream.send(Ping())
+        while not pong.done() and not message.done():
+            heard, began = self._heard, time.monotonic()
+            await asyncio.wait([pong, message], timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+            if self._heard == heard:
+                patience -= time.monotonic() - began
+            if patience <= 0:
+                self.kill()
+                await message  # which says so
+        return patience
+
+    def kill(self) -> None:
+        self.is_lost = True
+        self._process.kill()
+
+    async def _hear(self) -> None:
+        while True:
+            try:
+                message = await self.stream.receive()
+            except EOFError:
+                break
+            if isinstance(message, Pong):
+                self._pongs.popleft().set_result(None)
+            elif inbox := self.episodes.get(message.number):
+                self._heard += 1
+                inbox.put_nowait(message)
+        was_killed, self.is_lost = self.is_lost, True
+        ended = await self._process.ended()
+        how = "was stuck in code that awaits nothing" if was_killed else ended
+        for inbox in self.episodes.values():
+            inbox.put_nowait(ProcessLost(f"the environment's process {how}"))
+
+
+async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> UserProcess:
+    """Start a process that plays episodes. Raises UserError if it can't load the environment, else ProcessLost."""
+    name = config.environment.name
+    assert name
+    command = Command("megarl.environments.worker", without_proxy("127.0.0.1"), log)  # an agent's endpoint is there
+    try:
+        return await UserProcess.start(node, command, files, ENVIRONMENTS.get(name, name))
+    except ProcessLost as lost:
+        raise ProcessLost(f"the environment's process ended at its start: it {lost}") from None
+
+
+def _up_to(stop: Sequence[str], text: str) -> str:
+    """Cut off what follows the first stop text: the last token may go on behind it."""
+    ends = [text.find(one) + len(one) for one in stop if one in text]
+    return text[: min(ends)] if ends else text
+
+
+def check_environment(config: Config) -> None:
+    """Raises UserError if the environment can't be loaded."""
+
+    async def start() -> None:
+        try:
+            (await start_process(config, HERE, Snapshot([config.environment.name or ""]))).kill()
+        except ProcessLost as lost:
+            raise UserError(f"environment.name={config.environment.name} can't be imported: {lost}") from None
+
+    asyncio.run(start())

@@ -1,0 +1,136 @@
+"""Parse the text of a policy's turn into a message: reasoning, content and tool calls. Its tokens are not touched."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NamedTuple
+
+from megarl.config import Config
+from megarl.data.templates import ANSWER, TOOL, TOOL_NAME, Tools, probe_call
+from megarl.rollout.decoding import Reader
+from megarl.runtime.processes import start_child
+from megarl.types import UserError
+
+CANDIDATES = ("hermes", "qwen3_coder", "glm45", "mistral", "llama3_json", "pythonic")  # of tool_parser=auto
+HARMONY = "openai"  # vLLM's name for gpt-oss's format
+SECONDS = 600.0  # for a parser to answer, its imports included
+
+
+class Parsed(NamedTuple):
+    reasoning: str | None
+    content: str | None
+    calls: list[tuple[str, str]]  # name, arguments as JSON text
+
+
+def parse_harmony(text: str) -> Parsed:
+    """Parse gpt-oss's channels. vLLM's parser for them needs the harmony library's own vocabulary and token ids."""
+    if "<|message|>" not in text:
+        return Parsed(None, text, [])
+    thoughts, contents, calls = [], [], []
+    for message in text.split("<|start|>"):
+        header, _, body = message.partition("<|message|>")
+        body = re.split(r"<\|(?:end|call|return)\|>", body)[0]
+        if recipient := re.search(r"\bto=functions\.([\w.-]+)", header):
+            calls.append((recipient[1], body))
+        elif "<|channel|>analysis" in header:
+            thoughts.append(body)
+        else:
+            contents.append(body)
+    return Parsed("\n".join(thoughts) or None, "\n".join(contents) or None, calls)
+
+
+class Parser:
+    """The parsers of a config. vLLM's run in a process that starts on first use. Call `close` at the end."""
+
+    def __init__(self, config: Config, reader: Reader, log_path: Path | None = None) -> None:
+        self._config, self._reader, self._log_path = config, reader, log_path
+        self._tool, self._reasoning = config.environment.tool_parser, config.environment.reasoning_parser
+        self._thread = ThreadPoolExecutor(1, "parser")  # the only user of the process, which ends with it
+        self._process: tuple[subprocess.Popen[bytes], Connection] | None = None
+        self._is_closed = False
+        has_channels = config.data.chat_template and "<|channel|>" in str(reader.tokenizer.chat_template)
+        self.is_harmony = self._tool == HARMONY or self._tool == "auto" and has_channels
+
+    async def parse(self, text: str, tools: Tools = ()) -> Parsed:
+        """Tool calls are looked for only if there are `tools`. Raises UserError if a parser can't be used."""
+        if self.is_harmony:
+            parsed = parse_harmony(text)
+            return parsed if tools else parsed._replace(calls=[])
+        if not tools and not self._reasoning:
+            return Parsed(None, text, [])
+        return await asyncio.wrap_future(self._thread.submit(self._parse, text, tools))
+
+    def check(self) -> None:
+        """Raises UserError if a parser that the config names doesn't exist or doesn't fit the tokenizer."""
+        if not self.is_harmony and (self._tool != "auto" or self._reasoning):
+            self._thread.submit(self._parse, "1", [] if self._tool == "auto" else [TOOL]).result()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._thread.shutdown(wait=False, cancel_futures=True)
+        self._kill()
+
+    def _parse(self, text: str, tools: Tools) -> Parsed:
+        if tools and self._tool == "auto":
+            self._tool = self._choose()
+        tool = self._tool if tools else None
+        parsed = self._ask(text, tools, tool, self._reasoning)
+        if isinstance(parsed, str):
+            names = {"tool_parser": tool, "reasoning_parser": self._reasoning}
+            keys = " with ".join(f"environment.{key}={name}" for key, name in names.items() if name)
+            raise UserError(f"{keys} can't be used: {parsed}")
+        return parsed
+
+    def _choose(self) -> str:
+        """Return the first candidate that reads back a tool call as the chat template writes it."""
+        tokenizer = self._reader.tokenizer
+        call = tokenizer(probe_call(self._config.data, tokenizer), add_special_tokens=False)["input_ids"]
+        for name in CANDIDATES if call else ():
+            parsed = self._ask(self._reader.text_of(call), [TOOL], name, None)
+            with suppress(ValueError):
+                calls = [] if isinstance(parsed, str) else [(tool, json.loads(text)) for tool, text in parsed.calls]
+                if calls == [(TOOL_NAME, {"text": ANSWER})]:
+                    return name
+        raise UserError(
+            f"environment.tool_parser=auto: none of {', '.join(CANDIDATES)} reads the tool calls of this model's chat "
+            "template; name the model's parser, as for vllm serve --tool-call-parser"
+        )
+
+    def _ask(self, text: str, tools: Tools, tool: str | None, reasoning: str | None) -> Parsed | str:
+        """Return what the process answers; one that has died or hangs is replaced once."""
+        functions = [{"type": "function", "function": one.get("function", one)} for one in tools]
+        for _ in range(2):
+            with suppress(EOFError, OSError):
+                connection = self._connection()
+                connection.send((text, functions, tool, reasoning))
+                if connection.poll(SECONDS):
+                    answer = connection.recv()
+                    return answer if isinstance(answer, str) else Parsed(*answer)
+            self._kill()
+        raise RuntimeError(f"the process of vLLM's parsers exited or hung twice; its log: {self._log_path}")
+
+    def _connection(self) -> Connection:
+        if self._is_closed:
+            raise EOFError
+        if not (process := self._process):
+            ours, theirs = socket.socketpair()
+            child = start_child(
+                "megarl.rollout.multi_turn.parser_worker", connected=theirs, log=self._log_path, variables={}
+            )
+            self._process = process = child, Connection(ours.detach())
+            process[1].send((self._reader.tokenizer, self._config.data.chat_template_kwargs))
+        return process[1]
+
+    def _kill(self) -> None:
+        process, self._process = self._process, None
+        if process:
+            process[0].kill()
+            process[0].wait()

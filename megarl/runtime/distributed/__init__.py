@@ -1,0 +1,1 @@
+"""This process as a rank: rendezvous, the network and the watchdog."""

@@ -1,0 +1,102 @@
+"""How the ranks of a run find each other, and on which network interfaces they listen."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+import uuid
+from datetime import timedelta
+
+import torch.distributed as dist
+
+from megarl.runtime.distributed.rank import START_SECONDS, has_torchrun, torchrun_store
+from megarl.types import UserError
+
+LOOPBACK = "127.0.0.1"  # this machine may be unable to resolve its own name
+POLL_SECONDS = 0.02
+
+
+def on_one_node() -> bool:
+    """Return whether all ranks are on this node; False if the launcher doesn't say."""
+    ranks = os.environ.get("WORLD_SIZE") or "1"
+    return ranks in ("1", os.environ.get("LOCAL_WORLD_SIZE"))
+
+
+def loopback_interfaces() -> dict[str, str]:
+    """Return the environment variables that keep the sockets of gloo and NCCL on loopback."""
+    has_loopback = "lo" in (name for _, name in socket.if_nameindex())
+    return dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo") if has_loopback else {}
+
+
+def reach_ray_engines() -> None:
+    """Keep NCCL off loopback even on one node: the weight sync's group includes workers on other nodes."""
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", "^docker,lo")
+
+
+def loopback_store(port: int = 0) -> dist.TCPStore:
+    """Serve a TCPStore on loopback only. Given just an address, torch would listen on all interfaces.
+
+    Other multi-tenant stores of this process on the same port, such as torchrun's, share its server.
+    """
+    listener = socket.create_server((LOOPBACK, port))
+    port = listener.getsockname()[1]
+    return dist.TCPStore(
+        LOOPBACK, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=listener.detach()
+    )
+
+
+def init_process_group(backend: str, timeout: timedelta) -> None:
+    """Create the default process group from the launcher's environment variables. Raises UserError."""
+    if on_one_node():
+        for name, value in loopback_interfaces().items():
+            os.environ.setdefault(name, value)
+    if "RANK" not in os.environ:
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
+        return
+    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    store = _connect(rank, size, timeout)
+    store.set_timeout(timeout)
+    dist.init_process_group(backend, store=fresh_keys(store, rank, size), rank=rank, world_size=size, timeout=timeout)
+
+
+def _connect(rank: int, size: int, timeout: timedelta) -> dist.Store:
+    """Connect to torchrun's store, or without torchrun to one that rank 0 serves."""
+    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    if has_torchrun():
+        if store := torchrun_store(START_SECONDS):
+            return store
+        raise UserError(f"torchrun has ended on {address}; its output says why")
+    if rank:
+        return dist.TCPStore(LOOPBACK if on_one_node() else address, port, timeout=timeout)
+    try:
+        if on_one_node():
+            return loopback_store(port)
+        return dist.TCPStore(address, port, is_master=True, timeout=timeout, wait_for_workers=False, multi_tenant=True)
+    except (OSError, dist.DistNetworkError):
+        raise UserError(f"MASTER_PORT={port} can't be opened on this node (taken?); set another") from None
+
+
+def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
+    """Return a part of `store` that no earlier attempt has written to. Collective.
+
+    torchrun keeps its store when it restarts the ranks, with the dead ranks' addresses in it. Its restart count can't
+    be the prefix, as it may differ between nodes. So each rank draws a new ticket, which rank 0 answers with a prefix.
+    """
+    if rank:
+        ticket = store.add("megarl/tickets", 1)
+        fresh = dist.PrefixStore(store.get(f"megarl/ticket/{ticket}").decode(), store)
+        fresh.add("joined", 1)
+        return fresh
+    prefix, answered = uuid.uuid4().hex, 0
+    fresh = dist.PrefixStore(prefix, store)
+    deadline = time.monotonic() + store.timeout.total_seconds()  # type: ignore[attr-defined]  # not in torch's stubs
+    while (joined := fresh.add("joined", 0)) < size - 1:
+        if time.monotonic() > deadline:
+            raise UserError(f"only {joined + 1} of WORLD_SIZE={size} ranks have started; check the other ranks' output")
+        drawn = store.add("megarl/tickets", 0)
+        for ticket in range(answered + 1, drawn + 1):
+            store.set(f"megarl/ticket/{ticket}", prefix)
+        answered = drawn
+        time.sleep(POLL_SECONDS)
+    return fresh
