@@ -97,11 +97,12 @@ def test_a_file_imports_from_below(file):
 
 
 def test_no_modules_import_each_other():
-    """Not inside functions either, nor through third modules."""
+    """Not inside functions either, nor for annotations, nor through third modules."""
     modules = {
         ".".join(file.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__"): file for file in FILES
     }
-    graph = {name: set(imports(ast.parse(file.read_text()), modules)) - {name} for name, file in modules.items()}
+    texts = {name: file.read_text().replace("if TYPE_CHECKING:", "if True:") for name, file in modules.items()}
+    graph = {name: set(imports(ast.parse(text), modules)) - {name} for name, text in texts.items()}
     assert "megarl.algorithms.pairwise" in graph["megarl.algorithms.loss"]
     graphlib.TopologicalSorter(graph).prepare()  # its CycleError names the modules
 

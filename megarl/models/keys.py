@@ -10,12 +10,9 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.models.architecture import Architecture
 
 READ = {
     "architectures",
@@ -137,7 +134,7 @@ class Family:
     read: tuple[str, ...] = ()  # further keys that this family reads
     silent: tuple[str, ...] = ()  # further keys that don't affect what it computes
     fixed: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)  # keys understood at these values only
-    decoder: type[Architecture] | None = None  # its subclass, if its layers differ from the common decoder's
+    decoder: type[Any] | None = None  # its subclass of `Architecture`, if its layers differ from the common decoder's
     layer_types: tuple[str, ...] = ("full_attention",)  # the pattern that this key must repeat; empty: any
     rope_per_layer_type: bool = False  # rope_parameters has an entry for each type of layer
     implied: Mapping[str, Any] = field(default_factory=dict)  # what transformers assumes, and vLLM must be told

@@ -8,15 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar, Protocol
 
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from megarl.models.architecture import Architecture
-
 Shape = tuple[int, ...]
+
+
+class ModelDims(Protocol):
+    """What a layout reads of an `Architecture`."""
+
+    @property
+    def num_attention_heads(self) -> int: ...
+    @property
+    def num_query_groups(self) -> int: ...
+    @property
+    def head_dim(self) -> int: ...
+    @property
+    def vocab_size(self) -> int: ...
+    def padded_vocab_size(self, tp: int, /) -> int: ...
 
 
 @dataclass(frozen=True)
@@ -35,15 +46,15 @@ class Layout:
     TRANSPOSED: ClassVar[Layout]
     GATE_UP_BY_TURNS: ClassVar[Layout]
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         """Return a rank's shard, from its part of each Hugging Face tensor."""
         return parts[0]
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         """Undo `pack`, with views where possible."""
         return [shard]
 
-    def split(self, tensors: Sequence[Tensor], arch: Architecture, tp: int) -> list[Tensor]:
+    def split(self, tensors: Sequence[Tensor], arch: ModelDims, tp: int) -> list[Tensor]:
         """Return the shard of each of the `tp` ranks."""
         if self.axis is None:
             return [self.pack(tensors, arch)] * tp
@@ -51,7 +62,7 @@ class Layout:
             tensors = [_in_turns([section.chunk(tp) for section in self.sections_of(tensors[0])]), *tensors[1:]]
         return [self.pack(parts, arch) for parts in zip(*(t.chunk(tp, self.axis) for t in tensors), strict=True)]
 
-    def join(self, shards: Sequence[Tensor], arch: Architecture) -> list[Tensor]:
+    def join(self, shards: Sequence[Tensor], arch: ModelDims) -> list[Tensor]:
         """Undo `split`; `shards` are in rank order."""
         if self.axis is None or len(shards) == 1:
             return self.unpack(shards[0], arch)
@@ -64,7 +75,7 @@ class Layout:
         """Return the sections of the row's first tensor, or of a rank's part of it."""
         return first.split([len(first) * rows // sum(self.sections) for rows in self.sections])
 
-    def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
+    def engine_part(self, index: int, rank: int, size: int, arch: ModelDims) -> tuple[int, int] | None:
         """Return (i, n) if a vLLM worker holds part i of n of the row's tensor `index`; None if it holds nothing.
 
         Only the planner asks: a run traces vLLM's loaders.
@@ -83,11 +94,11 @@ class Vocabulary(Layout):
 
     axis: int | None = 0
 
-    def split(self, tensors: Sequence[Tensor], arch: Architecture, tp: int) -> list[Tensor]:
+    def split(self, tensors: Sequence[Tensor], arch: ModelDims, tp: int) -> list[Tensor]:
         padding = arch.padded_vocab_size(tp) - tensors[0].size(0)
         return super().split([torch.nn.functional.pad(tensors[0], (0, 0, 0, padding))], arch, tp)
 
-    def join(self, shards: Sequence[Tensor], arch: Architecture) -> list[Tensor]:
+    def join(self, shards: Sequence[Tensor], arch: ModelDims) -> list[Tensor]:
         return [super().join(shards, arch)[0][: arch.vocab_size]]
 
 
@@ -98,10 +109,10 @@ class Concatenated(Layout):
     axis: int | None = 0
     shares: tuple[int, ...] = (1, 1)  # proportional to the tensors' rows
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         return torch.cat(list(parts))
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         return list(shard.split([len(shard) * share // sum(self.shares) for share in self.shares]))
 
 
@@ -111,19 +122,19 @@ class QueryGroups(Layout):
 
     axis: int | None = 0
 
-    def rows(self, arch: Architecture) -> list[int]:
+    def rows(self, arch: ModelDims) -> list[int]:
         """Return the rows that one group has in each tensor."""
         return [arch.num_attention_heads // arch.num_query_groups * arch.head_dim, arch.head_dim, arch.head_dim]
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         groups = [part.unflatten(0, (-1, rows)) for part, rows in zip(parts, self.rows(arch), strict=True)]
         return torch.cat(groups, dim=1).flatten(0, 1)
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         rows = self.rows(arch)
         return [part.flatten(0, 1) for part in shard.unflatten(0, (-1, sum(rows))).split(rows, dim=1)]
 
-    def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
+    def engine_part(self, index: int, rank: int, size: int, arch: ModelDims) -> tuple[int, int] | None:
         parts = min(size, arch.num_query_groups) if index else size  # with few KV heads, neighbours have the same one
         return rank * parts // size, parts
 
@@ -134,10 +145,10 @@ class Transposed(Layout):
 
     axis: int | None = 0
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         return parts[0].t()
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         return [shard.t()]
 
 
@@ -147,11 +158,11 @@ class Interleaved(Layout):
 
     axis: int | None = -1
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         outputs = parts[0].t()
         return torch.cat([outputs[::2], outputs[1::2]])
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         return [torch.stack(shard.chunk(2), dim=1).flatten(0, 1).t()]
 
 

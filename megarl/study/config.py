@@ -16,7 +16,6 @@ from typing import Any
 
 from megarl.algorithms import RECIPES
 from megarl.algorithms.recipe import nearest
-from megarl.config import Config
 from megarl.config.load import parse_as_begun, read_yaml, validated
 from megarl.config.model import ModelConfig
 from megarl.config.overrides import apply_overrides
@@ -24,6 +23,7 @@ from megarl.run.models import same_commits
 from megarl.run.resume import CHANGEABLE, HELD, differing, held_by
 from megarl.study.published import SETS
 from megarl.study.records import begun_with
+from megarl.study.row import Row as Row
 from megarl.study.section import Settings, StudyFile, StudySection, flatten
 from megarl.types import UserError
 
@@ -42,30 +42,6 @@ SAME = (
 )
 # May change after a row was begun: what a resumed run may change, except for what rows are compared by.
 FREE = tuple(key for key in CHANGEABLE if key not in ("run.steps", "run.evaluate_every", "model.path"))
-
-
-@dataclass(frozen=True)
-class Row:
-    """One run of a study."""
-
-    recipe: str
-    seed: int
-    config: Config
-    record: Path | None = None  # its file in study.results
-    is_trial: bool = False  # of the learning-rate search
-
-    @property
-    def name(self) -> str:
-        return f"{self.recipe} lr {self.config.optim.lr}" if self.is_trial else f"{self.recipe} seed {self.seed}"
-
-    def changed(self, section: str, **values: Any) -> Row:
-        """Return the row with other values of keys of one section."""
-        keys = getattr(self.config, section).model_copy(update=values)
-        return replace(self, config=self.config.model_copy(update={section: keys}))
-
-    @property
-    def folder(self) -> Path:
-        return Path(self.config.run.dir)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
@@ -21,10 +21,8 @@ from megarl.runtime.files import read_json, write_whole
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_sample
 from megarl.runtime.records import config_file
 from megarl.study.flops import Sizes, model_sizes
+from megarl.study.row import Row
 from megarl.types import UserError
-
-if TYPE_CHECKING:
-    from megarl.study.config import Row
 
 Number = int | float
 SUMMED = ("samples/generated", "samples/kept", "tokens/generated", "tokens/kept", "time/step")

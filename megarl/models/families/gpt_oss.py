@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Experts, Family
-from megarl.models.layouts import Layout, Weight
+from megarl.models.layouts import Layout, ModelDims, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ CPU_FEATURES = 32  # vLLM pads other experts to a multiple of this, but not inte
 class OutputBias(Layout):
     """The bias of an expert's row-parallel layer. vLLM adds it on one worker, before the all-reduce."""
 
-    def engine_part(self, index: int, rank: int, size: int, arch: Architecture) -> tuple[int, int] | None:
+    def engine_part(self, index: int, rank: int, size: int, arch: ModelDims) -> tuple[int, int] | None:
         return None if rank else (0, 1)
 
 
