@@ -10,7 +10,7 @@ from torch import Tensor
 
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Family, check_sizes
-from megarl.models.layouts import Concatenated, Layout, QueryGroups, Shape, Weight
+from megarl.models.layouts import Concatenated, Layout, ModelDims, QueryGroups, Shape, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -32,15 +32,15 @@ FP8_FEATURES = 16  # an FP8 GEMM's sizes are multiples of it
 class GatedQueryGroups(QueryGroups):
     """q_proj has each head's query, then its gate; Megatron has all queries of a group, then their gates."""
 
-    def rows(self, arch: Architecture) -> list[int]:
+    def rows(self, arch: ModelDims) -> list[int]:
         queries, *others = super().rows(arch)
         return [2 * queries, *others]
 
-    def pack(self, parts: Sequence[Tensor], arch: Architecture) -> Tensor:
+    def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         heads = arch.num_attention_heads // arch.num_query_groups
         return super().pack([_swapped(parts[0], heads, 2, arch.head_dim), *parts[1:]], arch)
 
-    def unpack(self, shard: Tensor, arch: Architecture) -> list[Tensor]:
+    def unpack(self, shard: Tensor, arch: ModelDims) -> list[Tensor]:
         queries, *others = super().unpack(shard, arch)
         return [_swapped(queries, 2, arch.num_attention_heads // arch.num_query_groups, arch.head_dim), *others]
 
