@@ -63,7 +63,8 @@ def check_machine(config: Config, generates: bool = True) -> None:
     """Check ranks and engines against the GPUs of this machine; without GPUs, only the CPU's limits apply."""
     import torch
 
-    from megarl.rollout.engines.engine import check_engine_options, check_node_count, engine_gpus, ranks_here
+    from megarl.rollout.engines.engine import check_node_count, engine_gpus, ranks_here
+    from megarl.rollout.engines.options import check_engine_options
 
     check_shared_memory()
     gpus = usable_gpus()

@@ -162,6 +162,10 @@ RESTORED = {
     "megarl.published": {"SETTINGS": "megarl.config.published", "published_values": ADAPTERS},
     "megarl.rewards": {"check_name": ADAPTERS},
     "megarl.rewards.user": {"NAME": ADAPTERS, "verdict": ADAPTERS},
+    "megarl.rollout.engines.engine": dict.fromkeys(
+        ("PREFILL_TOKENS", "check_engine_options", "cpu_cache_bytes", "engine_options", "weights_dtype"),
+        "megarl.rollout.engines.options",
+    ),
     "megarl.rollout.engines.fleet": dict.fromkeys(
         ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS", "START_SECONDS"), "megarl.rollout.engines.supervisor"
     ),

@@ -30,7 +30,7 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles, save_hf_model
 from megarl.models.storage.weight_files import SINGLE
 from megarl.models.weights import stored_shapes, to_store
 from megarl.planner.memory import parameters
-from megarl.rollout.engines.engine import engine_options
+from megarl.rollout.engines.options import engine_options
 from megarl.types import UserError
 
 RECIPE, LAYOUT = RECIPES["reinforce"], (1, 1, 200, True, "none", True)

@@ -8,7 +8,7 @@ from megarl.rollout.engines.pool import PausedEngines
 
 def inspect_engines(patch, plain=False):
     """Engines that start while this MonkeyPatch lasts can be inspected."""
-    patch.setattr("megarl.rollout.engines.engine.WORKER_EXTENSION", "inspected_worker.Extension")
+    patch.setattr("megarl.rollout.engines.options.WORKER_EXTENSION", "inspected_worker.Extension")
     patch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
     patch.setenv("INSPECTED_PLAIN", str(int(plain)))
 

@@ -19,8 +19,8 @@ from megarl.learner.agreement import LIMITS
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.models.weights import manifest
-from megarl.rollout.engines.engine import check_engine_options
 from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.options import check_engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import Prompt, Sample, SampleGroup, UserError
 

@@ -21,8 +21,9 @@ from ray.util import get_node_ip_address, placement_group, remove_placement_grou
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
-from megarl.rollout.engines.engine import EngineDied, check_engine_options
+from megarl.rollout.engines.engine import EngineDied
 from megarl.rollout.engines.hosts import JOIN_SECONDS, Host, Nodes
+from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
 from megarl.workers.connection import Invitation

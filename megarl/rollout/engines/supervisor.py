@@ -10,10 +10,11 @@ from typing import Any, Protocol
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import EngineDied, Here, Place, engine_options, start_waves
+from megarl.rollout.engines.engine import EngineDied, Here, Place, start_waves
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State
 from megarl.rollout.engines.messages import Done, Progress, Start
+from megarl.rollout.engines.options import engine_options
 from megarl.runtime.phases import get_on
 
 START_SECONDS = 1800  # for an engine to load its model, from a disk whose files aren't cached yet

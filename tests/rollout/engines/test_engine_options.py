@@ -17,8 +17,9 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.preflight import check_machine
-from megarl.rollout.engines.engine import engine_environment, engine_options, local_caches
+from megarl.rollout.engines.engine import engine_environment, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.vllm_engine import routes_of
 from megarl.rollout.sampler import evaluation_sampling, training_sampling

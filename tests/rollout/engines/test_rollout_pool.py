@@ -11,7 +11,7 @@ import torch
 from megarl.config import parse_config
 from megarl.config.sections import ScheduleConfig
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import EngineDied, engine_environment, engine_options, start_waves
+from megarl.rollout.engines.engine import EngineDied, engine_environment, start_waves
 from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import (
     CallWorkers,
@@ -25,6 +25,7 @@ from megarl.rollout.engines.messages import (
     Submit,
     VerifyWeights,
 )
+from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.types import UserError

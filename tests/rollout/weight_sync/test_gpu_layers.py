@@ -22,8 +22,8 @@ def test_after_a_sleep_and_a_sync_they_hold_what_vllm_loads_at_the_same_addresse
     qwen3_moe, tmp_path, monkeypatch, rollout
 ):
     inspect_engines(monkeypatch, plain=True)
-    monkeypatch.setattr("megarl.rollout.engines.engine.WORKER_EXTENSION", "gpu_layers_worker.Extension")
-    monkeypatch.setattr("megarl.rollout.engines.engine.has_bf16_products", lambda: True)  # nothing is generated
+    monkeypatch.setattr("megarl.rollout.engines.options.WORKER_EXTENSION", "gpu_layers_worker.Extension")
+    monkeypatch.setattr("megarl.rollout.engines.options.has_bf16_products", lambda: True)  # nothing is generated
     config = parse_config(
         {
             "model": {"path": str(qwen3_moe), "precision": "bf16"},

@@ -1,0 +1,141 @@
+"""The arguments of vllm.LLM for a config, and which configs this hardware can't serve."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from megarl.config import Config
+from megarl.config.rollout import used_temperature
+from megarl.config.vllm_arguments import check_known
+from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
+from megarl.models.wrappers import engine_overrides
+from megarl.monitoring.profiling import FOLDER
+from megarl.rollout.engines.engine import has_gpus
+from megarl.rollout.engines.latent_attention import latent_options
+from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
+from megarl.runtime.machine import has_bf16_products
+from megarl.runtime.memory import GIB
+from megarl.runtime.terminal import warn
+from megarl.types import UserError
+
+PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a time, in whole prompts
+CPU_BLOCK_TOKENS = 128  # vLLM's default
+SPARE_BLOCKS = 4  # for vLLM's null block, and windows that straddle blocks
+SMALLEST_CACHE = GIB // 16
+# Arguments that only change speed on GPUs. The rejection sampler of every speculative method divides logits by
+# uninitialised memory on CPUs: its fallback for Triton's kernel writes the temperatures into an integer copy.
+WRONG_ON_CPUS = ("speculative_config",)
+
+
+def weights_dtype(config: Config) -> torch.dtype:
+    """The type in which an engine computes and gets its weights: float32 also where a CPU has no bf16 products,
+    except for recurrent layers, whose CPU kernels need bf16. This machine says nothing about a Ray cluster's nodes."""
+    has_bf16 = config.rollout.placement == "ray" or has_gpus() or has_bf16_products()
+    has_bf16 = has_bf16 or is_recurrent(config.model.path)
+    return torch.bfloat16 if has_bf16 and config.model.precision != "fp32" else torch.float32
+
+
+def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]:
+    """Return the arguments of vllm.LLM. Weights start as dummies: the learner's first update brings the real ones.
+
+    `on_gpu`: whether the engines have GPUs; None: if this machine has.
+    """
+    on_gpu = has_gpus() if on_gpu is None else on_gpu
+    rollout, model = config.rollout, Path(config.model.path)
+    options: dict[str, Any] = {
+        "model": str(model.absolute()),  # an engine may have another working folder
+        "load_format": "dummy",
+        "config_format": "hf",  # even if other formats lie in the folder
+        "tokenizer_mode": "hf",
+        "trust_remote_code": False,
+        "dtype": str(weights_dtype(config)).removeprefix("torch."),
+        "seed": config.run.seed,
+        "max_model_len": config.max_sequence_tokens,
+        "max_num_seqs": config.rollout.max_sequences,
+        "tensor_parallel_size": config.rollout.tensor_parallel_size,
+        "logprobs_mode": "processed_logprobs",
+        "worker_extension_cls": WORKER_EXTENSION,
+        "enforce_eager": config.rollout.enforce_eager or not on_gpu,
+        "disable_log_stats": True,
+    }
+    changes = config_corrections(model) if (model / "config.json").is_file() else {}
+    options |= latent_options(model, on_gpu)
+    if rollout.expert_parallel:
+        options["enable_expert_parallel"] = True
+    if rollout.quantization != "none":
+        options["quantization"] = rollout.quantization
+    if rollout.quantization == "fp8_per_channel":
+        # CUTLASS's MoE kernel keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.
+        options["moe_backend"] = "triton"
+    if rollout.kv_cache_dtype != "auto":
+        options["kv_cache_dtype"] = rollout.kv_cache_dtype
+    if rollout.routing_replay:
+        options["enable_return_routed_experts"] = True
+    if rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None:
+        # vLLM delivers the in-flight token of a preempted request even after a weight sync, as one of the new version.
+        options["async_scheduling"] = False
+    if config.run.profile_steps:
+        folder = (Path(config.run.dir) / FOLDER).resolve()
+        options["profiler_config"] = {
+            "profiler": "torch",
+            "torch_profiler_dir": str(folder),
+            "torch_profiler_with_stack": False,  # stacks take minutes to write
+        }
+    if on_gpu:
+        options["gpu_memory_utilization"] = config.engine_share
+        options["enable_sleep_mode"] = config.engines_sleep
+        if config.learner.fp32_logits:  # else both sides' log-probs would differ by the rounding of bf16 logits
+            changes |= {"head_dtype": "float32"}
+    else:
+        # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
+        options["enable_chunked_prefill"] = False
+        options["max_num_batched_tokens"] = max(config.max_sequence_tokens, PREFILL_TOKENS)
+        options["kv_cache_memory_bytes"] = cpu_cache_bytes(config)
+        if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
+            options["enable_prefix_caching"] = False
+    given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
+    return options | {"hf_overrides": engine_overrides(model, changes)} | given
+
+
+def cpu_cache_bytes(config: Config) -> int:
+    """Return rollout.kv_cache_gib, or less if the engine's sequences can't fill it: vLLM touches all of it at once."""
+    rollout, model, limit = config.rollout, Path(config.model.path), config.rollout.kv_cache_gib * GIB
+    if config.environment.name or "num_gpu_blocks_override" in rollout.vllm:  # waiting episodes keep their prefixes
+        return limit
+    if not (model / "config.json").is_file() or is_recurrent(model):
+        return limit
+    arch, given = architecture(read_hf_config(model)), rollout.vllm.get("block_size")
+    block = given if isinstance(given, int) and given > 0 else CPU_BLOCK_TOKENS
+    numbers = max(2 * arch.num_layers * arch.num_query_groups * arch.head_dim, int(arch.cached_numbers(1)))
+    tokens = (rollout.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
+    # A quarter more: vLLM pads its groups of windowed and global layers to one size.
+    return min(limit, max(tokens * numbers * weights_dtype(config).itemsize * 5 // 4, SMALLEST_CACHE))
+
+
+def check_engine_options(config: Config, on_gpu: bool) -> None:
+    """Raises UserError if engines on this hardware can't run as the config says."""
+    rollout = config.rollout
+    if rollout.vllm:
+        check_known(rollout.vllm)
+    for section, given in (("rollout", rollout.temperature), ("eval", config.eval.temperature)):
+        if (used := used_temperature(given)) != given:
+            warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}")
+    if on_gpu:
+        return
+    for name in filter(rollout.vllm.get, WRONG_ON_CPUS):
+        warn(f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
+    if setting := rollout.fp8_setting:
+        raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
+    if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights
+        raise UserError("rollout.expert_parallel=true: vLLM's MoE kernels for CPUs don't support it; use false")
+    if rollout.routing_replay and os.environ.get("VLLM_USE_V2_MODEL_RUNNER") != "1":
+        raise UserError(
+            "rollout.routing_replay=true: vLLM captures routes only in its V2 model runner, which CPUs lack without "
+            "triton-cpu; use false, or learner.replay_routes"
+        )
+    if rollout.vllm.get("enable_chunked_prefill"):
+        raise UserError("rollout.vllm.enable_chunked_prefill=true fails with seeded requests on CPUs; remove it")
