@@ -165,7 +165,8 @@ RESTORED = {
     "megarl.rollout.engines.engine": dict.fromkeys(
         ("PREFILL_TOKENS", "check_engine_options", "cpu_cache_bytes", "engine_options", "weights_dtype"),
         "megarl.rollout.engines.options",
-    ),
+    )
+    | {"EngineDied": "megarl.workers.failures:WorkerDied"},
     "megarl.rollout.engines.fleet": dict.fromkeys(
         ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS", "START_SECONDS"), "megarl.rollout.engines.supervisor"
     ),
@@ -175,4 +176,5 @@ RESTORED = {
     "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
     "megarl.types": {"Batch": ADAPTERS},
+    "megarl.workers.process": {"ProcessLost": "megarl.workers.failures:WorkerDied"},
 }

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import signal
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
@@ -18,9 +17,9 @@ from typing import Any
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
 from megarl.rewards.scoring import Limits, Score
-from megarl.runtime.processes import describe_exit
 from megarl.types import RewardStatus, UserError
-from megarl.workers.process import HERE, Command, Node, ProcessLost, UserProcess
+from megarl.workers.failures import FailureCause, WorkerDied
+from megarl.workers.process import HERE, Command, Node, UserProcess
 
 # sympy's search order depends on hashes; each of malloc's arenas takes 64 MiB of the address space.
 COMMAND = Command("megarl.rewards.worker", {"PYTHONHASHSEED": "0", "MALLOC_ARENA_MAX": "2"})
@@ -29,7 +28,6 @@ ATTEMPTS = 2  # at a call whose workers die or get stuck while they run nothing 
 SPLIT = 8  # calls that were lost together are repeated in sets this many times smaller, until the culprit is alone
 MOST_WALL_TIMES = 10  # a group may take as long as this many responses; the run's watchdog must not end first
 CANCEL_SECONDS = 10.0  # for a worker to give a call up, or the call's own limit if that is less
-OVER_CPU = describe_exit(-signal.SIGPROF)
 
 
 class NoVerdict(Exception):
@@ -167,7 +165,7 @@ class Workers:
     async def _serve(self, worker: _Worker) -> None:
         try:
             process = worker.process = await UserProcess.start(worker.node, COMMAND, self._files, self._load)
-        except (UserError, ProcessLost) as error:
+        except (UserError, WorkerDied) as error:
             self._not_started(worker.node, error)
             return
         self._batched, self._failed_starts[worker.node] = process.about, 0
@@ -195,23 +193,23 @@ class Workers:
                 _settle(call.result, outcome)
         worker.retired |= worker.served >= self._limits.recycle_after or isinstance(message, Failed) and message.worn
 
-    def _lost(self, worker: _Worker, how: str) -> None:
+    def _lost(self, worker: _Worker, died: WorkerDied) -> None:
         """Repeat the calls of a lost worker. Only a call that was alone in it is blamed."""
         for call in worker.calls.values():
             if len(worker.calls) > 1:
                 call.crowd = max(len(worker.calls) // SPLIT, 1)
-            elif how == OVER_CPU:
+            elif died.cause is FailureCause.CPU_LIMIT:
                 _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, f"more than {call.cpu_seconds:g} s of CPU time"))
             else:
                 call.losses, call.crowd = call.losses + 1, 1
                 if call.losses == ATTEMPTS:
-                    _settle(call.result, NoVerdict(RewardStatus.ERROR, f"the worker {worker.stuck or how}"))
+                    _settle(call.result, NoVerdict(RewardStatus.ERROR, f"the worker {worker.stuck or died}"))
             if not call.result.done():
                 self._waiting.append(call)
 
-    def _not_started(self, node: Node, error: UserError | ProcessLost) -> None:
+    def _not_started(self, node: Node, error: UserError | WorkerDied) -> None:
         self._failed_starts[node] += 1
-        name, final = self._load.name, isinstance(error, UserError) or "not ready" in str(error)
+        name, final = self._load.name, isinstance(error, UserError) or error.would_recur
         if not final and self._failed_starts[node] < STARTS:
             return
         self._failed_starts[node] = 0

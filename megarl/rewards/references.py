@@ -22,11 +22,14 @@ if TYPE_CHECKING:
 
 CHECKED = {"math": 5000, "math_verify": 100, "countdown": 300}  # distinct references of a split, besides plain numbers
 MOST_NUMBERS = 4  # of a countdown problem that is searched for a solution
-VERBATIM = "only a verbatim copy matches"
 
 _NUMBER = re.compile(r"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
 _SENTENCE = re.compile(r"(?:(?<![\\A-Za-z])[A-Za-z]{2,}\b[^A-Za-z]+){6}")
 _MAPPING = re.compile(r"""\{\s*["'][^"']*["']\s*:""")
+
+
+class _VerbatimOnly(str):
+    """The reason for a reference that only a verbatim copy matches; with any other reason, nothing does."""
 
 
 def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> list[str]:
@@ -41,7 +44,7 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
             size = min(len(others), max(CHECKED[reward] // len(sources), 20))
             sample = [others[place] for place in sorted(random.Random(0).sample(range(len(others)), size))]
             found = {reference: why for reference in sample if (why := _REASONS[reward](reference, pool))}
-            never = [reference for reference, why in found.items() if not why.startswith(VERBATIM)]
+            never = [reference for reference, why in found.items() if not isinstance(why, _VerbatimOnly)]
             if not found:
                 continue
             first = (never or list(found))[0]
@@ -66,7 +69,7 @@ def _of_math(reference: str, _: RewardPool) -> str | None:
     if re.search(r"[\x08\x0c]|\t(?:imes|ext|heta|an\b|frac)", reference):
         return "a backslash was read as an escape character"
     reason = "a sentence without one clear answer" if _SENTENCE.search(wanted[:1024]) else guard(wanted)
-    return reason and f"{VERBATIM}: {reason}"
+    return reason and _VerbatimOnly(f"only a verbatim copy matches: {reason}")
 
 
 def _of_math_verify(reference: str, pool: RewardPool) -> str | None:

@@ -21,16 +21,13 @@ from megarl.plugins.loader import Unusable, first_line
 from megarl.plugins.snapshot import Snapshot, import_as_they_were
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.fork.startup import MALLOC
-from megarl.runtime.processes import describe_exit, start_child
+from megarl.runtime.processes import start_child
 from megarl.types import UserError
+from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
 
 START_SECONDS = 120.0  # for a process to import the user's code
 MAX_ERROR = 400  # characters
-
-
-class ProcessLost(Exception):
-    """A process could not be started, or is gone; the message says how, as in "exited with 3"."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +45,7 @@ class Child:
 
     connected: socket.socket
     kill: Callable[[], object]  # kills its process group
-    ended: Callable[[], Awaitable[str]]  # after `kill`: how it ended, in the words of `describe_exit`
+    ended: Callable[[], Awaitable[WorkerDied]]  # after `kill`: how it ended
     pid: int | None = None  # if it is on this node
 
 
@@ -58,7 +55,7 @@ class Node(Protocol):
     name: str
 
     async def spawn(self, command: Command) -> Child:
-        """Start a process, from any event loop. Raises ProcessLost."""
+        """Start a process, from any event loop. Raises WorkerDied."""
 
 
 class ThisNode:
@@ -68,7 +65,7 @@ class ThisNode:
         ours, theirs = socket.socketpair()
         group = ProcessGroup(command, theirs)
 
-        async def ended() -> str:
+        async def ended() -> WorkerDied:
             return group.kill()
 
         return Child(ours, group.kill, ended, group.pid)
@@ -89,12 +86,12 @@ class ProcessGroup:
         )
         self.pid = self._process.pid
 
-    def kill(self) -> str:
+    def kill(self) -> WorkerDied:
         """Kill the group, and return how the child has ended."""
         if self._process.returncode is None:  # the group's id can't be reused before its leader is reaped
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
-        return describe_exit(self._process.wait())
+        return WorkerDied.from_exit(self._process.wait())
 
 
 @dataclass(frozen=True)
@@ -124,7 +121,7 @@ class UserProcess:
 
     @classmethod
     async def start(cls, node: Node, command: Command, files: Snapshot, settings: Any) -> UserProcess:
-        """Raises UserError if the process can't use the user's code, and ProcessLost if it ends or hangs first."""
+        """Raises UserError if the process can't use the user's code, and WorkerDied if it ends or hangs first."""
         child = await node.spawn(command)
         try:
             process = cls(child, await Stream.open(child.connected))
@@ -137,13 +134,13 @@ class UserProcess:
                 case Loaded(about):
                     process.about = about
                 case Refused(reason, by_mistake):
-                    raise UserError(reason) if by_mistake else ProcessLost(f"failed with {reason}")
+                    raise UserError(reason) if by_mistake else WorkerDied(f"failed with {reason}")
         except EOFError:
-            raise ProcessLost(await process.ended()) from None
+            raise await process.ended() from None
         except BaseException as error:
             process.kill()
             if isinstance(error, TimeoutError):
-                raise ProcessLost(f"was not ready after {START_SECONDS:.0f} s") from None
+                raise WorkerDied(f"was not ready after {START_SECONDS:.0f} s", FailureCause.START_TIMEOUT) from None
             raise
         return process
 
@@ -153,7 +150,7 @@ class UserProcess:
         with suppress(RuntimeError):
             self.stream.close()
 
-    async def ended(self) -> str:
+    async def ended(self) -> WorkerDied:
         """Kill what is left of the process, and return how it ended."""
         self.kill()
         return await self._child.ended()

@@ -337,7 +337,7 @@ def test_episodes_that_wait_for_the_code_of_others_are_not_silent(sampler, promp
     sampler.log.said.clear()
     groups = play(sampler, name, prompts[1:3], n=n)  # 6.4 s or 9.6 s of code, where 2 s without a word are too many
     assert {sample.reward for group in groups for sample in group.samples} == {0.5}
-    assert not any("begin again" in line for line in sampler.log.said)
+    assert not any("are retried" in line for line in sampler.log.said)
 
 
 def test_a_turn_that_was_given_up_is_not_taken_for_the_next(sampler, prompts):

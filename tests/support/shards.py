@@ -24,7 +24,7 @@ SHARDS = {
         "megarl/models/ megarl/learner/ megarl/resharding/ megarl/rollout/weight_sync/ megarl/commands/convert",
     ),
     "rollout": Shard(
-        "rollout/ rewards/ environments/",
+        "rollout/ rewards/ environments/ workers/",
         "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
     ),
     "faults": Shard(

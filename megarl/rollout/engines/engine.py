@@ -22,17 +22,14 @@ from megarl.rollout.engines.messages import Broken
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.phases import PROCESS
-from megarl.runtime.processes import SCRATCH, describe_exit, kill_tree, socket_folder, start_child
+from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child
 from megarl.types import UserError
+from megarl.workers.failures import WorkerDied
 from megarl.workers.ipc import Stream
 
 KILL_SECONDS = 5  # to wait for a killed engine's end
 END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
 CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
-
-
-class EngineDied(RuntimeError):
-    """An engine's process is gone; the message says how it ended."""
 
 
 class Engine(Protocol):
@@ -42,7 +39,7 @@ class Engine(Protocol):
         """Send a message without waiting; what the engine doesn't take yet is kept for it."""
 
     async def receive(self) -> Any:
-        """Return the engine's next message. Raises EngineDied."""
+        """Return the engine's next message. Raises WorkerDied."""
 
     def kill(self) -> None:
         """Kill it at once: an engine holds nothing worth saving, and the handling of an error must not wait for it."""
@@ -52,7 +49,7 @@ class Place(Protocol):
     """A node that engines are started on."""
 
     async def start(self, index: int, life: int, log_path: Path) -> Engine:
-        """Start the `life`th process of engine `index`. Raises EngineDied."""
+        """Start the `life`th process of engine `index`. Raises WorkerDied."""
 
 
 class StreamEngine(ABC):
@@ -60,7 +57,7 @@ class StreamEngine(ABC):
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self._reason = ""  # the error that it sent at its end
+        self._error: WorkerDied | None = None  # that it sent at its end
 
     def send(self, message: Any) -> None:
         self._stream.send(message)
@@ -69,14 +66,14 @@ class StreamEngine(ABC):
         try:
             message = await self._stream.receive()
         except EOFError:
-            raise EngineDied(self._reason or await self._how_it_ended()) from None
+            raise self._error or await self._how_it_ended() from None
         if isinstance(message, Broken):
-            self._reason = message.reason
+            self._error = message.error
             return await self.receive()
         return message
 
     @abstractmethod
-    async def _how_it_ended(self) -> str:
+    async def _how_it_ended(self) -> WorkerDied:
         """Say how the engine ended, after its connection is gone."""
 
 
@@ -103,11 +100,11 @@ class LocalEngine(StreamEngine):
         self._stream.close()
         self._worker.kill()
 
-    async def _how_it_ended(self) -> str:
+    async def _how_it_ended(self) -> WorkerDied:
         try:
-            return f"its process {describe_exit(await asyncio.to_thread(self.process.wait, END_SECONDS))}"
+            return WorkerDied.from_exit(await asyncio.to_thread(self.process.wait, END_SECONDS)).prefixed("its process")
         except subprocess.TimeoutExpired:
-            return "its process doesn't end"
+            return WorkerDied("its process doesn't end")
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import Engine, EngineDied, check_node_count, has_gpus
+from megarl.rollout.engines.engine import Engine, check_node_count, has_gpus
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State, Work
 from megarl.rollout.engines.messages import (
@@ -31,12 +31,11 @@ from megarl.rollout.engines.messages import (
 from megarl.rollout.engines.scheduling import Affinity, RequestQueue, uses_queue
 from megarl.rollout.engines.supervisor import RolloutError, Supervisor
 from megarl.rollout.engines.usage import usage_metrics
-from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.types import Metrics
+from megarl.workers.failures import WorkerDied
 
 OnResponse = Callable[[int, Response], object]  # called with the place of a request in the list, and its response
 Receivers = dict[Member, Engine]  # of a command: member -> its process at that time
-KINDS: list[type[RuntimeError]] = [WeightTransferError, DamagedWeights]  # of errors that an engine reports by name
 
 
 class Fleet:
@@ -165,25 +164,25 @@ class Fleet:
         )
         replies = dict(zip(receivers, await asyncio.gather(*asking, return_exceptions=True), strict=True))
         for member, reply in replies.items():
-            if isinstance(reply, EngineDied):
+            if isinstance(reply, WorkerDied):
                 receivers.pop(member, None)
         for reply in replies.values():
-            if isinstance(reply, BaseException) and not isinstance(reply, EngineDied):
+            if isinstance(reply, BaseException) and not isinstance(reply, WorkerDied):
                 self._outdate(receivers)
                 raise reply
         return {member: reply for member, reply in replies.items() if isinstance(reply, Done)}
 
     async def _ask(self, member: Member, engine: Engine, command: Any) -> Done:
-        """Have an engine carry out a command. Raises EngineDied, or the error in KINDS that the engine reports."""
+        """Have an engine carry out a command. Raises WorkerDied, or the WeightTransferError that the engine reports."""
         if self._broken:
             raise self._broken
         if member.engine is not engine:
-            raise EngineDied
+            raise WorkerDied
         member.reply, member.heard = asyncio.get_running_loop().create_future(), time.monotonic()
         engine.send(command)
         done = await member.reply
         if done.error:
-            raise next(kind for kind in KINDS if done.error.startswith(kind.__name__))(member.of(done.error))
+            raise type(done.error)(member.of(done.error))
         return done
 
     def _outdate(self, receivers: Receivers) -> None:
@@ -243,7 +242,7 @@ class Fleet:
         member.busy_before, member.usage.is_full = member.busy, False
         owed, member.work = list(member.work.values()), {}
         if member.reply:
-            member.reply.set_exception(EngineDied(member.last_words))
+            member.reply.set_exception(WorkerDied(member.last_words))
             member.reply = None
         again = f"; its {len(owed)} unfinished responses are generated again" if owed else ""
         self.say(f"{member.last_words}{again}; starting another")

@@ -14,7 +14,6 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.rollout.engines.engine import (
-    EngineDied,
     Here,
     Place,
     StreamEngine,
@@ -23,12 +22,12 @@ from megarl.rollout.engines.engine import (
 )
 from megarl.rollout.engines.messages import Ended, Kill, Launch, Spawn
 from megarl.rollout.engines.multi_node import NodeGroup
-from megarl.runtime.processes import describe_exit
 from megarl.types import UserError
 from megarl.workers.background import Background
 from megarl.workers.connection import Door, Invitation, limit_delivery
+from megarl.workers.failures import WorkerDied
 from megarl.workers.ipc import Stream
-from megarl.workers.process import Child, Command, ProcessGroup, ProcessLost
+from megarl.workers.process import Child, Command, ProcessGroup
 
 JOIN_SECONDS = 300.0  # for a host to connect to rank 0, and for each engine that it launches after that
 END_SECONDS = 10.0  # for a host to report how an engine ended, after its connection was lost
@@ -86,21 +85,21 @@ class Host:
             with await self._invitation.accept(number) as connected:
                 worker = start_worker(self._config, launch.index, launch.life, path, connected, self._nodes)
         except (OSError, UserError) as error:
-            self._stream.send(Ended(number, f"it could not be started: {error}"))
+            self._stream.send(Ended(number, WorkerDied(f"it could not be started: {error}")))
             return
         try:
             while worker.process.poll() is None:
                 await asyncio.sleep(POLL_SECONDS)
         finally:
             worker.kill()
-            self._stream.send(Ended(number, f"its process {describe_exit(worker.process.wait())}"))
+            self._stream.send(Ended(number, WorkerDied.from_exit(worker.process.wait()).prefixed("its process")))
 
     async def _keep(self, spawn: Spawn) -> None:
         """Keep a worker until it is killed, then report how it ended. Rank 0 sees an early end on its connection."""
         try:
             group = ProcessGroup(spawn.command, await self._invitation.accept(spawn.number))
         except OSError as error:
-            self._stream.send(Ended(spawn.number, f"could not be started: {error}"))
+            self._stream.send(Ended(spawn.number, WorkerDied(f"could not be started: {error}")))
             return
         try:
             await asyncio.Future()
@@ -111,7 +110,7 @@ class Host:
 class RemoteEngine(StreamEngine):
     """An engine that is a child process of another node's host."""
 
-    def __init__(self, stream: Stream, node: int, end: asyncio.Future[str], kill: Callable[[], None]) -> None:
+    def __init__(self, stream: Stream, node: int, end: asyncio.Future[WorkerDied], kill: Callable[[], None]) -> None:
         super().__init__(stream)
         self._node, self._end, self._kill = node, end, kill
 
@@ -119,9 +118,9 @@ class RemoteEngine(StreamEngine):
         self._stream.close()
         self._kill()
 
-    async def _how_it_ended(self) -> str:
+    async def _how_it_ended(self) -> WorkerDied:
         await asyncio.wait([self._end], timeout=END_SECONDS)
-        return self._end.result() if self._end.done() else "its connection is lost"
+        return self._end.result() if self._end.done() else WorkerDied("its connection is lost")
 
 
 class Node:
@@ -130,19 +129,19 @@ class Node:
     def __init__(self, door: Door, node: int, numbers: Iterator[int]) -> None:
         self._door, self._node, self._numbers = door, node, numbers
         self._host: Stream | None = None
-        self._ends: dict[int, asyncio.Future[str]] = {}  # number of a launched process -> how it ended
+        self._ends: dict[int, asyncio.Future[WorkerDied]] = {}  # number of a launched process -> how it ended
         self._hang_ups: dict[int, Callable[[], None]] = {}  # and what closes its connection
         self.name = f"node {node}"
         self._replacing = asyncio.Lock()
-        self.start_host: Callable[[], Awaitable[None]] | None = None  # replaces a lost host; raises EngineDied
+        self.start_host: Callable[[], Awaitable[None]] | None = None  # replaces a lost host; raises WorkerDied
         self.address = self.own_address = ""  # of this node and of rank 0's, on the host's connection
 
     async def meet(self) -> None:
-        """Wait for the node's host to connect. Raises EngineDied if it doesn't."""
+        """Wait for the node's host to connect. Raises WorkerDied if it doesn't."""
         try:
             connected = await asyncio.wait_for(self._door.expect(self._node), JOIN_SECONDS)
         except TimeoutError:
-            raise EngineDied(f"node {self._node} has not connected within {JOIN_SECONDS:.0f} s") from None
+            raise WorkerDied(f"node {self._node} has not connected within {JOIN_SECONDS:.0f} s") from None
         limit_delivery(connected)
         ends = (connected.getpeername(), connected.getsockname())
         self.address, self.own_address = (end[0].removeprefix("::ffff:") for end in ends)
@@ -165,19 +164,19 @@ class Node:
         return RemoteEngine(stream, self._node, end, lambda: self._kill(number))
 
     async def spawn(self, command: Command) -> Child:
-        """Start a worker, from any event loop. Raises ProcessLost."""
+        """Start a worker, from any event loop. Raises WorkerDied."""
 
         def on_own_loop(coroutine: Any) -> Any:
             return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
-        async def launch() -> tuple[int, socket.socket, asyncio.Future[str]]:
+        async def launch() -> tuple[int, socket.socket, asyncio.Future[WorkerDied]]:
             number, connected, end = await self._launch(lambda number: Spawn(number, command))
             self._hang_ups[number] = partial(_hang_up, connected)
             return number, connected, end
 
-        async def how() -> str:
+        async def how() -> WorkerDied:
             await asyncio.wait([end], timeout=END_SECONDS)
-            return end.result() if end.done() and self._host else f"was lost with {self.name}"
+            return end.result() if end.done() and self._host else WorkerDied(f"was lost with {self.name}")
 
         def kill() -> None:
             with suppress(RuntimeError):  # the loop is closed, and the host has killed its workers
@@ -185,16 +184,16 @@ class Node:
 
         try:
             if not self._host:
-                raise EngineDied(self._lost)
+                raise WorkerDied(self._lost)
             number, connected, end = await on_own_loop(launch())
-        except EngineDied as error:
-            raise ProcessLost(f"did not start ({error})") from None
+        except WorkerDied as error:
+            raise WorkerDied(f"did not start ({error})") from None
         return Child(connected, kill, lambda: on_own_loop(how()))
 
-    async def _launch(self, message: Callable[[int], object]) -> tuple[int, socket.socket, asyncio.Future[str]]:
-        """Have the host start a process. Return its number, its connection, and how it will end. Raises EngineDied."""
+    async def _launch(self, message: Callable[[int], object]) -> tuple[int, socket.socket, asyncio.Future[WorkerDied]]:
+        """Have the host start a process. Return its number, its connection, and how it will end. Raises WorkerDied."""
         if not self._host:
-            raise EngineDied(self._lost)
+            raise WorkerDied(self._lost)
         number = next(self._numbers)
         arrival, end = self._door.expect(number), asyncio.get_running_loop().create_future()
         self._ends[number] = end
@@ -203,7 +202,7 @@ class Node:
         if not arrival.done():
             arrival.cancel()
             self._kill(number)
-            raise EngineDied(end.result() if end.done() else f"it has not connected within {JOIN_SECONDS:.0f} s")
+            raise end.result() if end.done() else WorkerDied(f"it has not connected within {JOIN_SECONDS:.0f} s")
         return number, arrival.result(), end
 
     def close(self) -> None:
@@ -229,7 +228,7 @@ class Node:
             self._host = None
             host.close()  # the node waits for it at the end of a run
             for end in self._ends.values():
-                end.set_result(self._lost)
+                end.set_result(WorkerDied(self._lost))
             self._ends.clear()
             while self._hang_ups:  # an engine's own connection may never notice that its node is gone
                 self._hang_ups.popitem()[1]()
@@ -269,7 +268,7 @@ class Nodes:
         return self._door.invitation
 
     async def meet(self) -> None:
-        """Wait until all hosts have connected. Raises EngineDied."""
+        """Wait until all hosts have connected. Raises WorkerDied."""
         meetings = [asyncio.create_task(node.meet()) for node in self._others]
         self._listening = asyncio.create_task(self._door.listen())
         await asyncio.gather(*meetings)

@@ -17,6 +17,8 @@ import numpy as np
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.usage import Usage
+from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.workers.failures import WorkerDied
 from megarl.workers.process import Command
 
 FIRST = -1  # the `due` of requests that start before those of any training step
@@ -159,7 +161,7 @@ class Abort:
 class Done:
     """The last command was carried out, or failed with this error."""
 
-    error: str | None = None
+    error: WeightTransferError | None = None
     seconds: float = 0.0  # how long the command took
     results: list[Any] = field(default_factory=list)  # of CallWorkers, one for each worker
 
@@ -194,7 +196,7 @@ class Progress:
 class Broken:
     """Generation failed; the engine ends."""
 
-    reason: str
+    error: WorkerDied
 
 
 @dataclass(frozen=True)
@@ -227,4 +229,4 @@ class Ended:
     """The process launched with this number has ended, or could not be started; `how` explains it."""
 
     number: int
-    how: str
+    how: WorkerDied

@@ -12,8 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megarl.rollout.engines.engine import Engine, EngineDied, Place
+from megarl.rollout.engines.engine import Engine, Place
 from megarl.rollout.engines.messages import FindPort, Start
+from megarl.workers.failures import WorkerDied
 
 
 class MultiNodeEngine:
@@ -21,7 +22,7 @@ class MultiNodeEngine:
 
     def __init__(self, parts: Sequence[Engine], addresses: Sequence[str], port: int) -> None:
         self.parts, self._addresses, self._port = parts, addresses, port
-        self._reason = ""  # of the first follower that died
+        self._error: WorkerDied | None = None  # of the first follower that died
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(1, len(parts))]
 
     def send(self, message: Any) -> None:
@@ -39,8 +40,8 @@ class MultiNodeEngine:
     async def receive(self) -> Any:
         try:
             return await self.parts[0].receive()
-        except EngineDied as died:
-            raise EngineDied(self._reason or str(died)) from None
+        except WorkerDied as died:
+            raise self._error or died from None
 
     def kill(self) -> None:
         for task in self._watching:
@@ -51,8 +52,8 @@ class MultiNodeEngine:
     async def _watch(self, rank: int) -> None:
         try:
             await self.parts[rank].receive()  # a follower sends nothing but its end
-        except EngineDied as died:
-            self._reason = f"on node {rank} of its {len(self.parts)} ({self._addresses[rank]}): {died}"
+        except WorkerDied as died:
+            self._error = WorkerDied(f"on node {rank} of its {len(self.parts)} ({self._addresses[rank]}): {died}")
         self.kill()
 
 

@@ -21,12 +21,12 @@ from ray.util import get_node_ip_address, placement_group, remove_placement_grou
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
-from megarl.rollout.engines.engine import EngineDied
 from megarl.rollout.engines.hosts import JOIN_SECONDS, Host, Nodes
 from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
 from megarl.workers.connection import Invitation
+from megarl.workers.failures import WorkerDied
 
 REACH_SECONDS = 10.0
 Resources = dict[str, float]
@@ -88,7 +88,7 @@ class RayNodes(Nodes):
         return self._node_addresses[nodes]  # a host on rank 0's machine may have connected through loopback
 
     async def _start_host(self, node: int) -> None:
-        """Start the host of a bundle, in place of any earlier one. Raises EngineDied."""
+        """Start the host of a bundle, in place of any earlier one. Raises WorkerDied."""
         if node in self._actors:
             ray.kill(self._actors[node])
         actor: Any = ray.remote(_Host)
@@ -101,11 +101,11 @@ class RayNodes(Nodes):
         try:
             self._node_addresses[node] = await asyncio.wait_for(self._actors[node].address.remote(), seconds)
         except TimeoutError:
-            raise EngineDied(
+            raise WorkerDied(
                 f"the Ray cluster has not had {self._share} free on {self._count} nodes within {seconds:.0f} s"
             ) from None
         except RayError as error:
-            raise EngineDied(str(error).strip().splitlines()[-1]) from None
+            raise WorkerDied(str(error).strip().splitlines()[-1]) from None
 
 
 def connect() -> None:

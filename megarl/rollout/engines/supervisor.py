@@ -10,19 +10,18 @@ from typing import Any, Protocol
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import EngineDied, Here, Place, start_waves
+from megarl.rollout.engines.engine import Here, Place, start_waves
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State
 from megarl.rollout.engines.messages import Done, Progress, Start
 from megarl.rollout.engines.options import engine_options
 from megarl.runtime.phases import get_on
+from megarl.workers.failures import FailureCause, WorkerDied
 
 START_SECONDS = 1800  # for an engine to load its model, from a disk whose files aren't cached yet
 RESTARTS = 3  # of an engine that finishes no response in between
 BACK_OFF_SECONDS = 1.0  # before the first restart, and double before each further one
 POLL_SECONDS = 0.1  # between two looks at whether engines have started
-# Beginnings of the reasons for which a second attempt at the first start would fail too.
-LASTING = ("ValueError", "ValidationError", "TypeError", "NotImplementedError", "not ready within")
 
 
 class RolloutError(RuntimeError):
@@ -73,7 +72,7 @@ class Supervisor:
         if self._nodes:
             try:
                 await self._nodes.meet()
-            except EngineDied as error:
+            except WorkerDied as error:
                 raise RolloutError(str(error)) from None
         for wave in start_waves(self._client.config, len(self._places)):
             await _all(self._first(self._members[i]) for i in wave)
@@ -111,13 +110,13 @@ class Supervisor:
         for is_last in (False, True):
             try:
                 return await self._begin(member)
-            except EngineDied as died:
-                if is_last or str(died).startswith(LASTING):
+            except WorkerDied as died:
+                if is_last or died.would_recur:
                     raise RolloutError(member.of(died)) from None
                 self._client.say(f"{member.of(died)}; trying once more")
 
     async def _begin(self, member: Member) -> None:
-        """Start a process and load the model in it. Raises EngineDied."""
+        """Start a process and load the model in it. Raises WorkerDied."""
         member.lives, member.state, member.begins = member.lives + 1, State.STARTING, True
         place = self._places[member.index % len(self._places)]
         try:
@@ -126,11 +125,13 @@ class Supervisor:
                 engine.send(Start(self._options(member), self._ends, self._manifest))
                 reply = await engine.receive()
             assert isinstance(reply, Done), f"{reply} before the engine has started"
-        except (EngineDied, TimeoutError) as died:
+        except (WorkerDied, TimeoutError) as died:
             if member.engine:
                 member.engine.kill()
             member.engine = None
-            raise EngineDied(str(died) or f"not ready within {START_SECONDS} s") from None
+            if isinstance(died, TimeoutError):
+                raise WorkerDied(f"not ready within {START_SECONDS} s", FailureCause.START_TIMEOUT) from None
+            raise
         finally:
             member.begins = False
         member.state, member.postponed = State.STALE, False
@@ -152,7 +153,7 @@ class Supervisor:
             try:
                 while True:
                     self._hear(member, await member.engine.receive())
-            except EngineDied as died:
+            except WorkerDied as died:
                 cause = str(died)
             member.engine.kill()
             member.engine, member.state, member.last_words = None, State.STARTING, member.of(cause)
@@ -166,7 +167,7 @@ class Supervisor:
                     async with self._restart[member.index % len(self._places)]:
                         await self._may_restart.wait()
                         await self._begin(member)
-                except EngineDied as died:
+                except WorkerDied as died:
                     cause = str(died)
             self._client.on_restart()
 

@@ -94,7 +94,7 @@ class Engine:
         results: list[Any] = self.llm.collective_rpc("call_sync", args=(method, arguments))
         for worker, result in enumerate(results):
             if isinstance(result, WeightTransferError):
-                raise WeightTransferError(f"worker {worker}: {result}")
+                raise result.prefixed(f"worker {worker}:")
         self._received |= method == "receive"
         return results
 

@@ -18,6 +18,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Any
 
+from pydantic import ValidationError
+
 from megarl.rollout.engines.messages import (
     Abort,
     Broken,
@@ -39,8 +41,11 @@ from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.memory import SPARE_BYTES, give_back
+from megarl.workers.failures import FailureCause, WorkerDied
 
 PROGRESS_SECONDS = 1.0
+# How vLLM rejects its arguments. Subclasses, such as JSONDecodeError, may have a passing cause.
+ARGUMENT_ERRORS = (ValueError, ValidationError, TypeError, NotImplementedError)
 
 
 class Worker:
@@ -117,14 +122,14 @@ class Worker:
 
         Raises any error but that of refused or damaged weights: after it, vLLM may not work any more.
         """
-        began, reason, results = time.monotonic(), None, None
+        began, failure, results = time.monotonic(), None, None
         try:
             results = command()
         except WeightTransferError as error:  # the trainer decides
-            reason = told(error)
+            failure = type(error)(told(error))
         except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
             raise RuntimeError(told(error)) from error
-        self._send(Done(reason, time.monotonic() - began, results or []))
+        self._send(Done(failure, time.monotonic() - began, results or []))
         give_back(SPARE_BYTES)
 
     def _send(self, message: Any) -> None:
@@ -149,8 +154,9 @@ def main() -> None:
     except Exception as error:
         status = 1
         traceback.print_exc()
+        cause = FailureCause.BAD_ARGUMENTS if type(error) in ARGUMENT_ERRORS else FailureCause.LOST
         with suppress(OSError):
-            connection.send(Broken(told(error)))
+            connection.send(Broken(WorkerDied(told(error), cause)))
     os._exit(status)
 
 

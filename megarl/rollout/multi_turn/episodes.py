@@ -37,7 +37,8 @@ from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.runtime.processes import cores, without_proxy
 from megarl.types import Prompt, UserError
-from megarl.workers.process import HERE, Command, Node, ProcessLost, UserProcess
+from megarl.workers.failures import FailureCause, WorkerDied
+from megarl.workers.process import HERE, Command, Node, UserProcess
 
 STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
 PARTS = 20  # of environment.seconds, in which an episode's silence is counted
@@ -114,12 +115,13 @@ class Episodes:
                 async with self._process(attempt) as process:
                     over = await self._episode(process, dialogue, prompt, sampling, generate)
                     return dialogue.response(self.pool.version or 0, over)
-            except ProcessLost as lost:
+            except WorkerDied as lost:
                 reason = f"{lost}, {attempt + 1} times"
                 if not self._has_said:
                     self._has_said = True
-                    blocks = ": await what takes time, or call it by asyncio.to_thread" if "stuck" in str(lost) else ""
-                    self._say(f"alarm: {lost}; its episodes begin again, the slow way{blocks}")
+                    is_stuck = lost.cause is FailureCause.STUCK
+                    fix = ": await what takes time, or call it by asyncio.to_thread" if is_stuck else ""
+                    self._say(f"alarm: {lost}; its episodes are retried in separate processes{fix}")
         return dialogue.response(self.pool.version or 0, Failed(0, reason))
 
     async def _episode(
@@ -132,7 +134,7 @@ class Episodes:
     ) -> Over | Failed | None:
         """Play an episode in this process. Return how it ended; None: all tokens were used up."""
         if process.is_lost:
-            raise ProcessLost("the environment's process is gone")
+            raise WorkerDied("the environment's process is gone")
         number = next(self._numbers)
         process.episodes[number] = asyncio.Queue()
         row = prompt.text, prompt.answer, prompt.source, prompt.columns
@@ -197,7 +199,7 @@ class Episodes:
             self._shared[place] = shared = asyncio.create_task(self._start(place[0]))
         try:
             process = await asyncio.shield(shared)
-        except (UserError, ProcessLost) as error:
+        except (UserError, WorkerDied) as error:
             if place[0] is HERE:
                 raise
             if place[0] in self._nodes:
@@ -227,7 +229,7 @@ class _Process:
         self._hearing = asyncio.create_task(self._hear())
 
     async def next(self, number: int, seconds: float) -> Any:
-        """Return an episode's next message, or Failed after `seconds` of silence. Raises ProcessLost.
+        """Return an episode's next message, or Failed after `seconds` of silence. Raises WorkerDied.
 
         The seconds pass in parts, and between two parts the process has to answer a ping. So however long the code of
         other episodes, or the machine, holds the process up, that costs this episode one part.
@@ -239,7 +241,7 @@ class _Process:
                 if not message.done():
                     patience = await self._ping(message, patience)
                 if message.done():
-                    if isinstance(message.result(), ProcessLost):
+                    if isinstance(message.result(), WorkerDied):
                         raise message.result()
                     return message.result()
             return Failed(number, f"the environment was silent for {seconds:g} s")
@@ -279,21 +281,22 @@ class _Process:
                 self._heard += 1
                 inbox.put_nowait(message)
         was_killed, self.is_lost = self.is_lost, True
-        ended = await self._process.ended()
-        how = "was stuck in code that awaits nothing" if was_killed else ended
+        died = await self._process.ended()
+        if was_killed:
+            died = WorkerDied("was stuck in code that awaits nothing", FailureCause.STUCK)
         for inbox in self.episodes.values():
-            inbox.put_nowait(ProcessLost(f"the environment's process {how}"))
+            inbox.put_nowait(died.prefixed("the environment's process"))
 
 
 async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> UserProcess:
-    """Start a process that plays episodes. Raises UserError if it can't load the environment, else ProcessLost."""
+    """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
     name = config.environment.name
     assert name
     command = Command("megarl.environments.worker", without_proxy("127.0.0.1"), log)  # an agent's endpoint is there
     try:
         return await UserProcess.start(node, command, files, ENVIRONMENTS.get(name, name))
-    except ProcessLost as lost:
-        raise ProcessLost(f"the environment's process ended at its start: it {lost}") from None
+    except WorkerDied as lost:
+        raise lost.prefixed("the environment's process ended at its start: it") from None
 
 
 def _up_to(stop: Sequence[str], text: str) -> str:
@@ -308,7 +311,7 @@ def check_environment(config: Config) -> None:
     async def start() -> None:
         try:
             (await start_process(config, HERE, Snapshot([config.environment.name or ""]))).kill()
-        except ProcessLost as lost:
+        except WorkerDied as lost:
             raise UserError(f"environment.name={config.environment.name} can't be imported: {lost}") from None
 
     asyncio.run(start())

@@ -19,10 +19,10 @@ from megarl.resharding.plan import ALIGNMENT, ReshardPlan, Worker, make_plan
 from megarl.resharding.steps import Step, steps_of
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncGroup
-from megarl.rollout.weight_sync.inbox import NO_IPC, Inbox
+from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
-from megarl.rollout.weight_sync.transfer import Place, Receipt, WeightTransferError, WorkerLayout, listed
+from megarl.rollout.weight_sync.transfer import CudaIpcError, Place, Receipt, WeightTransferError, WorkerLayout, listed
 
 Results = dict[int, list[Any]]  # engine -> a value for each of its workers
 
@@ -101,7 +101,7 @@ class WeightSync:
             except WeightTransferError as error:
                 self.close()
                 advice = None
-                if self._ipc and NO_IPC in str(error):
+                if self._ipc and isinstance(error, CudaIpcError):
                     self._ipc, advice = False, "weights go through pinned host memory from now on, which is slower"
                 elif update and update.processes != before:
                     advice = "an engine died, so the weight sync is repeated without it"
@@ -136,7 +136,7 @@ class WeightSync:
             with clock.during("wire"):
                 self._sender.drain(setup.seconds)
         except WeightTransferError as error:
-            problem = str(error)
+            problem = error.prefixed()
             self.close()  # or its workers would wait for the remaining rounds
         with clock.during("wire"):
             of_ranks = self._ranks.collect(checksums)
@@ -170,7 +170,7 @@ class WeightSync:
         try:
             self._open_inbox(steps[ranks.rank], source.device, own, setup.ipc)
         except WeightTransferError as error:
-            problem = str(error)
+            problem = error.prefixed()
         self._agree(problem, None)
         addresses = ranks.collect(self._inbox.addresses if self._inbox else {})
         if update and addresses:
@@ -188,7 +188,7 @@ class WeightSync:
         try:
             self._group = SyncGroup(rendezvous, ranks.rank, source.device) if rendezvous else RankGroup(source.device)
         except WeightTransferError as error:
-            problem = str(error)
+            problem = error.prefixed()
         self._agree(problem, connecting)
         if self._inbox:
             self._inbox.opened()
@@ -203,16 +203,16 @@ class WeightSync:
             self._inbox = Inbox(size, device if on_gpu else torch.device("cpu"), workers, pinned, self._spare)
             self._spare = self._inbox.buffers if on_gpu else None
 
-    def _agree(self, problem: str | None, call: Future[Results] | None) -> Results:
+    def _agree(self, problem: WeightTransferError | None, call: Future[Results] | None) -> Results:
         """Wait for rank 0's call and return its results. Raises the first problem of an engine or a rank, on all."""
         problems, results = self._ranks.collect(problem) or [], Results()
-        found = [f"rank {rank}: {text}" for rank, text in enumerate(problems) if text]
+        found = [one.prefixed(f"rank {rank}:") for rank, one in enumerate(problems) if one]
         try:
             results = call.result() if call else {}
         except WeightTransferError as error:
-            found.insert(0, str(error))
+            found.insert(0, error.prefixed())
         if first := self._ranks.broadcast(found[:1]):
-            raise WeightTransferError(first[0])
+            raise first[0].prefixed()
         return results
 
 

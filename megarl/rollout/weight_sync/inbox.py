@@ -17,10 +17,9 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import rebuild_cuda_tensor, reduce_tensor
 
-from megarl.rollout.weight_sync.transfer import SharedMemory, WeightTransferError, map_file
+from megarl.rollout.weight_sync.transfer import CudaIpcError, SharedMemory, WeightTransferError, map_file
 
 IPC_DEVICE = 6  # position of the device's index among the arguments of rebuild_cuda_tensor
-NO_IPC = "CUDA IPC failed"
 
 
 @dataclass(frozen=True)
@@ -39,7 +38,7 @@ class Inbox:
     def __init__(
         self, size: int, device: torch.device, workers: Iterable[int], pinned: bool, spare: Tensor | None = None
     ) -> None:
-        """Raises WeightTransferError if GPU memory can't be shared. `spare`: an earlier inbox's buffers on this GPU,
+        """Raises CudaIpcError if GPU memory can't be shared. `spare`: an earlier inbox's buffers on this GPU,
         which are reused because torch never frees memory that a dead process had opened."""
         self._shared, self._pinned = None, pinned and device.type == "cpu"
         if device.type == "cuda":
@@ -105,7 +104,7 @@ class Inbox:
 
 
 class InboxReader:
-    """A worker's end. Raises WeightTransferError if GPU memory can't be opened."""
+    """A worker's end. Raises CudaIpcError if GPU memory can't be opened."""
 
     def __init__(self, address: Address, device: torch.device) -> None:
         self._pinned = isinstance(address.memory, str) and device.type == "cuda"
@@ -141,7 +140,7 @@ def _ipc_handle(tensor: Tensor) -> tuple[Any, ...]:
     try:
         return reduce_tensor(tensor)[1]
     except RuntimeError as error:
-        raise WeightTransferError(f"{NO_IPC}: {str(error).splitlines()[0]}") from None
+        raise CudaIpcError(f"CUDA IPC failed: {str(error).splitlines()[0]}") from None
 
 
 def _open_ipc_handle(handle: tuple[Any, ...], device: torch.device) -> Tensor:
@@ -150,7 +149,7 @@ def _open_ipc_handle(handle: tuple[Any, ...], device: torch.device) -> Tensor:
     try:
         return rebuild_cuda_tensor(*arguments)
     except RuntimeError as error:
-        raise WeightTransferError(f"{NO_IPC}: {str(error).splitlines()[0]}") from None
+        raise CudaIpcError(f"CUDA IPC failed: {str(error).splitlines()[0]}") from None
 
 
 def _shareable(size: int, device: torch.device) -> Tensor:

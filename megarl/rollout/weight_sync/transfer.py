@@ -23,6 +23,14 @@ WORKER_EXTENSION = "megarl.rollout.weight_sync.vllm_worker.Extension"
 class WeightTransferError(Untrustworthy):
     """A weight sync failed: the engines serve nothing until a complete one succeeds."""
 
+    def prefixed(self, *prefix: str) -> WeightTransferError:
+        """Return an error of the same type, without the traceback, whose frames would keep buffers alive."""
+        return type(self)(" ".join([*prefix, str(self)]))
+
+
+class CudaIpcError(WeightTransferError):
+    """GPU memory can't be shared between a rank and a worker."""
+
 
 class DamagedWeights(WeightTransferError):
     """An engine's weights have changed since they were synced."""

@@ -52,7 +52,7 @@ class Extension:
             self._disconnect_sync()
             if not isinstance(error, WeightTransferError):
                 raise
-            return WeightTransferError(str(error))
+            return error.prefixed()
 
     def sync_describe(self) -> WorkerLayout:
         return WorkerLayout(Place.of(self.device), self._sync_model.shards, self._sync_model.dtypes)

@@ -166,7 +166,9 @@ def first_host(nodes: str) -> str:
 
 
 def is_loss_of_a_rank(error: BaseException) -> bool:
-    """Return whether this error is what a rank gets when another rank has ended."""
+    """Return whether this error is what a rank gets when another rank has ended, or was raised from that."""
+    if type(error).__module__.startswith("megarl."):
+        return error.__context__ is not None and is_loss_of_a_rank(error.__context__)
     alone = int(os.environ.get("WORLD_SIZE") or 1) == 1
     return not alone and bool(_PEER_IS_GONE.search(str(error)))
 

@@ -138,9 +138,9 @@ def test_a_run_that_loses_an_engine_in_a_ray_cluster_learns_what_one_on_this_nod
 def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkeypatch, tmp_path):
     from ray.cluster_utils import Cluster
 
-    from megarl.rollout.engines.engine import EngineDied
     from megarl.rollout.engines.messages import FindPort
     from megarl.rollout.engines.ray import RayNodes
+    from megarl.workers.failures import WorkerDied
 
     small = {"object_store_memory": 80 << 20}
     cluster = Cluster(initialize_head=True, head_node_args={**small, "num_cpus": 0, "include_dashboard": False})
@@ -153,7 +153,7 @@ def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkey
             await nodes.meet()
             engine = await nodes.places[0].start(0, 1, tmp_path / "engine.log")
             cluster.remove_node(first)
-            with pytest.raises(EngineDied, match="node 0 is gone"):
+            with pytest.raises(WorkerDied, match="node 0 is gone"):
                 await asyncio.wait_for(engine.receive(), 120)
             cluster.add_node(**small, num_cpus=1)
             engine = await nodes.places[0].start(0, 2, tmp_path / "engine.log")

@@ -11,7 +11,7 @@ import torch
 from megarl.config import parse_config
 from megarl.config.sections import ScheduleConfig
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import EngineDied, engine_environment, start_waves
+from megarl.rollout.engines.engine import engine_environment, start_waves
 from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import (
     CallWorkers,
@@ -29,6 +29,7 @@ from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.types import UserError
+from megarl.workers.failures import WorkerDied
 
 
 @pytest.fixture
@@ -188,7 +189,7 @@ class Answering(Obedient):
 
     async def receive(self):
         if (message := await super().receive()) is None:
-            raise EngineDied("gone")
+            raise WorkerDied("gone")
         return message
 
     async def start(self, index, life, log_path):
@@ -204,7 +205,7 @@ class Answering(Obedient):
                 self._said.put_nowait(Finished([(number, one) for number, _ in requests], 0.0))
             case FinishUpdate(version=version):
                 self.version = version
-                self._said.put_nowait(Done(error="WeightTransferError: lost") if Answering.refuse else Done())
+                self._said.put_nowait(Done(error=WeightTransferError("lost")) if Answering.refuse else Done())
             case _:
                 self._said.put_nowait(Done())
 

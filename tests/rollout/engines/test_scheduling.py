@@ -9,7 +9,6 @@ import torch
 
 from megarl.config import parse_config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import EngineDied
 from megarl.rollout.engines.fleet import Fleet, RolloutError
 from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import (
@@ -27,6 +26,7 @@ from megarl.rollout.engines.messages import (
 from megarl.rollout.engines.multi_node import NodeGroup
 from megarl.rollout.engines.scheduling import Affinity, uses_queue
 from megarl.rollout.engines.usage import Usage
+from megarl.workers.failures import FailureCause, WorkerDied
 
 SAMPLING = Sampling(1.0, 1.0, 0, 4)
 RESPONSE = Response(np.ones(1, np.int32), np.zeros(1, np.float32), "stop", np.zeros(1, np.int32))
@@ -59,12 +59,12 @@ class Simulated:
             self.said.put_nowait(Finished([(number, RESPONSE) for number in finished], 0.0))
 
     async def receive(self):
-        if isinstance(message := await self.said.get(), EngineDied):
+        if isinstance(message := await self.said.get(), WorkerDied):
             raise message
         return message
 
     def kill(self):
-        self.said.put_nowait(EngineDied("killed"))
+        self.said.put_nowait(WorkerDied("killed"))
 
 
 class Cluster:
@@ -237,11 +237,18 @@ def test_metrics_cover_all_engines_since_they_were_last_taken(started):
 
 
 @pytest.mark.parametrize(
-    ("reasons", "attempts", "error"),
-    [(["port in use"], 2, None), (["port in use", "again"], 2, "again"), (["ValueError: bad"], 1, "ValueError")],
+    ("deaths", "attempts", "error"),
+    [
+        ([WorkerDied("port in use")], 2, None),
+        ([WorkerDied("port in use"), WorkerDied("again")], 2, "again"),
+        ([WorkerDied("ValueError: bad", FailureCause.BAD_ARGUMENTS)], 1, "ValueError"),
+        ([WorkerDied("reworded", FailureCause.BAD_ARGUMENTS)], 1, "reworded"),
+        ([WorkerDied("ValueError: not ready within")], 2, None),
+        ([WorkerDied("")], 2, None),
+    ],
 )
-def test_a_first_start_is_tried_twice_unless_the_arguments_are_wrong(started, reasons, attempts, error):
-    cluster = Cluster(*map(EngineDied, reasons))
+def test_a_first_start_is_tried_twice_unless_the_arguments_are_wrong(started, deaths, attempts, error):
+    cluster = Cluster(*deaths)
     if error:
         with pytest.raises(RolloutError, match=f"rollout engine 0: {error}"):
             asyncio.run(started(config_of(engines=1), cluster))
