@@ -4,8 +4,8 @@
     NNODES=2 NODE_RANK=0 MASTER_ADDR=host0 python tools/gpu_check.py    and the same on node 1; --out must be shared
 
 Each part runs in its own processes with its own deadline; a part that fails or hangs doesn't stop the next. Writes a
-table, and `gpu_check.json` with devices, versions, numbers, limits and errors: the file for a bug report. On GPUs both
-are also kept in docs/results/gpu. docs/gpu_check.md describes the parts.
+table, and `gpu_check.json` with devices, versions, numbers, limits and errors: the file for a bug report.
+docs/gpu_check.md describes the parts.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import contextlib
 import importlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -88,12 +87,6 @@ def check(options: argparse.Namespace) -> int:
     text = table(document)
     print(f"\n{text}\n\nFor a bug report: {options.out / 'gpu_check.json'}")
     (options.out / "gpu_check.md").write_text(text + "\n")
-    if not options.toy:
-        kept = ROOT / "docs/results/gpu"
-        with contextlib.suppress(OSError):  # a container's copy of the repository may be read-only
-            kept.mkdir(parents=True, exist_ok=True)
-            for file in ("gpu_check.json", "gpu_check.md"):
-                shutil.copyfile(options.out / file, kept / file)
     return exit_status(document["parts"].values())
 
 
