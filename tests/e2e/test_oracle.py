@@ -11,6 +11,7 @@ import numpy as np
 import oracle
 import pytest
 import yaml
+from documented_metrics import undocumented, unwritten
 from filelock import FileLock
 from oracle import replay
 from safetensors.torch import load_file, save_file
@@ -35,6 +36,10 @@ import zlib
 
 def coin(response, answer):
     return float(zlib.crc32(response.encode()) % 2)
+
+
+def logging_coin(data_source, solution_str, ground_truth, extra_info):
+    return {"score": coin(solution_str, None), "characters": len(solution_str)}
 
 
 def graded(completions, **_):
@@ -82,7 +87,11 @@ QUICK = {
 FULL = {
     "stage": (None, f"{QUICK['dapo'][1]} run.init_from=runs/dapo run.steps=5 recipe=gspo recipe.kl_coef=0.1"),
     "dpo": ("llama", f"recipe=iterative_dpo {UPDATES} learner.world_size=2 run.track_kl=true"),
-    "remax": ("mistral", "recipe=remax recipe.length_penalty=0.3 reward.name=0.7*own:graded+0.3*own:coin"),
+    "remax": (
+        "mistral",
+        "recipe=remax recipe.length_penalty=0.3 reward.name=0.7*own:graded+0.3*own:logging_coin run.track_kl=true "
+        'data.train={"arithmetic":1,"sums.jsonl":1} data.eval=[arithmetic,sums.jsonl] data.eval_limit=2',
+    ),
     "adaptive": ("gemma3", f"recipe=reinforce_ada recipe.samples_per_round=2 reward.name=own:graded {UPDATES}"),
     "stale": (
         "qwen3",
@@ -133,6 +142,8 @@ def prepare(folder):
         for i, chat in enumerate(said)
     ]
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    sums = [{"question": f"{i}+3=", "answer": str(i + 3)} for i in range(12)]
+    (folder / "sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in sums))
 
 
 def model_in(folder, name):
@@ -181,6 +192,21 @@ def test_the_oracle_accepts_a_right_run(run_of, name):
     scores = "validation/loss" if name == "sft" else "engine"
     weights = "the policy's first moment" if name.startswith("bf16") else "hf"
     assert all(report.compared[kind] > 0 for kind in (scores, "optim/grad_norm", weights))
+
+
+@pytest.mark.processes
+def test_the_metrics_that_runs_write_are_documented(run_of):
+    assert undocumented(*map(run_of, QUICK)) == []
+
+
+@pytest.mark.processes
+@pytest.mark.full
+def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "stale", "sft")]
+    assert undocumented(*runs) == []
+    assert unwritten(*runs) == ["memory/gpu_PHASE", "speed/mfu"]
+    code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
+    assert 'f"memory/gpu_{' in code and '"speed/mfu"' in code
 
 
 def test_the_oracle_imports_nothing_of_the_package():

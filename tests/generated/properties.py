@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
+from documented_metrics import undocumented
 from small_runs import gone, metrics_of, processes_of, rows_of
 
 from megarl.config import Config
@@ -56,6 +57,10 @@ def leaves_nothing(run, temporary):
     left = [path for path in run.folder.rglob("*") if re.search(r"\.partial$|\.megarl-|\.tmp$", path.name)]
     left = [path for path in left if "history" not in path.parts] + [*run.folder.glob("rollouts/*")]
     yield from (f"{path} is left" for path in [*left, *(temporary.iterdir() if temporary else ())])
+
+
+def writes_documented_metrics(run):
+    yield from (f"docs/metrics.md lacks {name}" for name in undocumented(run.folder))
 
 
 def kept_for_a_reason(run):

@@ -124,6 +124,7 @@ class Trial:
     def _check_run(self, first, run, temporary, name=None):
         self._check(name or "health", properties.is_healthy(run))
         self._check(name or "outputs", properties.has_all_it_asked_for(run))
+        self._check(name or "outputs", properties.writes_documented_metrics(run))
         if run.command == "train":
             continues = first and not self.settings.variants["stage"]["+first"].keys() & NEW_ORDER
             stages = [first, run] if continues else [run]
