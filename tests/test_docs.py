@@ -18,8 +18,11 @@ import pytest
 
 from megarl import cli
 from megarl.config import load_config, parse_config, yaml12
+from megarl.config.load import validated
 from megarl.config.shipped import CONFIGS
 from megarl.study.config import load_study
+from megarl.study.section import StudyFile, StudySection
+from megarl.types import UserError
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
@@ -56,6 +59,8 @@ def test_the_yaml_of_a_page_fits_a_config(page):
     for _, alternatives, text in blocks(page, "yaml"):
         for part in text.splitlines() if alternatives else [text]:
             given = yaml12.load(part)
+            if "study" in given:
+                validated(StudySection, given.pop("study"))
             parse_config(needed | given | {name: keys | given.get(name, {}) for name, keys in needed.items()})
 
 
@@ -109,7 +114,7 @@ def test_a_command_stands_in_a_block_of_shell():
 
 
 def test_the_files_that_a_page_names_are_there():
-    for page in PAGES:
+    for page in [*PAGES, *ROOT.glob("docs/results/*.md")]:
         for path in re.findall(r"`((?:megarl|tests|tools|configs|launch)/[\w./]+)`", page.read_text()):
             assert (ROOT / path).exists(), f"{page.name}: {path}"
 
@@ -128,6 +133,47 @@ def test_the_reference_of_keys_is_the_generated_one_and_every_key_has_its_meanin
     text = runpy.run_path(str(ROOT / "tools/config_reference.py"))["markdown"]()
     assert (ROOT / "docs/configuration.md").read_text() == text + "\n", "run `make docs`"
     assert "|  |" not in text
+
+
+def documented_keys():
+    """key -> the cells of its values and its default."""
+    text = (ROOT / "docs/configuration.md").read_text().replace(r"\|", "or")
+    rows = [[cell.strip(" `↻") for cell in line.split("|")[1:4]] for line in text.splitlines() if line[:3] == "| `"]
+    return {key: cells for key, *cells in rows if key != "recipe"}
+
+
+def keys_of(schema, sections, prefix=""):
+    """(key, its JSON schema) at every depth. The recipe has its own page, and a scale's search is as study.search."""
+    for name, field in schema.get("properties", {}).items():
+        if (key := prefix + name) != "recipe":
+            yield key, field
+            inner = [(option, f"{key}.") for option in field.get("anyOf", [field])]
+            for option, start in [*inner, (field.get("additionalProperties"), f"{key}.NAME.")]:
+                if isinstance(option, dict) and "$ref" in option and key != "study.scales.NAME.search":
+                    yield from keys_of(sections[option["$ref"].rpartition("/")[2]], sections, start)
+
+
+def test_the_reference_has_exactly_the_keys_of_the_schema_with_their_defaults_as_yaml():
+    schema, documented = StudyFile.model_json_schema(), documented_keys()
+    keys = {key: field for key, field in keys_of(schema, schema["$defs"]) if "." in key or "$ref" not in field}
+    assert documented.keys() == keys.keys()
+    for key, field in keys.items():
+        text = documented[key][1]
+        if "default" not in field:
+            assert text == "required", key
+        elif "$ref" not in field:
+            assert field["default"] in (text, yaml12.load(text)) and "'" not in text, key
+
+
+def test_a_key_that_takes_no_text_takes_auto_exactly_if_the_reference_says_so():
+    for key, (values, _) in documented_keys().items():
+        if "text" not in values and not key.startswith("study."):
+            try:
+                load_config("quickstart", [f"{key}=auto"])
+            except UserError:
+                assert "auto" not in values, key
+            else:
+                assert "auto" in values, key
 
 
 @pytest.mark.processes

@@ -20,7 +20,7 @@ class EnvironmentConfig(Section):
         description="module:function of yours, `async def play(episode)` | calculator (for the built-in arithmetic) | "
         "null: responses have one turn",
     )
-    seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes leave the loss")
+    seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes are masked out")
     tool_parser: str = Field(
         "auto",
         min_length=1,

@@ -37,8 +37,8 @@ class RolloutConfig(Section):
     nodes_per_engine: int = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
     load_balancing: Literal["auto", "queue", "round_robin"] = Field(
         "auto",
-        description="queue: engines take groups as they have room; round_robin: groups are dealt in advance, which is "
-        "reproducible; auto: queue for several engines on GPUs or with schedule.max_staleness",
+        description="queue: engines take groups as they have room; round_robin: groups are assigned in advance, which "
+        "is reproducible; auto: queue for several engines on GPUs or with schedule.max_staleness",
     )
     quantization: Literal["none", "fp8_per_block", "fp8_per_channel", "fp8_per_tensor"] = Field(
         "none", description="engines quantize the synced weights to FP8; needs a mismatch correction (GPU only)"
@@ -76,7 +76,7 @@ class RolloutConfig(Section):
         "finished; in_flight: they interrupt these responses, which continue with the new weights",
     )
     stall_seconds: float = Field(
-        300, gt=0, description="kill and restart an engine that has work but sends nothing for this long"
+        300, gt=0, description="kill and restart an engine that has work but generates no token for this long"
     )
     bucket_mib: int = Field(
         256, ge=1, description="most that a GPU sends or receives in one round of a weight sync; it keeps two buffers"

@@ -27,7 +27,7 @@ class Search(Section):
 
     lrs: list[Annotated[float, Field(gt=0)]] = Field(min_length=2, description="the learning rates to try")
     eval: str | list[str] | dict[str, str] = Field(description="the validation problems, in a form of data.eval")
-    steps: int | None = Field(None, ge=1, description="of a trial; null: run.steps")
+    steps: int | None = Field(None, ge=1, description="steps of a trial; null: run.steps")
     seed: int = Field(1000, description="run.seed of the trials, which is none of study.seeds")
 
     _lrs_differ = field_validator("lrs")(_each_once)
@@ -36,11 +36,11 @@ class Search(Section):
 class Scale(Section):
     """A named size of the study."""
 
-    dir: PathText | None = Field(None, description="null: as the study")
-    recipes: list[str] | None = Field(None, description="null: as the study")
-    seeds: list[int] | None = Field(None, description="null: as the study")
-    results: PathText | None = Field(None, description="null: none if the scale has its own dir, else as the study")
-    search: Search | None = Field(None, description="not given: as the study; null: none")
+    dir: PathText | None = Field(None, description="replaces study.dir; null: keeps it")
+    recipes: list[str] | None = Field(None, description="replaces study.recipes; null: keeps them")
+    seeds: list[int] | None = Field(None, description="replaces study.seeds; null: keeps them")
+    results: PathText | None = Field(None, description="replaces study.results; null: none if dir is set, else kept")
+    search: Search | None = Field(None, description="if given, replaces study.search; null: no search")
     set: Settings = Field({}, description="section.key: value, for every run")
 
     @field_validator("set")
@@ -53,12 +53,12 @@ class StudySection(Section):
     """Which runs a study makes."""
 
     dir: PathText = Field(description="study folder: a folder per recipe and seed, then the report")
-    recipes: list[str] = Field(min_length=1)
+    recipes: list[str] = Field(min_length=1, description="the recipes to compare; the first is the baseline")
     seeds: list[int] = Field(min_length=1, description="values of run.seed, the same for every recipe")
     overrides: dict[str, Settings] = Field(
-        {}, description="recipe: {section.key: value}, for its runs; one of your own is what recipe.base and others say"
+        {}, description="RECIPE: {section.key: value}, for its runs; a new recipe needs recipe.base"
     )
-    search: Search | None = Field(None, description="null: the rates are those of optim.lr and the overrides")
+    search: Search | None = Field(None, description="learning-rate search; null: optim.lr and the overrides apply")
     results: PathText | None = Field(
         None, description="folder for a small file of each finished run, which then stands for the run; null: none"
     )
@@ -67,7 +67,7 @@ class StudySection(Section):
         {}, description="quantity: why this task can't test the claims about it, which then get no verdict"
     )
     scale: str | None = Field(None, description="the scale used when --scale names none; null: none")
-    scales: dict[str, Scale] = {}
+    scales: dict[str, Scale] = Field({}, description="NAME: a size of the study, for --scale")
 
     _all_differ = field_validator("recipes", "seeds")(_each_once)
 
