@@ -29,7 +29,7 @@ help:
 	@echo "make lint         run ruff and mypy"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
-	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about half an hour)"
+	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about 20 minutes)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
 
@@ -82,7 +82,7 @@ $(VENV)/trl/.ready: requirements-trl.lock | env
 test-faults: env
 	@$(VENV)/bin/python tests/fault_table.py
 
-# Fails where `make test` would skip. The report is the share of megarl's GPU-only lines that the lane runs.
+# Fails where `make test` would skip. The report is the share of megarl's GPU-only lines that these tests run.
 test-gpu-emulated: env
 	@rm -rf build/lane && mkdir -p build/lane
 	@CI=true LANE_COVERAGE=$(CURDIR)/build/lane $(VENV)/bin/python -m pytest -n $(WORKERS) tests/gpu_lane $(ARGS)

@@ -1,9 +1,9 @@
-# The main table and the ablations of arXiv 2504.11343 on the task of task.py: docs/results/study/README.md.
+# The main table and the ablations of arXiv 2504.11343 on the task of task.py: docs/results/learning.md.
 #   make study-chains                           # runs what study.results lacks, then writes the report
 #   make study-chains ARGS=study.results=null   # runs everything again
 study:
   dir: runs/study_chains
-  results: docs/results/study/runs
+  results: examples/chains/runs
   seeds: [0, 1, 2, 3, 4]
   recipes:
     # the main table

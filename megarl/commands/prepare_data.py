@@ -91,7 +91,7 @@ def _parser(name: str) -> argparse.ArgumentParser:
         metavar="SET",
         help=f"evaluation sets, as in data.eval: {', '.join(EVALUATION_SETS)}, NAME=FILE, or a file",
     )
-    drop.add_argument("--ngram", type=_positive, default=NGRAM, help=f"shared words that tell (default: {NGRAM})")
+    drop.add_argument("--ngram", type=_positive, default=NGRAM, help=f"n-gram length, in words (default: {NGRAM})")
     drop.add_argument(
         "--evaluation", type=path, metavar="RUN", help="run.dir of a megarl eval of these problems: drop by difficulty"
     )
@@ -101,7 +101,7 @@ def _parser(name: str) -> argparse.ArgumentParser:
         type=_rate,
         default=Preparation.pass_rate,
         metavar=("LEAST", "MOST"),
-        help="there of problems to keep (default: 0.01 0.99, those solved sometimes)",
+        help="pass-rate range of the problems to keep (default: 0.01 0.99, those solved sometimes)",
     )
     split = parser.add_argument_group("splitting")
     split.add_argument("--eval-fraction", type=_fraction, default=0.0, metavar="F", help="share to hold out")

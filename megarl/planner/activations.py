@@ -1,6 +1,6 @@
 """The GPU memory that an update takes besides weights, gradients and moments, by plain arithmetic.
 
-For Transformer Engine's layers the formulas are checked against the emulated GPU (docs/results/emulated_gpu.md).
+For Transformer Engine's layers the formulas are checked against the emulated GPU (docs/results/memory.md).
 """
 
 from __future__ import annotations

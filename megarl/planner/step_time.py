@@ -1,6 +1,6 @@
 """How long a step of a layout takes, by arithmetic from a GPU's data sheet; nothing is assumed to overlap.
 
-The constants are calibrated on NeMo-RL's published runs on H100s (docs/scaling.md), not on runs of megarl.
+The constants are calibrated on NeMo-RL's published runs on H100s (docs/results/gpu.md), not on runs of megarl.
 """
 
 from __future__ import annotations

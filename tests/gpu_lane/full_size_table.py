@@ -1,4 +1,4 @@
-"""Count the shipped GPU configs on the emulated GPU, and write docs/results/emulated_gpu.json and the table beside it.
+"""Count the shipped GPU configs on the emulated GPU, and write docs/results/emulated_gpu.json and memory.md's table.
 
     PYTHONPATH=tests:tests/support python tests/gpu_lane/full_size_table.py [CONFIG ...]
 
@@ -19,8 +19,8 @@ from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget
 from megarl.planner.search import Layout
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/results/emulated_gpu.md"
-RECORD = PAGE.with_suffix(".json")
+PAGE = Path(__file__).resolve().parents[2] / "docs/results/memory.md"
+RECORD = PAGE.with_name("emulated_gpu.json")
 PRECISIONS = ("bf16", "fp8")
 TOTAL = GPUS["h100"].gib
 SHORT = [

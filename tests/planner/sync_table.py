@@ -1,4 +1,4 @@
-"""Print the tables of docs/results/weights.md and memory_ledger.md: the shipped configs' plans and memory ledgers.
+"""Print the tables of docs/results/gpu.md and memory.md: the shipped configs' plans and memory ledgers.
 
 PYTHONPATH=tests/support python tests/planner/sync_table.py
 """

@@ -153,5 +153,5 @@ def test_the_published_verdicts_follow_from_the_stored_runs(monkeypatch, tmp_pat
     assert [one.verdict for one in judgements] == [one["verdict"] for one in stored["claims"]]
     assert [one.p_holm for one in judgements] == pytest.approx([one["p_holm"] for one in stored["claims"]], rel=1e-2)
     count = tally(judgements)
-    for page in ("README.md", "docs/results/study/README.md"):
+    for page in ("README.md", "docs/results/learning.md"):
         assert f"{count['supports']} supported, {count['contradicts']} contradicted" in Path(page).read_text()

@@ -42,7 +42,7 @@ def test_the_stored_runs_of_the_study_are_of_its_config_and_model(monkeypatch, t
     monkeypatch.chdir(ROOT)
     study = load_study("examples/chains/study.yaml", overrides=[f"study.dir={tmp_path}"])  # refuses another config
     stored = list(filter(is_stored, study.all_rows))
-    assert len(stored) == len(list(ROOT.glob("docs/results/study/runs/*/*.json"))) > 0
+    assert len(stored) == len(list(ROOT.glob("examples/chains/runs/*/*.json"))) > 0
     config = stored[0].config
     of_model = {name: now for name, now in inputs(config, Path(config.model.path), {}).items() if "model" in name}
     assert of_model and all(of_model.items() <= read_record(row).inputs.items() for row in stored)
@@ -69,7 +69,7 @@ def test_held_out_stories_differ_from_training_in_more_than_names(stories, tmp_p
 
 def test_the_page_of_the_stories_has_the_baseline_of_todays_problems(stories):
     scores = " | ".join(f"{sys.modules['problems'].always_adding(split):.3f}" for split in ("test", "unseen"))
-    assert f"| always adding the story's two numbers | {scores} |" in (ROOT / "docs/results/stories.md").read_text()
+    assert f"| always adding the story's two numbers | {scores} |" in (ROOT / "docs/results/learning.md").read_text()
 
 
 def test_a_gain_after_a_response_out_of_format_is_credited_to_format(stories):
