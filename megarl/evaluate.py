@@ -17,13 +17,12 @@ from megarl.config.rollout import used_temperature
 from megarl.config.sections import ALONE
 from megarl.data.prompts import PromptSet, checked_prompts
 from megarl.data.tokenizer import load_tokenizer
-from megarl.model_checks import check_model
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import find_model, hf_folder
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, mean_estimate, reported_ks
-from megarl.preflight import check_data, check_lengths, check_machine, check_prompts, check_reward
+from megarl.preflight import check_data, check_lengths, check_machine, check_model, check_prompts, check_reward
 from megarl.rollout.multi_turn.episodes import check_environment
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues

@@ -298,7 +298,7 @@ def test_only_the_config_is_required(command, capsys):
 def test_a_precision_that_gains_nothing_on_this_cpu_is_warned_of(
     project, monkeypatch, capsys, precision, has_products, warns
 ):
-    monkeypatch.setattr("megarl.preflight.has_bf16_products", lambda: has_products)
+    monkeypatch.setattr("megarl.preflight.machine.has_bf16_products", lambda: has_products)
     check_run(load_config(project / "config.yaml", [f"model.precision={precision}"]), "train", resume=False)
     assert ("this CPU has no native bf16 matmul" in capsys.readouterr().err) == (
         warns and not torch.cuda.is_available()

@@ -27,7 +27,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
     {"planner", "run"},
     {"learner"},
     {"monitoring"},
-    {"model_checks", "rollout"},
+    {"rollout"},
     {"preflight"},
     {"loop"},
     {"evaluate", "sft", "study", "train"},

@@ -55,6 +55,14 @@ def also_sequences(tokens: Decorated) -> Decorated:
     return tokens
 
 
+def also_verdict(finding: Decorated) -> Decorated:
+    """Let Finding take and give its message as `found`, and its severity as `verdict`."""
+    cls: Any = finding
+    cls.__init__ = formerly(message="found", severity="verdict")(cls.__init__)
+    cls.found, cls.verdict = property(lambda self: self.message), property(lambda self: self.severity)
+    return finding
+
+
 def formerly(**names: str) -> Callable[[Decorated], Decorated]:
     """Let a function take keyword arguments by their old names, given as today's name="old name"."""
     today = {old: new for new, old in names.items()}

@@ -41,6 +41,7 @@ MOVED = {
     "megarl.machine": "megarl.runtime.machine",
     "megarl.memory": "megarl.runtime.memory",
     "megarl.metrics": "megarl.monitoring.metrics",
+    "megarl.model_checks": "megarl.preflight.model",
     "megarl.models.carried": "megarl.models.storage.carried",
     "megarl.models.checkpoints": "megarl.models.storage.find_checkpoint",
     "megarl.models.deepseek_v3": "megarl.models.families.deepseek_v3",
@@ -158,7 +159,8 @@ RESTORED = {
     "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
     "megarl.planner.search": dict.fromkeys(("COPIED", "HOST"), ADAPTERS)
     | dict.fromkeys(("ALL_REDUCE", "EXPERT", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"),
-    "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"},
+    "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"}
+    | dict.fromkeys(("check_own_gpus", "idle_gpus"), "megarl.preflight.machine"),
     "megarl.published": {"SETTINGS": "megarl.config.published", "published_values": ADAPTERS},
     "megarl.rewards": {"check_name": ADAPTERS},
     "megarl.rewards.user": {"NAME": ADAPTERS, "verdict": ADAPTERS},

@@ -6,7 +6,6 @@ Packages that are slow or dangerous to import are only looked up. If torch can't
 from __future__ import annotations
 
 import importlib
-import io
 import json
 import math
 import os
@@ -18,12 +17,11 @@ import socket
 import warnings
 from collections import Counter
 from collections.abc import Callable
-from contextlib import redirect_stderr
-from dataclasses import asdict, dataclass, replace
+from dataclasses import astuple
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import psutil
 from packaging.requirements import Requirement
@@ -35,6 +33,7 @@ from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_b
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory, has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.processes import cores, memory_limit
+from megarl.runtime.terminal import Finding, findings_of
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
@@ -49,20 +48,14 @@ FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
 FREE_GIB = 1.0  # disk space for a run whose config isn't given
 PORT = 29500  # where ranks on several nodes meet, unless MASTER_PORT is set
+COLUMNS = ("name", "found", "verdict", "fix", "key")  # of --json: the part, and the fields of its Finding
 STYLES = {"ok": "green", "warning": "yellow", "fails": "bold red"}
-
-
-@dataclass(frozen=True)
-class Finding:
-    found: str
-    verdict: Literal["ok", "warning", "fails"] = "ok"
-    fix: str = ""
 
 
 def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
     """Print findings about this machine and, given a config's `name`, about its run. Return whether none fails."""
     findings = {part: _finding(check) for part, check in MACHINE.items()}
-    folder, needed, torch_works = Path("runs"), FREE_GIB, findings["torch"].verdict == "ok"
+    folder, needed, torch_works = Path("runs"), FREE_GIB, findings["torch"].severity == "ok"
     if torch_works:
         findings |= parts()
     if torch_works and name:
@@ -76,13 +69,14 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
             findings["config"] = check_config(config, weights=named == config)
             needed = checkpoints_gib(config)
         except UserError as error:
-            findings["config"] = _refused(error)
+            findings["config"] = Finding(str(error), "fails")
     findings["disk"] = disk(folder, needed)
     if as_json:
-        print(json.dumps([{"name": part, **asdict(finding)} for part, finding in findings.items()], indent=2))
+        rows = [(part, *astuple(finding)) for part, finding in findings.items()]
+        print(json.dumps([dict(zip(COLUMNS, row, strict=True)) for row in rows], indent=2))
     else:
         PlainConsole().print(_table(findings))
-    return all(finding.verdict != "fails" for finding in findings.values())
+    return all(finding.severity != "fails" for finding in findings.values())
 
 
 def versions() -> Finding:
@@ -162,7 +156,7 @@ def code_sandbox() -> Finding:
     try:
         return Finding(f"bubblewrap works, with {Sandbox().python}")
     except Unusable as reason:
-        return replace(_refused(reason), verdict="warning")
+        return Finding(str(reason), "warning")
 
 
 MACHINE: dict[str, Callable[[], Finding]] = {
@@ -344,10 +338,9 @@ def check_config(config: Config, weights: bool = True) -> Finding:
     """Report what `megarl train` would refuse or warn about."""
     from megarl.preflight import check_run
 
-    with redirect_stderr(io.StringIO()) as said:
-        check_run(config, "train", resume=False, weights=weights)
-    lines = [line.removeprefix("megarl: ") for line in said.getvalue().splitlines() if line.startswith("megarl: ")]
-    return Finding("\n".join(lines), "warning") if lines else Finding("megarl train would start")
+    found = findings_of(lambda: check_run(config, "train", resume=False, weights=weights))
+    keys = " ".join(sorted({finding.key for finding in found} - {""}))
+    return Finding("\n".join(map(str, found)), "warning", key=keys) if found else Finding("megarl train would start")
 
 
 def checkpoints_gib(config: Config) -> float:
@@ -380,13 +373,7 @@ def _finding(check: Callable[[], Finding]) -> Finding:
     try:
         return check()
     except (UserError, OSError) as error:
-        return _refused(error)
-
-
-def _refused(error: Exception) -> Finding:
-    """Turn an error into a finding. The messages of megarl's errors end with the fix."""
-    found, _, fix = str(error).rpartition("; ")
-    return Finding(found, "fails", fix) if found and "\n" not in found else Finding(str(error), "fails")
+        return Finding(str(error), "fails")
 
 
 def _listed(found: dict[str, str]) -> str:
@@ -396,6 +383,6 @@ def _listed(found: dict[str, str]) -> str:
 def _table(findings: dict[str, Finding]) -> Table:
     table = Table.grid(padding=(0, 2))
     for part, finding in findings.items():
-        text = Text(finding.found).append(f"\n-> {finding.fix}" if finding.fix else "", style="bold")
-        table.add_row(Text(finding.verdict, style=STYLES[finding.verdict]), part, text)
+        text = Text(finding.message).append(f"\n-> {finding.fix}" if finding.fix else "", style="bold")
+        table.add_row(Text(finding.severity, style=STYLES[finding.severity]), part, text)
     return table

@@ -1,14 +1,34 @@
-"""Show users' text in a terminal as text: control characters escaped, errors limited in length."""
+"""Report findings, and show users' text in a terminal as text: control characters escaped, length limited."""
 
 from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+from megarl._compat.arguments import also_verdict
 
 # C0 and C1 controls except tab and newline, and the marks that reorder text.
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 MAX_LINE = 2000  # characters of an error or a warning
 MAX_LINES = 40
+_collecting: list[list[Finding]] = []  # one list per active `findings_of`; shared by all threads
+
+
+@also_verdict
+@dataclass(frozen=True)
+class Finding:
+    """What a check has found. `key` is the config key that it is about, if there is one."""
+
+    message: str
+    severity: Literal["ok", "note", "warning", "fails"] = "ok"
+    fix: str = ""  # unless the message ends with it
+    key: str = ""
+
+    def __str__(self) -> str:
+        return "warning: " * (self.severity == "warning") + printable(shortened(self.message, MAX_LINE))
 
 
 def printable(text: str) -> str:
@@ -28,5 +48,26 @@ def error_lines(message: str) -> list[str]:
     return [printable(shortened(line, MAX_LINE)) for line in lines[:MAX_LINES]] + more
 
 
-def warn(message: str) -> None:
-    print(f"megarl: warning: {printable(shortened(message, MAX_LINE))}", file=sys.stderr)
+def warn(message: str, key: str = "") -> None:
+    _report(Finding(message, "warning", key=key))
+
+
+def note(message: str, key: str = "") -> None:
+    _report(Finding(message, "note", key=key))
+
+
+def findings_of(check: Callable[[], object]) -> list[Finding]:
+    """Run a check, and return its warnings and notes instead of printing them."""
+    _collecting.append(found := list[Finding]())
+    try:
+        check()
+    finally:
+        _collecting.pop()
+    return found
+
+
+def _report(finding: Finding) -> None:
+    if _collecting:
+        _collecting[-1].append(finding)
+    else:
+        print(f"megarl: {finding}", file=sys.stderr)

@@ -12,8 +12,8 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.config import LearnerConfig
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.model_checks import check_reference
 from megarl.models.family import read_hf_config
+from megarl.preflight.model import check_reference
 
 RECIPE = RECIPES["on_policy_distillation"]
 

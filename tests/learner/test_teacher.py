@@ -12,8 +12,8 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
-from megarl.model_checks import check_model, check_reference
 from megarl.models.family import read_hf_config
+from megarl.preflight.model import check_model, check_reference
 from megarl.types import UserError
 
 LAYOUT = Layout()

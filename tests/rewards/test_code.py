@@ -158,7 +158,7 @@ def test_the_pool_gives_verdicts_and_says_why_a_program_failed():
         (untested,) = pool.grade([(RIGHT, pool.reference(prompt_with()), False)])
     assert (right.status, wrong.status, wrong.extra) == ("correct", "wrong", {"failure": "AssertionError"})
     assert untested.status == "error"
-    assert doctor.code_sandbox().verdict == "ok"
+    assert doctor.code_sandbox().severity == "ok"
 
 
 @pytest.mark.processes
@@ -174,7 +174,7 @@ def test_without_a_sandbox_nothing_starts_and_doctor_says_so(monkeypatch, bwrap)
         with pytest.raises(UserError, match=words), reward_pool(RewardConfig(name="code")) as pool:
             pool.check()
         finding = doctor.code_sandbox()
-    assert finding.verdict == "warning" and words in finding.fix
+    assert finding.severity == "warning" and words in finding.message
 
 
 @pytest.mark.parametrize(

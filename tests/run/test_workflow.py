@@ -16,8 +16,8 @@ from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data import arithmetic
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.prompts import checked_prompts, load_splits
-from megarl.model_checks import check_model
 from megarl.models.storage.find_model import find_model
+from megarl.preflight.model import check_model
 from megarl.run.data_order import in_order
 from megarl.run.models import pinned_models
 from megarl.run.resume import run_folder

@@ -45,8 +45,8 @@ def node(monkeypatch, tmp_path):
 
 def why_tcp():
     finding = doctor.between_nodes()
-    assert finding.verdict == "warning" and finding.found.startswith("NCCL would use TCP") and finding.fix
-    return finding.found.partition(": ")[2]
+    assert finding.severity == "warning" and finding.message.startswith("NCCL would use TCP") and finding.fix
+    return finding.message.partition(": ")[2]
 
 
 def test_active_adapters_are_named(node):
@@ -85,7 +85,7 @@ def test_efa_needs_its_plugin(node, monkeypatch):
 def test_too_little_pinned_memory_is_a_warning(node, monkeypatch):
     node({"mlx5_0": "4: ACTIVE"})
     monkeypatch.setattr(doctor, "pinnable_bytes", lambda: 8 * 2**20)
-    assert "only 8 MiB" in doctor.between_nodes().found and "memlock" in doctor.between_nodes().fix
+    assert "only 8 MiB" in doctor.between_nodes().message and "memlock" in doctor.between_nodes().fix
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
 
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 STEP = re.compile(r"step_\d+")
@@ -86,7 +86,7 @@ def find_checkpoint(path: Path) -> Path:
         return path
     found = latest_checkpoint(path) or latest_checkpoint(path / "checkpoints")
     if found and (words := passed_over(found)):
-        print(f"megarl: {words}", file=sys.stderr)
+        note(words)
     if found is None:
         raise UserError(f"{path} holds neither a Megatron checkpoint (metadata.json) nor a run's checkpoints")
     return found

@@ -123,7 +123,7 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
         check_known(rollout.vllm)
     for section, given in (("rollout", rollout.temperature), ("eval", config.eval.temperature)):
         if (used := used_temperature(given)) != given:
-            warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}")
+            warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}", f"{section}.temperature")
     if on_gpu:
         return
     for name in filter(rollout.vllm.get, WRONG_ON_CPUS):

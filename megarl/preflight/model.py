@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from megarl.planner.memory import adapter_parameters
 from megarl.run.resume import held_by
 from megarl.runtime.imports import without_wandb
 from megarl.runtime.machine import usable_gpus
-from megarl.runtime.terminal import warn
+from megarl.runtime.terminal import note, warn
 from megarl.types import UserError
 
 
@@ -59,9 +58,9 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
         check_vocabulary(tokenizer, arch.vocab_size, path)
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
         if too_long := _too_long(config, arch):
-            if held_by(Path(config.run.dir)) is None:
+            if held_by(Path(config.run.dir)) is None:  # earlier releases began such runs; a resume keeps lengths
                 raise UserError(too_long)
-            warn(f"{key}: {too_long}")  # earlier releases began such runs, and a resume can't change lengths
+            warn(f"{key}: {too_long}", "model.reference")
     except UserError as error:  # the readers of a model's files call it model.path
         words = str(error).replace(f"model.path={path}", key)
         raise UserError(words if words.startswith(key) else f"{key}: {words}") from None
@@ -74,13 +73,13 @@ def _checked_folder(key: str, path: str, weights: bool) -> tuple[Any, Architectu
     if files is not None:
         files.check_names(arch, path)
     if config_corrections(path).get("tie_word_embeddings") is False:
-        print(
-            f"megarl: {key}={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
+        note(
+            f"{key}={path}: config.json ties lm_head.weight to the embedding, but it is stored with other "
             "values; like transformers, megarl does not tie them",
-            file=sys.stderr,
+            key,
         )
     if files is not None and files.unread:
-        print(f"megarl: {key}={path}: not part of the model, not read: {', '.join(files.unread)}", file=sys.stderr)
+        note(f"{key}={path}: not part of the model, not read: {', '.join(files.unread)}", key)
     for file in model_files(path):
         if not os.access(file, os.R_OK):
             raise UserError(f"{file} can't be read; check its permissions")
@@ -106,7 +105,7 @@ def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_pa
 
         check_options(learner, config.model.precision, hf_config)
     if config.model.precision == "bf16" and (reason := missing_here(arch, learner)):
-        warn(f"running {hf_config.model_type} without Transformer Engine's faster layers: {reason}")
+        warn(f"running {hf_config.model_type} without Transformer Engine's faster layers: {reason}", "model.path")
 
 
 def _check_updates(config: Config, arch: Architecture) -> None:
@@ -120,7 +119,8 @@ def _check_updates(config: Config, arch: Architecture) -> None:
     if learner.lora and config.optim.lr < 1e-5:
         warn(
             f"optim.lr={config.optim.lr:g} is too low for LoRA adapters (learner.lora), which need about ten times the "
-            "rate of full training; 1e-4 is usual"
+            "rate of full training; 1e-4 is usual",
+            "optim.lr",
         )
     if learner.replay_routes and not arch.experts:
         raise UserError("learner.replay_routes=true, but this model has no experts; use false")
@@ -129,7 +129,8 @@ def _check_updates(config: Config, arch: Architecture) -> None:
     if learner.router_aux_loss and not arch.experts:
         raise UserError(f"learner.router_aux_loss={learner.router_aux_loss:g}, but this model has no experts; use 0")
     if learner.router_aux_loss and learner.share_prompts is True:
-        warn("learner.share_prompts=true has no effect: learner.router_aux_loss counts each response's prompt")
+        key = "learner.share_prompts"
+        warn(f"{key}=true has no effect: learner.router_aux_loss counts each response's prompt", key)
 
 
 def _too_long(config: Config, arch: Architecture) -> str | None:

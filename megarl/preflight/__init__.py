@@ -1,0 +1,47 @@
+"""All checks that can refuse a run before a rank starts.
+
+A check raises UserError to refuse, and reports other findings with `warn` or `note` (megarl/runtime/terminal.py).
+"""
+
+from __future__ import annotations
+
+from megarl.algorithms.custom import check_own
+from megarl.config import Config
+from megarl.data.loading import Splits
+from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward
+from megarl.preflight.machine import check_machine, check_precision
+from megarl.preflight.memory import check_gpu_memory
+from megarl.preflight.model import check_model, check_reference
+from megarl.run.resume import check_inputs, check_run_folder
+from megarl.run.retention import check_metric
+from megarl.run.stages import find_origin
+
+
+def check_run(config: Config, command: str, resume: bool, *, weights: bool = True) -> Splits:
+    """Check a run and return its data's problems. Raises UserError naming the key or row, and what would be legal.
+
+    Without `weights`, the models' weight files are not needed.
+    """
+    check_run_folder(config, command, resume)
+    check_precision(config)
+    check_machine(config, generates=command != "sft")
+    check_model(config, command, weights=weights)
+    if weights:
+        find_origin(config)
+    if command == "train":
+        check_reference(config, weights=weights)
+        check_own(config.recipe)
+    check_gpu_memory(config, command)
+    problems = check_data(config, command, resume)
+    if config.run.keep_best:
+        check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
+    check_reward(config, command, problems)
+    if config.environment.name and command != "sft":
+        from megarl.rollout.multi_turn.episodes import check_environment
+
+        check_environment(config)
+    check_prompts(config, command, problems)
+    if resume:
+        check_inputs(config, problems)
+    check_lengths(config, command, problems)
+    return problems

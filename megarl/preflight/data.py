@@ -1,0 +1,121 @@
+"""The checks of a run's problems, the prompts that they become, and the reward on them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from megarl.config import Config
+from megarl.data.loading import Splits, load_splits
+from megarl.data.tokenizer import load_tokenizer
+from megarl.models.family import read_hf_config
+from megarl.plugins.loader import gives_scores, terms
+from megarl.rewards import needs_rows
+from megarl.rewards.trial import check_tests, try_reward
+from megarl.run.fingerprints import rows_are_used
+from megarl.run.resume import held_by
+from megarl.runtime.terminal import note, warn
+from megarl.types import UserError
+
+
+def check_data(config: Config, command: str, resume: bool = False) -> Splits:
+    """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
+    problems = load_splits(config.data, command, whole_rows=rows_are_used(config), resume=resume)
+    if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
+        raise UserError(
+            f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "
+            f"rows of data.train={config.data.train}; use at most that"
+        )
+    return problems
+
+
+def check_prompts(config: Config, command: str, problems: Splits) -> None:
+    """Check what templates and tokenizer make of the problems, and of a response that the reward would accept."""
+    from megarl.data import prompt_checks as faithful
+    from megarl.data.demonstrations import is_legacy, text_only
+    from megarl.models.storage.find_checkpoint import latest_checkpoint
+    from megarl.rollout.decoding import Reader
+    from megarl.rollout.multi_turn.parsing import Parser
+
+    tokenizer = load_tokenizer(config.model.path)
+    vocabulary = read_hf_config(config.model.path).vocab_size
+    if command == "sft" and is_legacy(latest_checkpoint(Path(config.run.dir) / "checkpoints")):
+        problems = {split: text_only(rows) for split, rows in problems.items()}
+    warnings = [
+        warning
+        for split in problems.values()
+        for warning in faithful.check_prompts(
+            config.data, split, tokenizer, vocabulary, with_responses=command == "sft"
+        )
+    ]
+    if command != "sft":
+        reader = Reader(config, tokenizer)
+        if config.learns_from_rewards or "eval" in problems:
+            reader.check(config)
+        if config.environment.name:
+            with closing(Parser(config, reader)) as parser:
+                parser.check()
+    for warning in dict.fromkeys(warnings):
+        warn(warning)
+
+
+def check_lengths(config: Config, command: str, problems: Splits) -> None:
+    """Check that the token limits leave enough of every set. The problems remember which of them fit."""
+    from megarl.data.demonstrations import Demonstrations, is_legacy
+    from megarl.data.prompts import checked_prompts
+    from megarl.models.storage.find_checkpoint import latest_checkpoint
+
+    tokenizer, folder = load_tokenizer(config.model.path), Path(config.run.dir)
+    for split, members in problems.items():
+        if command == "sft":
+            if not is_legacy(latest_checkpoint(folder / "checkpoints")):  # else it has passed this at its start
+                Demonstrations(config, tokenizer, members, split)
+            continue
+        prompts = checked_prompts(config, split, tokenizer, members)
+        for name in prompts.emptied:
+            words = (
+                f"data.max_prompt_tokens={config.data.max_prompt_tokens}: all {prompts.dropped_of[name]} prompts of "
+                f"the evaluation set {name} are longer"
+            )
+            if held_by(folder) is None:  # earlier releases began such runs, and a resume can't change that
+                raise UserError(f"{words}; raise it, or remove that set from data.eval")
+            warn(f"{words}, so it has no results", "data.max_prompt_tokens")
+
+
+def check_reward(config: Config, command: str, problems: Splits) -> None:
+    """Check that a worker can import the user's function, as in the run, and that the reward can use the references."""
+    from megarl.rewards.countdown import parse_reference
+    from megarl.rewards.references import CHECKED, report_unmatchable
+    from megarl.rollout.sampler import reward_pool
+
+    if command == "sft":
+        return
+    compares = set() if config.environment.name else CHECKED.keys() & terms(config.reward.name).keys()
+    unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
+    if "eval" in unanswered or unanswered and config.learns_from_rewards:
+        other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""
+        raise UserError(
+            f"reward.name={config.reward.name} compares with answers, but data.answer_key=null; name their "
+            f"column{other}"
+        )
+    problems = {split: members for split, members in problems.items() if split not in unanswered}  # not graded
+    if "code" in terms(config.reward.name):
+        for split, members in problems.items():
+            check_tests(f"data.{split}", (problem.as_prompt() for problem in members), config.reward.code.tests_key)
+    if gives_scores(config.reward.name) or needs_rows(config.reward.name):
+        size = config.schedule.samples_per_prompt if ":" in config.reward.name else 1
+        with reward_pool(config.reward, say=lambda text: note(text, "reward.name")) as pool:
+            pool.check()
+            for split, members in problems.items():
+                try_reward(pool, config.reward.name, f"data.{split}", members[0].as_prompt(), size, config.run.steps)
+    if "countdown" in terms(config.reward.name):
+        for split, members in problems.items():
+            for problem in members:
+                try:
+                    parse_reference(problem.answer)
+                except ValueError as error:
+                    raise UserError(f"{problem.id} (data.{split}): {error}") from None
+    for name in sorted(compares):
+        for split, members in problems.items():
+            for warning in report_unmatchable(name, split, members):
+                warn(warning, f"data.{split}")

@@ -1,0 +1,98 @@
+"""The checks of a run against this machine's GPUs, CPU and packages."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+
+import torch
+
+from megarl.config import Config
+from megarl.config.sections import RolloutConfig
+from megarl.run.launcher import rank_count
+from megarl.runtime.imports import without_wandb
+from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
+from megarl.runtime.terminal import warn
+from megarl.runtime.versions import package_versions
+from megarl.types import UserError
+
+
+def check_machine(config: Config, generates: bool = True) -> None:
+    """Check ranks and engines against the GPUs of this machine; without GPUs, only the CPU's limits apply."""
+    from megarl.rollout.engines.engine import check_node_count, engine_gpus, ranks_here
+    from megarl.rollout.engines.options import check_engine_options
+
+    check_shared_memory()
+    gpus = usable_gpus()
+    if unusable := unusable_gpus():
+        if generates and "vllm" in package_versions(["vllm"]):
+            raise UserError(
+                f"torch {torch.__version__} can't use this machine's {unusable} GPUs, which the installed vLLM needs; "
+                "megarl doctor says what to install"
+            )
+        warn(
+            f"running on the CPU: torch {torch.__version__} can't use this machine's {unusable} GPUs; "
+            "install its build for CUDA, or a newer driver (580 for CUDA 13)"
+        )
+    rollout = config.rollout
+    size, on_these_nodes = rollout.gpus_per_node, generates and rollout.placement != "ray"
+    if on_these_nodes and 0 < gpus < size:  # on a CPU an engine is that many processes
+        raise UserError(
+            f"rollout.tensor_parallel_size={rollout.tensor_parallel_size} needs {size} GPUs on a node; this machine "
+            f"has {gpus}: lower it, or raise rollout.nodes_per_engine"
+        )
+    here = ranks_here() if "RANK" in os.environ else rank_count(config.learner, gpus)
+    nodes = int(os.environ.get("WORLD_SIZE") or here) // here if here else 1
+    if generates:  # a Ray cluster's hardware is checked once it is known
+        check_engine_options(config, on_gpu=gpus > 0 or not on_these_nodes)
+    if on_these_nodes and here:
+        check_node_count(config, min(nodes, rollout.engine_nodes))
+    if on_these_nodes and gpus:
+        check_own_gpus(config, len(engine_gpus(config, here)) // size * (nodes // rollout.nodes_per_engine))
+    if here and config.learner.tensor_model_parallel_size > here:
+        warn(
+            f"learner.tensor_model_parallel_size={config.learner.tensor_model_parallel_size} spans "
+            f"nodes of {here} ranks, and is slow between them; use at most {here}",
+            "learner.tensor_model_parallel_size",
+        )
+    if generates and (idle := idle_gpus(config.rollout, gpus, nodes)):
+        warn(idle, "rollout.engines")
+    if generates and config.rollout.placement == "ray" and importlib.util.find_spec("ray") is None:
+        raise UserError("rollout.placement=ray needs ray: pip install ray, or set it to colocated")
+    if config.run.wandb_project and importlib.util.find_spec("wandb") is None:
+        raise UserError("run.wandb_project is set but wandb is not installed; pip install wandb, or set it to null")
+
+
+def check_own_gpus(config: Config, room: int) -> None:
+    """Check that engines with GPUs to themselves fit; `room` of them fit side by side on all nodes together."""
+    rollout = config.rollout
+    if rollout.placement == "disaggregated" and -(-rollout.engines // room) * config.engine_share > 1:
+        raise UserError(
+            f"rollout.engines={rollout.engines}, but the GPUs that ranks leave have room for {room} of "
+            f"rollout.tensor_parallel_size={rollout.tensor_parallel_size}; use at most {room}, or start fewer ranks"
+        )
+
+
+def idle_gpus(rollout: RolloutConfig, gpus: int, nodes: int = 1) -> str | None:
+    """Return one line if engines could use more of the GPUs that each node has, else None."""
+    most, gpus = gpus // rollout.gpus_per_node * (nodes // rollout.nodes_per_engine), gpus * nodes
+    if rollout.placement != "colocated" or rollout.engines >= most:
+        return None
+    idle = gpus - rollout.engines * rollout.tensor_parallel_size
+    return f"{idle} of {gpus} GPUs generate nothing; use rollout.engines={most} instead of {rollout.engines}"
+
+
+def check_precision(config: Config) -> None:
+    """Refuse fp8 without the hardware. bf16 runs anywhere, but on a CPU without bf16 instructions it is no faster than
+    fp32."""
+    if config.model.precision == "fp8":  # only then: this imports Megatron
+        with without_wandb():
+            from megarl.learner.model import check_precision
+
+        check_precision(config.model.precision)
+    if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):
+        warn(
+            "model.precision=bf16: this CPU has no native bf16 matmul (AMX or AVX-512) and "
+            "emulates it: fp32 is as fast here, and more exact",
+            "model.precision",
+        )

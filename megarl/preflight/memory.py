@@ -1,0 +1,63 @@
+"""The checks of a run against the memory of this node and its GPUs."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+
+from megarl.config import Config
+from megarl.config.attention import has_fused_layers
+from megarl.config.checkpoint_format import choose_format
+from megarl.models.family import architecture, read_hf_config
+from megarl.planner.memory import RESERVE, budget, check_budget, of_rollout, of_update
+from megarl.run.launcher import rank_count
+from megarl.runtime.memory import GIB
+from megarl.runtime.processes import memory_limit
+from megarl.runtime.terminal import warn
+from megarl.types import UserError
+
+
+def check_gpu_memory(config: Config, command: str) -> None:
+    """Check that colocated engines fit beside the learner, if this machine has GPUs. Estimates only warn."""
+    from megarl.planner.host_memory import describe, host_gib
+    from megarl.rollout.engines.engine import ranks_here
+
+    if command != "train" or config.rollout.placement != "colocated" or not torch.cuda.is_available():
+        return
+    gpus = torch.cuda.device_count()
+    if "RANK" in os.environ:
+        ranks, here = int(os.environ["WORLD_SIZE"]), ranks_here()
+    else:
+        ranks = here = rank_count(config.learner, gpus)
+    if here is None:  # then the number of nodes that share the engines is unknown, too
+        return
+    if here > gpus:
+        raise UserError(
+            f"this node's {here} ranks see {gpus} GPUs, and engines share those: start at most as many ranks as GPUs, "
+            "and let each see them all (srun --gpus-per-node, not --gpus-per-task)"
+        )
+    total = min(torch.cuda.get_device_properties(gpu).total_memory for gpu in range(gpus)) / GIB
+    arch = architecture(read_hf_config(config.model.path))
+    own_layers = not has_fused_layers(arch, config.learner, torch.bfloat16)
+    of = budget(config, arch, ranks, gpus * (ranks // here), total, own_layers)
+    check_budget(config, of)
+    if (updating := of_update(config, of)) > total * (1 - RESERVE):
+        warn(
+            f"an update may take {updating:.0f} GiB of a GPU's {total:.0f}: lower "
+            "learner.micro_batch_tokens, use learner.recompute=selective or full, or another layout (megarl plan)",
+            "learner.micro_batch_tokens",
+        )
+    if config.engines_sleep and (generating := of_rollout(config, of)) > total:
+        warn(
+            f"engines may fail to wake after the first step: with about {of.nccl:.0f} GiB for NCCL, "
+            f"they and the learner take {generating:.0f} GiB of a GPU's {total:.0f}; lower "
+            f"rollout.gpu_memory_utilization={config.engine_share:g}",
+            "rollout.gpu_memory_utilization",
+        )
+    host = host_gib(config, arch, of, ranks, here, choose_format(config, arch, ranks, here, memory_limit()))
+    if sum(host.values()) > memory_limit() / GIB:
+        warn(
+            f"this node has {memory_limit() / GIB:,.0f} GiB of memory, and the run may take "
+            f"{describe(host)}; ask for more memory, or use more nodes"
+        )
