@@ -1,5 +1,6 @@
 """Shared by all tests: tiny models made on the spot, a way to run a rank program, and what is quick."""
 
+import compileall
 import contextlib
 import gc
 import os
@@ -25,6 +26,9 @@ if not torch.cuda.is_available():
 
 if hasattr(os, "SCHED_BATCH"):  # else gloo's polling thread preempts the one whose lock it then spins on
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+if sys.dont_write_bytecode:  # or every worker process of every run compiles the package anew
+    compileall.compile_dir(Path(__file__).parents[1] / "megarl", quiet=2)
 
 os.environ["CXX"] = "none"  # megarl needs no C++ compiler
 os.environ["NO_VCS_VERSION"] = "1"  # or Megatron asks git for one as it is first imported

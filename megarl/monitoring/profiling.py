@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
+import shutil
+import tempfile
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -38,7 +41,10 @@ class Profiler:
         self._trace.stop()
         phases.mark = nullcontext
         self._folder.mkdir(parents=True, exist_ok=True)
-        self._trace.export_chrome_trace(str(self._folder / f"rank_{self._rank}.json.gz"))
+        with tempfile.NamedTemporaryFile(suffix=".json") as plain:  # torch's own gzip, at level 9, outlasts the step
+            self._trace.export_chrome_trace(plain.name)
+            with open(plain.name, "rb") as text, gzip.open(self._folder / f"rank_{self._rank}.json.gz", "wb", 1) as out:
+                shutil.copyfileobj(text, out)
         self._trace = None
         if torch.cuda.is_available():
             torch.cuda.memory._dump_snapshot(str(self._folder / f"memory_{self._rank}.pickle"))

@@ -66,6 +66,7 @@ class Server:
         forks.redirect_popen()
         if kind == "engine":
             forks.redirect_spawn(self.path)
+            spare_the_cores()
         gc.freeze()
         self.set_by_imports = dict(os.environ.items() - before.items())
         assert len(os.listdir("/proc/self/task")) == 1, "a fork would inherit the locks of other threads"
@@ -161,6 +162,16 @@ class Server:
             setattr(sys, name, again)
             setattr(sys, f"__{name}__", again)
         self.proxy.sendall(b"pid %d\n" % self.pid)
+
+
+def spare_the_cores():
+    """Scan all modules for vLLM's kernels once, not in each engine, and let its idle workers sleep, not spin."""
+    from vllm.distributed.device_communicators import shm_broadcast
+    from vllm.platforms import current_platform
+
+    current_platform.register_triton_kernel_overrides()
+    type(current_platform).register_triton_kernel_overrides = staticmethod(lambda: None)
+    shm_broadcast.sched_yield = lambda: time.sleep(0.0005)
 
 
 def keep_journal(folder):
