@@ -119,6 +119,13 @@ def test_the_files_that_a_page_names_are_there():
             assert (ROOT / path).exists(), f"{page.name}: {path}"
 
 
+def test_contributing_lists_every_package_and_no_folder_that_is_gone():
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("| Folder in `megarl/`")[2].partition("\n\n")[0]
+    packages = [file.parent for file in ROOT.glob("megarl/*/**/__init__.py")]
+    outermost = {folder.name for folder in packages if folder.parent.name == "megarl"}
+    assert outermost <= set(re.findall(r"`(\w+)/`", table)) <= {folder.name for folder in packages}
+
+
 def test_the_messages_that_troubleshooting_explains_are_megarls():
     code = "".join(file.read_text() for file in ROOT.glob("megarl/**/*.py"))
     said = re.sub(r'"\n\s*f?"', "", code)  # a text that goes on in the next line is one
