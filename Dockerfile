@@ -24,6 +24,9 @@ RUN grep -v '^transformer-engine-torch==' requirements-gpu.lock > wheels.txt \
     && NVTE_PYTORCH_FORCE_BUILD=TRUE NVTE_BUILD_USE_NVIDIA_WHEELS=1 \
         pip install --no-cache-dir --no-deps --no-build-isolation -r requirements-gpu.lock
 
+# FlashInfer's precompiled kernels, which PyPI lacks. Without them, engines compile at their first start on each node.
+RUN PIP_NO_CACHE_DIR=1 python -m flashinfer download-kernels
+
 ARG APEX=""
 ARG TORCH_CUDA_ARCH_LIST="8.0;9.0;10.0"
 RUN if [ -n "$APEX" ]; then \

@@ -32,5 +32,5 @@ def test_all_that_the_image_copies_is_here():
 def test_the_image_installs_by_the_commands_of_the_manual():
     image = " ".join((ROOT / "Dockerfile").read_text().replace("\\\n", " ").replace("--no-cache-dir", "").split())
     manual = (ROOT / "docs/install.md").read_text().partition("## GPUs")[2].split("```")[1].replace("\\\n", " ")
-    commands = [" ".join(line.split()) for line in manual.splitlines() if re.search("pip install|grep", line)]
-    assert len(commands) == 4 and [command for command in commands if command not in image] == []
+    commands = [" ".join(line.split()) for line in manual.splitlines() if re.search("pip install|grep|python", line)]
+    assert len(commands) == 5 and [command for command in commands if command not in image] == []
