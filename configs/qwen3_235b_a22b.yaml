@@ -32,7 +32,8 @@ learner:
   offload: all
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 16
-  tensor_parallel_size: 8
+  engines: 8
+  tensor_parallel_size: 16 # at 8, the weights leave no room for a sync, and hardly any for the KV cache
+  nodes_per_engine: 2
   max_response_tokens: 8192
   gpu_memory_utilization: 0.8

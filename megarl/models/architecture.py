@@ -254,6 +254,10 @@ class Architecture:
         """Return the bytes that an engine keeps for a sequence of any length; `width`: those of an activation."""
         return 0
 
+    def state_block_bytes(self, width: int) -> int:
+        """Return the least size of a block of vLLM's KV cache, on all workers together; 0 without recurrent layers."""
+        return 0
+
     def activation_numbers(self, local: bool = False) -> tuple[int, int]:
         """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
 

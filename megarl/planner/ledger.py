@@ -9,12 +9,12 @@ CHECKPOINT_GIB = 1.0  # an allowance: saving copies shards to the host one at a 
 
 
 def of_sync(config: Config, of: Budget) -> float:
-    """Return the GiB of a GPU during a weight sync. Sleeping engines have woken only their weights by then, and the
-    learner has offloaded all but its own."""
+    """Return the GiB of a GPU during a weight sync. Sleeping engines have woken only their weights and the MoE
+    workspace by then, and the learner has offloaded all but its own weights."""
     if not config.engines_sleep:
         return of_rollout(config, of) + of.staging
     learner = of.resting("optimizer" if config.lends_memory else "none")
-    engines = (SLEEPING_GIB + of.engine_weights + PROCESS_GIB) * of.engines
+    engines = (SLEEPING_GIB + of.engine_nccl + of.engine_weights + of.moe_workspace + PROCESS_GIB) * of.engines
     return learner + of.nccl + of.inbox + of.staging + engines + PROCESS_GIB
 
 

@@ -17,12 +17,14 @@ from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
 from megarl.planner.activations import activations as activations
 from megarl.planner.activations import critical_stages, has_local_layers, stage_layers
+from megarl.planner.engines import engine_communicators, moe_workspace_gib, state_blocks_gib
 from megarl.runtime.memory import GIB
 from megarl.types import UserError
 
 NODE = 8  # GPUs per node
 PROCESS_GIB = 0.5  # GPU memory that CUDA takes for each process; a lower bound
 SLEEPING_GIB = 1.5  # GPU memory that an engine keeps while the learner works
+ENGINE_GIB = 3.0  # of an engine's share, for its activations and CUDA graphs; the rest is weights and KV cache
 RESERVE = 0.06  # share of a GPU that allocators lose
 SPARE_GIB = 2.0  # left free while engines generate, when the learner's allocator has returned its cache
 COMMUNICATOR_GIB = 1.0  # of each NCCL communicator; reports from A100s and H100s range from 0.5 to 1.6
@@ -50,6 +52,9 @@ class Budget:
     host_optimizer: float = 0.0  # not on the GPU: what learner.optimizer_cpu_offload keeps in host memory
     inbox: float = 0.0  # the two buffers through which a rank hands weights to the workers on its GPU
     staging: float = 0.0  # what else a weight sync takes while it runs
+    engine_nccl: float = 0.0  # buffers of an engine's communicators: outside of its share, and kept while it sleeps
+    moe_workspace: float = 0.0  # of an engine: part of its share, and awake whenever its weights are
+    state_blocks: float = 0.0  # the KV cache without which vLLM captures no graphs of a model with recurrent layers
 
     @property
     def learner(self) -> float:
@@ -161,6 +166,9 @@ def _stage_budgets(
             host_optimizer=shard * 16 * learner.optimizer_cpu_offload,  # master weights, moments and gradients
             inbox=2 * bucket,
             staging=2 * bucket + 2 * CHECKSUM_GIB + _converted_gib(config, arch),  # the outbox, and a slice on its way
+            engine_nccl=COMMUNICATOR_GIB * engine_communicators(config, arch),
+            moe_workspace=moe_workspace_gib(config, arch, total, width),
+            state_blocks=state_blocks_gib(config, arch, width),
         )
 
     return [budget_of(stage) for stage in critical_stages(config, arch)]
@@ -232,7 +240,7 @@ def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) 
 
 def of_update(config: Config, of: Budget) -> float:
     """Return the GiB of a GPU that an update takes, with estimated activations and NCCL buffers."""
-    beside = SLEEPING_GIB if config.engines_sleep else of.engine
+    beside = (SLEEPING_GIB if config.engines_sleep else of.engine) + of.engine_nccl
     return of.learner + of.activations + of.nccl + of.inbox + beside + 2 * PROCESS_GIB
 
 
@@ -243,7 +251,20 @@ def of_rollout(config: Config, of: Budget) -> float:
     is too much, the engines fail to wake after that step.
     """
     resting = of.resting(config.learner.offload) if config.engines_sleep else of.learner
-    return resting + of.nccl + of.inbox + of.engine * of.engines + PROCESS_GIB * (1 + of.engines)
+    return resting + of.nccl + of.inbox + (of.engine + of.engine_nccl) * of.engines + PROCESS_GIB * (1 + of.engines)
+
+
+def lacks_state_blocks(config: Config, of: Budget, overhead: float = 0.0) -> str | None:
+    """Return one line if an engine's share, less its weights and this many GiB, has too few blocks for its slots."""
+    cache, slots = of.engine - of.engine_weights - overhead, config.rollout.max_sequences
+    if not 0 < cache < of.state_blocks:
+        return None
+    most = max(int(slots * (cache + overhead - ENGINE_GIB - of.moe_workspace) / of.state_blocks), 1)
+    return (
+        f"rollout.max_sequences={slots}: vLLM needs a block of recurrent state for each, {of.state_blocks:.1f} GiB of "
+        f"a GPU, and rollout.gpu_memory_utilization={config.engine_share:g} leaves its KV cache {cache:.1f}; use at "
+        f"most {most}, or raise that share"
+    )
 
 
 def check_budget(config: Config, of: Budget) -> None:

@@ -26,10 +26,24 @@ from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
 from megarl.planner.ledger import of_sync
-from megarl.planner.memory import KEPT, NODE, RESERVE, SPARE_GIB, Budget, budget, check_budget, of_rollout, of_update
-from megarl.planner.step_time import ENGINE_GIB, RANGE, compute_seconds
+from megarl.planner.memory import (
+    ENGINE_GIB,
+    KEPT,
+    NODE,
+    RESERVE,
+    SPARE_GIB,
+    Budget,
+    budget,
+    check_budget,
+    lacks_state_blocks,
+    of_rollout,
+    of_update,
+    parameters,
+)
+from megarl.planner.step_time import RANGE, compute_seconds
 from megarl.planner.step_time import read_of as read_of
 from megarl.planner.step_time import step_seconds as step_seconds
+from megarl.runtime.memory import GIB
 from megarl.types import UserError
 
 CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
@@ -87,7 +101,7 @@ class Layout:
         found = {f"learner.{name}": getattr(learner, name) for name in ["world_size", *names]}
         found["learner.expert_tensor_parallel_size"] = learner.expert_tp_size
         found |= {f"learner.{name}": getattr(learner, name) for name in ("micro_batch_tokens", "recompute", "offload")}
-        names = ["engines", "tensor_parallel_size", "gpu_memory_utilization"]
+        names = ["engines", "tensor_parallel_size", "nodes_per_engine", "gpu_memory_utilization"]
         return found | {f"rollout.{name}": getattr(rollout, name) for name in names}
 
 
@@ -200,13 +214,13 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
     resting learner leaves, and the learner offloads only as much as it must for them to fit."""
     kernels = Kernels(gpu.capability, flash=config.learner.attention_backend == "flash")
     missing = missing_kernel(arch, config.learner, kernels)
-    for size in (1, 2, 4, 8):
+    crowded = 2 * parameters(arch).all / NODE / GIB > gpu.gib / 2  # weights would fill half of one node's GPUs
+    for size in (1, 2, 4, NODE, *[2 * NODE] * crowded):
         if size > gpus or arch.num_attention_heads % size:
             continue
+        engines = {"tensor_parallel_size": size, "engines": gpus // size, "nodes_per_engine": -(-size // NODE)}
         for offload in KEPT if config.engines_sleep else ["none"]:
-            spread = _changed(
-                config, learner={"offload": offload}, rollout={"tensor_parallel_size": size, "engines": gpus // size}
-            )
+            spread = _changed(config, learner={"offload": offload}, rollout=engines)
             of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers or bool(missing))
             idle = replace(of, engine=0.0)
             room = gpu.gib - SPARE_GIB - of_rollout(spread, idle)
@@ -227,8 +241,11 @@ def refusal_of(config: Config, of: Budget) -> str | None:
     """Return why this layout doesn't fit a GPU, activations and NCCL included; None if it fits."""
     if (updating := of_update(config, of)) > (usable := of.total * (1 - RESERVE)):
         return f"an update takes {updating:.0f} GiB, {usable:.0f} of a GPU's {of.total:.0f} can be used"
-    if of.engine < of.engine_weights + ENGINE_GIB + CACHED_SEQUENCES * of.longest:
+    overhead = ENGINE_GIB + of.moe_workspace
+    if of.engine < of.engine_weights + overhead + CACHED_SEQUENCES * of.longest:
         return f"{of.engine:.0f} GiB are left to an engine, whose weights take {of.engine_weights:.0f}"
+    if lacking := lacks_state_blocks(config, of, overhead):
+        return lacking
     try:
         check_budget(config, of)
     except UserError as error:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from megarl.config import Config
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import Gpu
-from megarl.planner.memory import NODE, Budget, cached_per_sequence, parameters, projection_parameters
+from megarl.planner.memory import ENGINE_GIB, NODE, Budget, cached_per_sequence, parameters, projection_parameters
 from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
@@ -20,7 +20,6 @@ NETWORK = 50e9  # bytes per second and GPU, between nodes
 EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
 LAYER = 100e-6  # seconds of a layer's small kernels in a decoding step
 ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
-ENGINE_GIB = 3.0  # of an engine's share, for its activations and CUDA graphs; the rest is weights and KV cache
 RANGE = 0.9, 1.8  # of a real step's time over the planned one
 
 

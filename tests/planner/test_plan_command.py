@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from itertools import islice
 
 import pytest
 from published_models import MODELS
@@ -60,6 +61,14 @@ def test_more_gpus_are_faster_and_too_few_are_refused_with_the_sum(tmp_path, cap
         UserError, match=r"doesn't fit 2 h100: an update takes \d+ GiB, 74 of a GPU's 79 can be used; use more"
     ):
         plan(argparse.Namespace(gpus=2, gpu="h100", json=False), config)
+
+
+@pytest.mark.parametrize(("name", "spans"), [("qwen3_235b_a22b", {1, 2}), ("qwen3_4b", {1})])
+def test_only_the_engines_of_a_very_large_model_span_nodes(name, spans, tmp_path):
+    config = load_config("qwen3_235b_a22b", [f"model.path={model(name, tmp_path)}"])
+    found = islice(layouts(config, architecture(read_hf_config(tmp_path)), 16, GPUS["h100"]), 10)
+    sizes = {(one.settings["rollout.tensor_parallel_size"], one.settings["rollout.nodes_per_engine"]) for one in found}
+    assert {nodes for _, nodes in sizes} == spans and all(nodes == max(size // 8, 1) for size, nodes in sizes)
 
 
 def test_a_layout_needs_less_memory_where_more_ranks_share(tmp_path):

@@ -5,6 +5,7 @@ from published_models import MODELS
 from sync_table import H100, counts, shipped
 
 from megarl.planner.ledger import ledger
+from megarl.planner.search import refusal_of
 
 FULL = pytest.mark.full
 
@@ -33,4 +34,5 @@ def test_every_phase_of_a_shipped_config_fits_an_h100(name, precision):
     config, _, of = shipped(name, f"model.precision={precision}")
     phases = ledger(config, of)
     assert max(phases.values()) < H100.gib, phases
+    assert precision == "fp8" or refusal_of(config, of) is None
     assert phases["sync"] > of.weights + of.engine_weights and phases["restart"] > of.engine

@@ -161,6 +161,11 @@ class Qwen3_5(Architecture):
         recurrent = 4 * self.linear_key_head_dim * self.value_features
         return sum(self.linear) * (recurrent + width * (self.linear_conv_kernel_dim - 1) * sum(self.convolved))
 
+    def state_block_bytes(self, width: int) -> int:
+        """vLLM groups the layers of each kind by as many as the rarer kind has. A block holds a group's state."""
+        recurrent = sum(self.linear)
+        return recurrent and self.state_bytes(width) // recurrent * min(recurrent, self.global_layers or recurrent)
+
     def activation_numbers(self, local: bool = False) -> tuple[int, int]:
         """Attention also keeps its gate, and its output behind it. A delta net keeps its projections, the normalised
         queries and keys and their copies for each value head, the values, a matrix for each chunk, the gate, and the

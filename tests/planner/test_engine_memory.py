@@ -1,0 +1,62 @@
+"""What an engine holds besides its weights and KV cache, against sums done by hand."""
+
+from dataclasses import replace
+
+import pytest
+from sync_table import shipped
+
+from megarl.planner.ledger import ledger
+from megarl.planner.search import refusal_of
+
+ON_ONE_NODE = ("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=1", "rollout.engines=16")
+
+
+@pytest.mark.parametrize(
+    ("name", "gib"), [("qwen3_4b", 0), ("moonlight_16b_a3b", 0), ("qwen3_32b", 1), ("qwen3_30b_a3b", 2)]
+)
+def test_the_communicators_of_a_tensor_parallel_engine_count_in_every_phase(name, gib):
+    config, _, of = shipped(name)
+    without = ledger(config, replace(of, engine_nccl=0))
+    assert ledger(config, of) == pytest.approx({phase: rest + gib for phase, rest in without.items()})
+
+
+@pytest.mark.parametrize(
+    ("overrides", "values"),
+    [
+        ((), 16384 * 8 * (4096 + 4096)),
+        (("rollout.vllm.max_num_batched_tokens=2048",), 2048 * 8 * (4096 + 4096)),
+    ],
+)
+def test_the_moe_workspace_wakes_for_a_sync(overrides, values):
+    config, _, of = shipped("qwen3_235b_a22b", *overrides)
+    without = ledger(config, replace(of, moe_workspace=0))
+    assert ledger(config, of)["sync"] - without["sync"] == pytest.approx(2 * values / 2**30)
+    assert ledger(config, of)["rollout"] == without["rollout"], "it is part of the engine's share"
+
+
+def test_whole_experts_need_a_larger_workspace_than_shards():
+    sizes = [
+        shipped("moonlight_16b_a3b", "rollout.tensor_parallel_size=2", f"rollout.expert_parallel={whole}")[2]
+        for whole in ("false", "true")
+    ]
+    by_hand = [2 * 16384 * 6 * (2048 + wide) / 2**30 for wide in (2048, 2 * 1408)]
+    assert [of.moe_workspace for of in sizes] == pytest.approx(by_hand)
+
+
+def test_the_largest_model_has_no_room_for_a_sync_with_engines_on_one_node():
+    config, _, of = shipped("qwen3_235b_a22b", *ON_ONE_NODE)
+    assert refusal_of(config, of) == "a weight sync takes 79 GiB of a GPU's 79"
+
+
+def test_recurrent_layers_need_a_block_for_each_sequence_unless_no_graphs_are_captured():
+    state = 4 * 32 * 128 * 128 + 2 * 3 * (2 * 16 + 32) * 128  # of a layer: the delta rule's, and the convolution's
+    small = ("rollout.gpu_memory_utilization=0.3", "rollout.max_sequences=1024")
+    config, _, of = shipped("qwen3_5_4b", *small)
+    assert of.state_blocks == pytest.approx(1024 * 8 * state / 2**30)  # 24 recurrent layers in groups of 8
+    refusal = refusal_of(config, of)
+    assert refusal.startswith("rollout.max_sequences=1024: vLLM needs a block of recurrent state for each")
+    most = refusal.partition("use at most ")[2].partition(",")[0]
+    for way_out in (f"rollout.max_sequences={most}", "rollout.enforce_eager=true"):
+        config, _, of = shipped("qwen3_5_4b", *small, way_out)
+        assert refusal_of(config, of) is None
+    assert shipped("qwen3_4b", *small)[2].state_blocks == 0
