@@ -170,8 +170,10 @@ RESTORED = {
     )
     | {"EngineDied": "megarl.workers.failures:WorkerDied"},
     "megarl.rollout.engines.fleet": dict.fromkeys(
-        ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS", "START_SECONDS"), "megarl.rollout.engines.supervisor"
-    ),
+        ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS"), "megarl.rollout.engines.supervisor"
+    )
+    | {"START_SECONDS": "megarl.config.rollout"},
+    "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
     "megarl.sft": {"load_demonstrations": ADAPTERS},

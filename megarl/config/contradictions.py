@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from megarl.algorithms.recipe import Recipe
 from megarl.config.combined import Sections
 from megarl.config.reward import RewardConfig
+from megarl.config.rollout import START_SECONDS
 from megarl.plugins.loader import gives_scores, terms
 
 
@@ -173,6 +174,11 @@ def _engines(config: Sections) -> Iterator[str]:
         )
     if rollout.quantization != "none" and config.model.precision == "fp32":
         yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
+    if rollout.start_seconds > max(START_SECONDS, 60 * config.run.stall_minutes):
+        yield (
+            f"rollout.start_seconds={rollout.start_seconds:g}: the watchdog would end the run before that; set "
+            f"run.stall_minutes={rollout.start_seconds // 60 + 1:g}"
+        )
     interrupts = rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None
     if interrupts and rollout.vllm.get("async_scheduling", False) is not False:
         yield (

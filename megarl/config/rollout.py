@@ -11,6 +11,7 @@ from megarl.config.vllm_arguments import VllmArguments, check_not_owned
 from megarl.types import UserError
 
 LOWEST_TEMPERATURE = 0.01  # vLLM raises lower ones, except 0, to this
+START_SECONDS = 1800
 
 
 def used_temperature(given: float) -> float:
@@ -74,6 +75,9 @@ class RolloutConfig(Section):
         "drain",
         description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "
         "finished; in_flight: they interrupt these responses, which continue with the new weights",
+    )
+    start_seconds: float = Field(
+        START_SECONDS, gt=0, description="give up on an engine that takes longer to load, compile and capture graphs"
     )
     stall_seconds: float = Field(
         300, gt=0, description="kill and restart an engine that has work but generates no token for this long"

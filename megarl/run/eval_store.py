@@ -40,7 +40,7 @@ INDIFFERENT += ("model.path", "data.train", "rollout.temperature", "rollout.top_
 INDIFFERENT += ("rollout.max_logprob", "rollout.engines", "rollout.placement", "rollout.gpu_memory_utilization")
 INDIFFERENT += ("rollout.load_balancing", "rollout.nodes_per_engine", "rollout.routing_replay", "rollout.vllm")
 INDIFFERENT += ("rollout.enforce_eager", "rollout.stall_seconds", "rollout.bucket_mib", "rollout.verify_every")
-INDIFFERENT += ("rollout.cpu_threads",)
+INDIFFERENT += ("rollout.cpu_threads", "rollout.start_seconds")
 
 
 class _SavedSample(BaseModel):

@@ -87,6 +87,7 @@ CHANGEABLE = (
     "rollout.bucket_mib",
     "rollout.verify_every",
     "rollout.damaged_weights",
+    "rollout.start_seconds",
     "rollout.stall_seconds",
     "rollout.max_logprob_difference",
     *REWARD_RUNTIME,

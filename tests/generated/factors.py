@@ -334,7 +334,10 @@ FACTORS = {
     },
     "monitoring": {
         "plain": [{}],
-        "guards": [run(on_spike="stop", stall_minutes=5.0), run(on_spike="skip") | rollout(stall_seconds=100.0)],
+        "guards": [
+            run(on_spike="stop", stall_minutes=5.0),
+            run(on_spike="skip") | rollout(stall_seconds=100.0, start_seconds=600.0),
+        ],
         "tracing": [run(profile_steps=[4, 4]), run(prometheus_port="PORT", prometheus_address="127.0.0.1")],
     },
     "boundary": {  # megarl may refuse these; its advice must work

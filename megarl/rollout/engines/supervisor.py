@@ -18,7 +18,6 @@ from megarl.rollout.engines.options import engine_options
 from megarl.runtime.phases import get_on
 from megarl.workers.failures import FailureCause, WorkerDied
 
-START_SECONDS = 1800  # for an engine to load its model, from a disk whose files aren't cached yet
 RESTARTS = 3  # of an engine that finishes no response in between
 BACK_OFF_SECONDS = 1.0  # before the first restart, and double before each further one
 POLL_SECONDS = 0.1  # between two looks at whether engines have started
@@ -119,8 +118,9 @@ class Supervisor:
         """Start a process and load the model in it. Raises WorkerDied."""
         member.lives, member.state, member.begins = member.lives + 1, State.STARTING, True
         place = self._places[member.index % len(self._places)]
+        limit = self._client.config.rollout.start_seconds
         try:
-            async with asyncio.timeout(START_SECONDS):
+            async with asyncio.timeout(limit):
                 engine = member.engine = await place.start(member.index, member.lives, member.log_path)
                 engine.send(Start(self._options(member), self._ends, self._manifest))
                 reply = await engine.receive()
@@ -130,7 +130,8 @@ class Supervisor:
                 member.engine.kill()
             member.engine = None
             if isinstance(died, TimeoutError):
-                raise WorkerDied(f"not ready within {START_SECONDS} s", FailureCause.START_TIMEOUT) from None
+                late = f"not ready within {limit:g} s; raise rollout.start_seconds"
+                raise WorkerDied(late, FailureCause.START_TIMEOUT) from None
             raise
         finally:
             member.begins = False

@@ -64,6 +64,7 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
         (["rollout.vllm.speculative_config={method: ngram, rejection_sample_method: synthetic}"], "at random"),
+        (["rollout.start_seconds=5400"], "the watchdog would end the run before that; set run.stall_minutes=91"),
         (["rollout.vllm.quantization_config={ignore: [x]}"], "rollout.quantization, which is none"),
         (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
         (["rollout.vllm.max-num-batched-token=1"], "did you mean max_num_batched_tokens?"),

@@ -335,10 +335,9 @@ def test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports(starte
     asyncio.run(run())
 
 
-def test_a_multi_node_engine_whose_leader_never_answers_fails_to_start(started, monkeypatch):
-    monkeypatch.setattr("megarl.rollout.engines.supervisor.START_SECONDS", 0.05)
+def test_a_multi_node_engine_whose_leader_never_answers_fails_to_start(started):
     cluster = Cluster("hangs")
     cluster.places = [NodeGroup([cluster, cluster], lambda: ["a", "b"])]
-    with pytest.raises(RolloutError, match="rollout engine 0: not ready within"):
-        asyncio.run(asyncio.wait_for(started(config_of(engines=1), cluster), 60))
+    with pytest.raises(RolloutError, match="rollout engine 0: not ready within 0.05 s; raise rollout.start_seconds"):
+        asyncio.run(asyncio.wait_for(started(config_of(engines=1, start_seconds=0.05), cluster), 60))
     assert [str(engine.said.get_nowait()) for engine in cluster.engines] == ["killed"] * 2
