@@ -15,7 +15,7 @@ from megarl.config.model import ModelConfig
 from megarl.config.reward import RewardConfig
 from megarl.config.rollout import EvalConfig, RolloutConfig
 from megarl.config.run import RunConfig
-from megarl.config.section import Section
+from megarl.config.section import Controlled, Section, TrainingOnly
 from megarl.config.training import CriticConfig, OptimConfig, ScheduleConfig
 
 DEFAULT_RECIPE = "raft_pp"
@@ -24,20 +24,20 @@ ALONE = 0.9  # share of a GPU for an engine that has it alone
 
 class Sections(Section):
     run: RunConfig = RunConfig()
-    model: ModelConfig
-    data: DataConfig
+    model: Controlled[ModelConfig]
+    data: Controlled[DataConfig]
     setting: Literal["none", "paper", "minimal_rl"] = Field(
         "none", description="preset for unset keys; paper: the paper's values; minimal_rl: its scripts'"
     )
-    recipe: Recipe = RECIPES[DEFAULT_RECIPE]
-    schedule: ScheduleConfig = ScheduleConfig()
-    optim: OptimConfig = OptimConfig()
-    critic: CriticConfig = CriticConfig()
-    learner: LearnerConfig = LearnerConfig()
+    recipe: TrainingOnly[Recipe] = RECIPES[DEFAULT_RECIPE]
+    schedule: TrainingOnly[ScheduleConfig] = ScheduleConfig()
+    optim: TrainingOnly[OptimConfig] = OptimConfig()
+    critic: TrainingOnly[CriticConfig] = CriticConfig()
+    learner: TrainingOnly[LearnerConfig] = LearnerConfig()
     rollout: RolloutConfig = RolloutConfig()
-    environment: EnvironmentConfig = EnvironmentConfig()
+    environment: Controlled[EnvironmentConfig] = EnvironmentConfig()
     reward: RewardConfig = RewardConfig()
-    eval: EvalConfig = EvalConfig()
+    eval: Controlled[EvalConfig] = EvalConfig()
 
     @property
     def updates_per_step(self) -> int:

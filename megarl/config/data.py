@@ -10,18 +10,18 @@ from typing import Any, Literal
 from pydantic import Field, field_validator
 
 from megarl.config.evaluation_sets import EvalSet, eval_sets, expanded
-from megarl.config.section import Section, place
+from megarl.config.section import Section, TrainingOnly, place
 
 
 class DataConfig(Section):
     """Problems and how they become prompts."""
 
-    train: str | dict[str, float] = Field(
+    train: TrainingOnly[str | dict[str, float]] = Field(
         description="a JSONL, JSON, CSV, TSV, Parquet or Arrow file | a folder or pattern (data/*.jsonl) | a hub data"
         " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | {SOURCE: its share of every step}"
     )
-    train_split: str = Field("train", description="split of a hub data set or folder to train on")
-    train_limit: int | None = Field(None, ge=1, description="use the first N problems of each source")
+    train_split: TrainingOnly[str] = Field("train", description="split of a hub data set or folder to train on")
+    train_limit: TrainingOnly[int | None] = Field(None, ge=1, description="use the first N problems of each source")
     eval: str | list[str] | dict[str, str] | None = Field(
         None,
         description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"

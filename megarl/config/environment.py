@@ -6,7 +6,7 @@ import re
 
 from pydantic import Field, field_validator
 
-from megarl.config.section import Section
+from megarl.config.section import Runtime, Section
 from megarl.plugins.loader import FUNCTION
 
 ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
@@ -29,9 +29,13 @@ class EnvironmentConfig(Section):
     reasoning_parser: str | None = Field(
         None, description="vLLM's --reasoning-parser, which moves reasoning out of a message's content; null: none"
     )
-    workers: int | None = Field(None, ge=1, description="processes per node; null: one per four cores, at most 16")
-    all_nodes: bool = Field(True, description="play episodes on every node that has engines; false: on rank 0's only")
-    concurrency: int | None = Field(None, ge=1, description="episodes in progress at a time; null: no limit")
+    workers: Runtime[int | None] = Field(
+        None, ge=1, description="processes per node; null: one per four cores, at most 16"
+    )
+    all_nodes: Runtime[bool] = Field(
+        True, description="play episodes on every node that has engines; false: on rank 0's only"
+    )
+    concurrency: Runtime[int | None] = Field(None, ge=1, description="episodes in progress at a time; null: no limit")
 
     @field_validator("name")
     @classmethod

@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
-from megarl.config.section import Section
+from megarl.config.section import Changeable, Checkpointed, Section
 from megarl.types import UserError
 
 MegatronFields = dict[str, bool | int | float | str | list[int] | list[str] | None]
@@ -32,40 +32,39 @@ class LoraConfig(Section):
 class LearnerConfig(Section):
     """Parallelism, micro-batching and memory of the trainer."""
 
-    world_size: int | None = Field(
+    world_size: Changeable[int | None] = Field(
         None, ge=1, description="ranks; null: the launcher's, else one per GPU, else the minimum for the layout"
     )
-    tensor_model_parallel_size: int = Field(1, ge=1, description="tensor-parallel (TP) size")
-    pipeline_model_parallel_size: int = Field(1, ge=1, description="pipeline-parallel (PP) size")
-    virtual_pipeline_model_parallel_size: int = Field(
-        1,
-        ge=1,
-        description="virtual stages per pipeline stage (interleaved schedule)",
+    tensor_model_parallel_size: Changeable[int] = Field(1, ge=1, description="tensor-parallel (TP) size")
+    pipeline_model_parallel_size: Changeable[int] = Field(1, ge=1, description="pipeline-parallel (PP) size")
+    virtual_pipeline_model_parallel_size: Changeable[int] = Field(
+        1, ge=1, description="virtual stages per pipeline stage (interleaved schedule)"
     )
-    context_parallel_size: int = Field(1, ge=1, description="context-parallel (CP) size")
-    expert_model_parallel_size: int = Field(1, ge=1, description="expert-parallel (EP) size")
-    expert_tensor_parallel_size: int | None = Field(
-        None,
-        ge=1,
-        description="TP size of the experts, a divisor of the TP size; null: the TP size",
+    context_parallel_size: Changeable[int] = Field(1, ge=1, description="context-parallel (CP) size")
+    expert_model_parallel_size: Changeable[int] = Field(1, ge=1, description="expert-parallel (EP) size")
+    expert_tensor_parallel_size: Changeable[int | None] = Field(
+        None, ge=1, description="TP size of the experts, a divisor of the TP size; null: the TP size"
     )
-    sequence_parallel: Literal["auto", True, False] = Field(
-        "auto",
-        description="sequence parallelism under TP; auto: on GPUs, and for MoE",
+    sequence_parallel: Changeable[Literal["auto", True, False]] = Field(
+        "auto", description="sequence parallelism under TP; auto: on GPUs, and for MoE"
     )
-    cpu_threads: int | None = Field(
+    cpu_threads: Changeable[int | None] = Field(
         None, ge=1, description="threads of each rank; null: OMP_NUM_THREADS, which the launcher sets"
     )
-    packing: bool = Field(True, description="pack sequences without padding; false: pad each micro-batch")
-    micro_batch_tokens: int = Field(16384, ge=1, description="token limit of a micro-batch, padding included")
-    share_prompts: Literal["auto", True, False] = Field(
+    packing: Changeable[bool] = Field(True, description="pack sequences without padding; false: pad each micro-batch")
+    micro_batch_tokens: Changeable[int] = Field(
+        16384, ge=1, description="token limit of a micro-batch, padding included"
+    )
+    share_prompts: Changeable[Literal["auto", True, False]] = Field(
         "auto",
         description="compute a prompt once per micro-batch; auto: if it saves tokens, except with Transformer "
         "Engine's attention",
     )
-    lora: LoraConfig | None = Field(None, description="LoRA: rank, alpha, targets; null: full fine-tuning")
+    lora: Checkpointed[LoraConfig | None] = Field(
+        None, description="LoRA: rank, alpha, targets; null: full fine-tuning"
+    )
     fp32_logits: bool = Field(True, description="keep a bf16 model's logits in fp32; false is faster")
-    recompute: Literal["none", "selective", "full"] = Field(
+    recompute: Changeable[Literal["none", "selective", "full"]] = Field(
         "none", description="activation checkpointing; selective: MLPs; full: whole layers"
     )
     replay_routes: bool = Field(
@@ -77,7 +76,7 @@ class LearnerConfig(Section):
         ge=0,
         description="MoE load-balancing loss coefficient, averaged over layers",
     )
-    offload: Literal["none", "optimizer", "all"] = Field(
+    offload: Changeable[Literal["none", "optimizer", "all"]] = Field(
         "none",
         description="CPU offload while colocated engines generate; optimizer: its state and gradients; all: "
         "weights too",
@@ -86,11 +85,13 @@ class LearnerConfig(Section):
         "tensorwise",
         description="FP8 scaling; blockwise makes log-probs independent of the micro-batch",
     )
-    attention_backend: Literal["auto", "flash", "fused"] = Field(
+    attention_backend: Changeable[Literal["auto", "flash", "fused"]] = Field(
         "auto", description="Transformer Engine's attention kernel; flash: flash-attn; fused: cuDNN"
     )
-    overlap_grad_reduce: bool = Field(False, description="overlap gradient reduction with the backward pass")
-    overlap_param_gather: bool = Field(
+    overlap_grad_reduce: Changeable[bool] = Field(
+        False, description="overlap gradient reduction with the backward pass"
+    )
+    overlap_param_gather: Changeable[bool] = Field(
         False, description="all-gather updated weights during the next forward pass; needs overlap_grad_reduce"
     )
     precision_aware_optimizer: bool = Field(
@@ -100,8 +101,10 @@ class LearnerConfig(Section):
     optimizer_cpu_offload: bool = Field(
         False, description="keep master weights and moments in host memory, and run Adam on the CPU"
     )
-    megatron: MegatronFields = Field({}, description="fields of Megatron's TransformerConfig")
-    megatron_ddp: MegatronFields = Field({}, description="fields of Megatron's DistributedDataParallelConfig")
+    megatron: Changeable[MegatronFields] = Field({}, description="fields of Megatron's TransformerConfig")
+    megatron_ddp: Changeable[MegatronFields] = Field(
+        {}, description="fields of Megatron's DistributedDataParallelConfig"
+    )
     megatron_optimizer: MegatronFields = Field({}, description="fields of Megatron's OptimizerConfig")
 
     @model_validator(mode="after")

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from megarl.config.section import Section
+from megarl.config.section import Controlled, Runtime, Section
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
 from megarl.types import UserError
@@ -19,12 +19,12 @@ REWARDS = tuple(REGISTRY)
 class JudgeConfig(Section):
     """An LLM judge or a reward model behind an OpenAI-compatible URL."""
 
-    url: str = Field(description="base URL, such as http://judge:8000/v1")
+    url: Runtime[str] = Field(description="base URL, such as http://judge:8000/v1")
     model: str = Field(min_length=1, description="model name on that server")
     api: Literal["chat", "classify"] = Field(
         "chat", description="chat: an LLM writes a score; classify: a reward model behind vLLM's /classify"
     )
-    api_key_variable: str = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
+    api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
     prompt: str | None = Field(
         None, description="with {response}, {problem}, {answer} and any {column}; null: is the final answer right?"
     )
@@ -33,9 +33,9 @@ class JudgeConfig(Section):
     )
     max_score: float = Field(1.0, gt=0, description="the judge's best score; scores are divided by it")
     request: dict[str, JsonValue] = Field({}, description="further fields of each request, such as temperature")
-    concurrency: int = Field(64, ge=1, le=1000, description="requests in flight")
-    timeout_seconds: float = Field(120.0, gt=0, description="timeout of one request")
-    retries: int = Field(3, ge=0, description="retries after 429, 5xx, a timeout or a reply without a score")
+    concurrency: Runtime[int] = Field(64, ge=1, le=1000, description="requests in flight")
+    timeout_seconds: Runtime[float] = Field(120.0, gt=0, description="timeout of one request")
+    retries: Runtime[int] = Field(3, ge=0, description="retries after 429, 5xx, a timeout or a reply without a score")
 
     @model_validator(mode="after")
     def _is_usable(self) -> JudgeConfig:
@@ -75,25 +75,29 @@ class CodeConfig(Section):
 class RewardConfig(Section):
     """How responses are scored."""
 
-    name: str = Field(
+    name: Controlled[str] = Field(
         "math", description=f"{' | '.join(REWARDS)} | your module:function | a weighted sum: math + 0.2 * format"
     )
-    correct_at: float = Field(
+    correct_at: Controlled[float] = Field(
         1.0, description="score from which a response counts as correct in filters and pass rates"
     )
-    grade_truncated: bool = Field(False, description="score truncated and empty responses too; false: they get 0")
-    lenient: bool = Field(False, description="math: without a box, take the last expression")
-    workers: int | None = Field(
+    grade_truncated: Controlled[bool] = Field(
+        False, description="score truncated and empty responses too; false: they get 0"
+    )
+    lenient: Controlled[bool] = Field(False, description="math: without a box, take the last expression")
+    workers: Runtime[int | None] = Field(
         None, ge=1, description="worker processes per node and reward; null: one per four cores, at most 16"
     )
-    all_nodes: bool = Field(True, description="run workers on every node that has engines; false: on rank 0's only")
-    concurrency: int = Field(256, ge=1, description="calls of one function in flight, in all workers together")
+    all_nodes: Runtime[bool] = Field(
+        True, description="run workers on every node that has engines; false: on rank 0's only"
+    )
+    concurrency: Runtime[int] = Field(256, ge=1, description="calls of one function in flight, in all workers together")
     cpu_seconds: float = Field(2.0, gt=0, description="CPU time limit per response")
-    timeout_seconds: float | None = Field(
+    timeout_seconds: Runtime[float | None] = Field(
         None, gt=0, description="wall time limit per response; null: 30 x cpu_seconds"
     )
     memory_mib: int = Field(2048, ge=512, description="address space limit of a worker")
-    recycle_after: int = Field(2000, ge=1, description="calls after which a worker is replaced")
+    recycle_after: Runtime[int] = Field(2000, ge=1, description="calls after which a worker is replaced")
     judge: JudgeConfig | None = Field(None, description="for reward.name=judge: url, model, prompt, limits")
     code: CodeConfig = Field(CodeConfig(), description="for reward.name=code: tests_key and sandbox limits")
 

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from megarl.config.section import Section
+from megarl.config.section import Changeable, Runtime, Section, TrainingOnly
 from megarl.config.vllm_arguments import VllmArguments, check_not_owned
 from megarl.types import UserError
 
@@ -22,21 +22,21 @@ def used_temperature(given: float) -> float:
 class RolloutConfig(Section):
     """Generation with vLLM."""
 
-    engines: int = Field(
+    engines: Runtime[int] = Field(
         1, ge=1, description="vLLM engines, assigned to the nodes in turn; auto: as many as the GPUs hold"
     )
-    placement: Literal["colocated", "disaggregated", "ray"] = Field(
+    placement: Runtime[Literal["colocated", "disaggregated", "ray"]] = Field(
         "colocated",
         description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (unless "
         "schedule.max_staleness is above 0); disaggregated: on other GPUs of these nodes; ray: on the nodes of a Ray "
         "cluster (RAY_ADDRESS)",
     )
-    tensor_parallel_size: int = Field(1, ge=1, description="GPUs per engine")
-    expert_parallel: bool = Field(
+    tensor_parallel_size: Changeable[int] = Field(1, ge=1, description="GPUs per engine")
+    expert_parallel: Changeable[bool] = Field(
         False, description="MoE: give each GPU of an engine whole experts, not a shard of every expert (GPU only)"
     )
-    nodes_per_engine: int = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
-    load_balancing: Literal["auto", "queue", "round_robin"] = Field(
+    nodes_per_engine: Runtime[int] = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
+    load_balancing: Runtime[Literal["auto", "queue", "round_robin"]] = Field(
         "auto",
         description="queue: engines take groups as they have room; round_robin: groups are assigned in advance, which "
         "is reproducible; auto: queue for several engines on GPUs or with schedule.max_staleness",
@@ -47,59 +47,65 @@ class RolloutConfig(Section):
     kv_cache_dtype: Literal["auto", "fp8"] = Field(
         "auto", description="auto: that of the model; fp8 needs a mismatch correction (GPU only)"
     )
-    routing_replay: bool = Field(
+    routing_replay: TrainingOnly[bool] = Field(
         False,
         description="mixture of experts: the learner routes each token to the experts that the engine chose (R3; GPU "
         "only)",
     )
-    temperature: float = Field(
+    temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
     )
-    top_p: float = Field(1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off")
-    top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
-    allow_truncated_sampling: bool = Field(False, description="allow top_p < 1 or top_k > 0 with importance ratios")
+    top_p: TrainingOnly[float] = Field(
+        1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off"
+    )
+    top_k: TrainingOnly[int] = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
+    allow_truncated_sampling: TrainingOnly[bool] = Field(
+        False, description="allow top_p < 1 or top_k > 0 with importance ratios"
+    )
     max_response_tokens: int = Field(1024, ge=1, description="length limit; longer responses are truncated")
     stop: list[Annotated[str, Field(min_length=1)]] = Field(
         [], description="stop strings, also in evaluations; the response keeps the token that completes one"
     )
-    max_sequences: int = Field(256, ge=1, description="sequences that an engine decodes at a time")
-    gpu_memory_utilization: float | None = Field(
+    max_sequences: Changeable[int] = Field(256, ge=1, description="sequences that an engine decodes at a time")
+    gpu_memory_utilization: Runtime[float | None] = Field(
         None, gt=0, lt=1, description="share of a GPU's memory per engine; null: 0.4 if colocated, else 0.9 (GPU only)"
     )
-    enforce_eager: bool = Field(
+    enforce_eager: Runtime[bool] = Field(
         False, description="do without CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"
     )
-    kv_cache_gib: int = Field(1, ge=1, description="largest size of an engine's KV cache (CPU only)")
-    cpu_threads: int = Field(1, ge=1, description="threads of each engine (CPU only)")
+    kv_cache_gib: Changeable[int] = Field(1, ge=1, description="largest size of an engine's KV cache (CPU only)")
+    cpu_threads: Runtime[int] = Field(1, ge=1, description="threads of each engine (CPU only)")
     weight_update: Literal["drain", "in_flight"] = Field(
         "drain",
         description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "
         "finished; in_flight: they interrupt these responses, which continue with the new weights",
     )
-    start_seconds: float = Field(
+    start_seconds: Runtime[float] = Field(
         START_SECONDS, gt=0, description="give up on an engine that takes longer to load, compile and capture graphs"
     )
-    stall_seconds: float = Field(
+    stall_seconds: Runtime[float] = Field(
         300, gt=0, description="kill and restart an engine that has work but generates no token for this long"
     )
-    bucket_mib: int = Field(
+    bucket_mib: Runtime[int] = Field(
         256, ge=1, description="most that a GPU sends or receives in one round of a weight sync; it keeps two buffers"
     )
-    verify_every: int = Field(
+    verify_every: Runtime[int] = Field(
         50,
         ge=0,
         description="after every so many weight syncs, check that the engines' weights stay unchanged until the next; "
         "0: never. Syncs themselves are always checksummed",
     )
-    damaged_weights: Literal["end", "reload"] = Field(
+    damaged_weights: Changeable[Literal["end", "reload"]] = Field(
         "end",
         description="if a check of verify_every fails; end: end the run; reload: warn, sync again and continue, though "
         "samples since the previous check may come from damaged weights",
     )
-    max_logprob_difference: float | None = Field(
+    max_logprob_difference: Runtime[float | None] = Field(
         None, gt=0, description="stop above this mean |log-prob difference| of engine and learner; null: by precision"
     )
-    vllm: VllmArguments = Field({}, description="further arguments of vllm.LLM, such as max_num_batched_tokens")
+    vllm: Runtime[VllmArguments] = Field(
+        {}, description="further arguments of vllm.LLM, such as max_num_batched_tokens"
+    )
 
     @model_validator(mode="after")
     def _engines_fit(self) -> RolloutConfig:
@@ -150,6 +156,6 @@ class EvalConfig(Section):
     top_p: float = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
     max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: that of rollout")
-    problems_per_batch: int = Field(
+    problems_per_batch: Changeable[int] = Field(
         64, ge=1, description="megarl eval saves results, and can resume, after each batch of so many problems"
     )

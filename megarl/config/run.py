@@ -6,52 +6,51 @@ from typing import Annotated, Literal
 
 from pydantic import Field, field_validator
 
-from megarl.config.section import PathText, Section
+from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
 
 
 class RunConfig(Section):
     """The run folder, length, checkpoints and monitoring."""
 
-    dir: PathText = Field("runs/default", description="run folder: checkpoints, metrics, samples, logs, config")
+    dir: Runtime[PathText] = Field(
+        "runs/default", description="run folder: checkpoints, metrics, samples, logs, config"
+    )
     seed: int = Field(0, ge=0, lt=1 << 32, description="seeds the prompt order and every rollout")
-    steps: int = Field(100, ge=1, description="training steps, each on one batch of rollouts")
-    checkpoint_every: int = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
-    keep_checkpoints: int = Field(2, ge=1, description="latest checkpoints to keep")
-    keep_best: str | None = Field(
+    steps: Controlled[Runtime[int]] = Field(100, ge=1, description="training steps, each on one batch of rollouts")
+    checkpoint_every: Runtime[int] = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
+    keep_checkpoints: Runtime[int] = Field(2, ge=1, description="latest checkpoints to keep")
+    keep_best: Runtime[str | None] = Field(
         None, description="also save and keep the best checkpoint by this metric, e.g. eval/avg@8 or validation/loss"
     )
-    keep_every: int = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
-    export_every: int = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
-    init_from: PathText | None = Field(
+    keep_every: Runtime[int] = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
+    export_every: Runtime[int] = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
+    init_from: TrainingOnly[PathText | None] = Field(
         None, description="staged training: another run, or its checkpoint, whose weights, optimizer and step to take"
     )
-    checkpoint_format: Literal["auto", "fully_reshardable", "dp_reshardable"] = Field(
+    checkpoint_format: Runtime[Literal["auto", "fully_reshardable", "dp_reshardable"]] = Field(
         "auto",
         description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "
         "dp_reshardable: each rank writes its own shard, TP sizes are fixed; auto: the first if it fits in RAM",
     )
-    evaluate_every: int = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
-    track_kl: bool = Field(False, description="measure the KL to model.reference or the initial policy")
-    export: bool = Field(True, description="export the final model in Hugging Face format")
-    stall_minutes: float = Field(50, gt=0, description="watchdog timeout: dump stack traces and exit")
-    on_spike: Literal["warn", "skip", "stop"] = Field(
+    evaluate_every: Runtime[int] = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
+    track_kl: TrainingOnly[bool] = Field(False, description="measure the KL to model.reference or the initial policy")
+    export: Runtime[bool] = Field(True, description="export the final model in Hugging Face format")
+    stall_minutes: Runtime[float] = Field(50, gt=0, description="watchdog timeout: dump stack traces and exit")
+    on_spike: Runtime[Literal["warn", "skip", "stop"]] = Field(
         "warn",
         description="on a spike in loss, KL, gradient norm or mismatch; skip: skip updates with a gradient "
         "spike; stop: exit without saving the step",
     )
-    profile_steps: list[Annotated[int, Field(ge=1)]] | None = Field(
-        None,
-        min_length=2,
-        max_length=2,
-        description="[first, last] step to trace into profile/",
+    profile_steps: Runtime[list[Annotated[int, Field(ge=1)]] | None] = Field(
+        None, min_length=2, max_length=2, description="[first, last] step to trace into profile/"
     )
-    prometheus_port: int | None = Field(
+    prometheus_port: Runtime[int | None] = Field(
         None, ge=1, lt=65536, description="port of the Prometheus exporter on rank 0's node"
     )
-    prometheus_address: str | None = Field(
+    prometheus_address: Runtime[str | None] = Field(
         None, description="address that the exporter listens on; null: loopback on one node, all interfaces on several"
     )
-    wandb_project: str | None = Field(None, description="also log to this Weights & Biases project")
+    wandb_project: Runtime[str | None] = Field(None, description="also log to this Weights & Biases project")
 
     @field_validator("profile_steps")
     @classmethod

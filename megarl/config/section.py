@@ -1,13 +1,35 @@
-"""What all sections of a configuration are: frozen, strictly typed, and without unknown keys."""
+"""What all sections of a configuration are: frozen, strictly typed, and without unknown keys.
 
+A key must keep its value when a run or an evaluation is resumed, unless its type is marked as below. The mark of a
+section holds for all of its keys.
+"""
+
+from collections.abc import Iterator
 from os.path import expanduser
-from typing import Annotated
+from typing import Annotated, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
+
+T = TypeVar("T")
+Changeable = Annotated[T, "changeable"]  # may change when a run is resumed: it doesn't affect gradients
+TrainingOnly = Annotated[T, "training only"]  # may change when an evaluation is resumed: it doesn't affect results
+Runtime = Changeable[TrainingOnly[T]]  # both: where and how the work runs, and what it saves
+Checkpointed = Annotated[T, "checkpointed"]  # a checkpoint's tensors depend on it, so a new stage must keep it too
+Controlled = Annotated[T, "controlled"]  # the same in all runs of a study: one start, one test, one verifier
 
 
 class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+
+def marked(section: type[BaseModel], mark: object, prefix: str = "", whole: bool = False) -> Iterator[str]:
+    """Yield the dotted keys below `section` that have a mark, such as `Changeable`; if `whole`, all of them."""
+    for name, field in section.model_fields.items():
+        if has_mark := whole or all(part in field.metadata for part in get_args(mark)[1:]):
+            yield prefix + name
+        for kind in (field.annotation, *get_args(field.annotation)):
+            if isinstance(kind, type) and issubclass(kind, BaseModel):
+                yield from marked(kind, mark, f"{prefix}{name}.", has_mark)
 
 
 def place(text: str) -> str:

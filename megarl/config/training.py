@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from megarl.config.section import Section
+from megarl.config.section import Checkpointed, Controlled, Section
 
 
 class ScheduleConfig(Section):
@@ -18,7 +18,7 @@ class ScheduleConfig(Section):
         None, ge=1, description="prompts per optimizer update; null: all of the step's"
     )
     epochs: int = Field(1, ge=1, description="passes over a step's samples")
-    reference_every: int = Field(
+    reference_every: Controlled[int] = Field(
         0, ge=0, description="steps between resets of the KL reference to the policy; 0: never"
     )
     max_staleness: int = Field(
@@ -40,10 +40,12 @@ class OptimConfig(Section):
     lr_schedule: Literal["constant", "cosine"] = Field("constant", description="learning-rate schedule over run.steps")
     warmup_steps: int = Field(0, ge=0, description="steps of linear warm-up")
     min_lr_ratio: float = Field(0.0, ge=0, le=1, description="cosine ends at this fraction of lr")
-    beta1: float = Field(0.9, ge=0, lt=1, description="Adam's beta1")
-    beta2: float = Field(0.999, ge=0, lt=1, description="Adam's beta2")
-    eps: float = Field(1e-8, gt=0, description="Adam's epsilon")
-    weight_decay: float = Field(0.01, ge=0, description="decoupled weight decay, norms and biases included")
+    beta1: Checkpointed[float] = Field(0.9, ge=0, lt=1, description="Adam's beta1")
+    beta2: Checkpointed[float] = Field(0.999, ge=0, lt=1, description="Adam's beta2")
+    eps: Checkpointed[float] = Field(1e-8, gt=0, description="Adam's epsilon")
+    weight_decay: Checkpointed[float] = Field(
+        0.01, ge=0, description="decoupled weight decay, norms and biases included"
+    )
     grad_clip: float = Field(1.0, gt=0, description="maximum gradient norm")
     max_refused_updates: int = Field(
         3,

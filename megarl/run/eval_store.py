@@ -24,8 +24,9 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from megarl.config import Config, dump_config
+from megarl.config.section import TrainingOnly, marked
 from megarl.run.fingerprints import compared, inputs
-from megarl.run.resume import HELD, REWARD_RUNTIME, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config
+from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.records import config_name
@@ -34,13 +35,7 @@ from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 
 GO_ON = "then run the same command again: it loses nothing"
 Row = dict[str, Any]  # a line of problems.jsonl
-# Keys that don't affect the numbers. All others must be unchanged for an evaluation to continue. A model may be moved.
-INDIFFERENT: tuple[str, ...] = ("run.", "learner.", "recipe.", "schedule.", "optim.", "critic.", *REWARD_RUNTIME)
-INDIFFERENT += ("model.path", "data.train", "rollout.temperature", "rollout.top_", "rollout.allow_")
-INDIFFERENT += ("rollout.max_logprob", "rollout.engines", "rollout.placement", "rollout.gpu_memory_utilization")
-INDIFFERENT += ("rollout.load_balancing", "rollout.nodes_per_engine", "rollout.routing_replay", "rollout.vllm")
-INDIFFERENT += ("rollout.enforce_eager", "rollout.stall_seconds", "rollout.bucket_mib", "rollout.verify_every")
-INDIFFERENT += ("rollout.cpu_threads", "rollout.start_seconds")
+INDIFFERENT = tuple(marked(Config, TrainingOnly))
 
 
 class _SavedSample(BaseModel):
@@ -262,7 +257,7 @@ def check_continues(config: Config) -> None:
         return
     before = keys_of(recorded_config(folder))
     for name, value in keys_of(config).items():
-        if name == "run.seed" or not name.startswith(INDIFFERENT):
+        if name not in INDIFFERENT:
             _check_same(folder, name, value, before.get(name))
 
 

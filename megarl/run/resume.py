@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config, load_config
+from megarl.config.section import Changeable, marked
 from megarl.data.prompts import Splits, load_splits
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.run.fingerprints import compared, inputs
@@ -26,73 +27,7 @@ from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.types import UserError
 
-REWARD_RUNTIME = (  # where and how patiently rewards and environments run
-    *(f"{section}.{key}" for section in ("reward", "environment") for key in ("workers", "all_nodes", "concurrency")),
-    *(f"reward.judge.{key}" for key in ("url", "api_key_variable", "concurrency", "timeout_seconds", "retries")),
-    "reward.recycle_after",
-    "reward.timeout_seconds",
-)
-# Keys that may change when a run is resumed: where it lies, how long it is, what it saves and shows, and how the work
-# is spread, which doesn't affect gradients. A change of any other key, including new ones, makes it another run.
-CHANGEABLE = (
-    "run.dir",
-    "model.path",  # its files must be the same
-    "model.reference",
-    "run.steps",  # only under a constant learning rate
-    "run.checkpoint_every",
-    "run.keep_checkpoints",
-    "run.keep_best",
-    "run.keep_every",
-    "run.export_every",
-    "run.checkpoint_format",
-    "run.evaluate_every",
-    "run.export",
-    "run.stall_minutes",
-    "run.on_spike",
-    "run.wandb_project",
-    "run.profile_steps",
-    "run.prometheus_port",
-    "run.prometheus_address",
-    "learner.world_size",
-    "learner.tensor_model_parallel_size",
-    "learner.pipeline_model_parallel_size",
-    "learner.virtual_pipeline_model_parallel_size",
-    "learner.context_parallel_size",
-    "learner.expert_model_parallel_size",
-    "learner.expert_tensor_parallel_size",
-    "learner.sequence_parallel",
-    "learner.attention_backend",
-    "learner.overlap_grad_reduce",
-    "learner.overlap_param_gather",
-    "learner.megatron",  # accepts only fields of speed, memory and rounding
-    "learner.megatron_ddp",
-    "learner.cpu_threads",
-    "learner.packing",
-    "learner.share_prompts",
-    "learner.micro_batch_tokens",
-    "learner.recompute",
-    "learner.offload",
-    "rollout.engines",
-    "rollout.placement",
-    "rollout.tensor_parallel_size",
-    "rollout.expert_parallel",
-    "rollout.nodes_per_engine",
-    "rollout.load_balancing",
-    "rollout.vllm",  # accepts only arguments of speed, memory and rounding
-    "rollout.max_sequences",
-    "rollout.gpu_memory_utilization",
-    "rollout.enforce_eager",
-    "rollout.kv_cache_gib",
-    "rollout.cpu_threads",
-    "rollout.bucket_mib",
-    "rollout.verify_every",
-    "rollout.damaged_weights",
-    "rollout.start_seconds",
-    "rollout.stall_seconds",
-    "rollout.max_logprob_difference",
-    *REWARD_RUNTIME,
-    "eval.problems_per_batch",
-)
+CHANGEABLE = tuple(marked(Config, Changeable))
 HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
 _RECORDED = re.compile(r"(?:step|eval)_(\d+)\.jsonl")
 

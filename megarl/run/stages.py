@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from megarl.config import Config
+from megarl.config.section import Checkpointed, marked
 from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
@@ -16,8 +17,7 @@ from megarl.types import UserError
 Model = TypeVar("Model")
 ORIGIN = "origin.json"
 ORDER = "order_from_step"  # in that file; null until `in_order` has decided it
-# The checkpoint's tensors and optimizer state depend on these.
-FIXED = ("learner.lora", "model.precision", "optim.beta1", "optim.beta2", "optim.eps", "optim.weight_decay")
+FIXED = tuple(marked(Config, Checkpointed))
 ANEW = "remove run.init_from, and set model.path to its export (hf/, or the output of megarl convert to-hf)"
 
 

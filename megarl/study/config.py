@@ -16,9 +16,11 @@ from typing import Any
 
 from megarl.algorithms import RECIPES
 from megarl.algorithms.recipe import nearest
+from megarl.config import Config
 from megarl.config.load import parse_as_begun, read_yaml, validated
 from megarl.config.model import ModelConfig
 from megarl.config.overrides import apply_overrides
+from megarl.config.section import Controlled, marked
 from megarl.run.models import same_commits
 from megarl.run.resume import CHANGEABLE, HELD, differing, held_by
 from megarl.study.published import SETS
@@ -35,11 +37,7 @@ OF_THE_ROW = {
     "run.dir": "study.dir",
     "run.seed": "study.seeds",
 }
-# The same in all rows: recipes are compared from one start, on one test, by one verifier.
-SAME = (
-    *("run.steps", "model.", "data.", "eval.", "environment.", "schedule.reference_every"),
-    *("reward.name", "reward.lenient", "reward.correct_at", "reward.grade_truncated"),
-)
+SAME = tuple(marked(Config, Controlled))
 # May change after a row was begun: what a resumed run may change, except for what rows are compared by.
 FREE = tuple(key for key in CHANGEABLE if key not in ("run.steps", "run.evaluate_every", "model.path"))
 

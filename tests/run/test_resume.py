@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from megarl.config import Config, dump_config, load_config
-from megarl.config.reward import JudgeConfig
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_data, check_run_folder
-from megarl.run.eval_store import check_continues
+from megarl.run.eval_store import INDIFFERENT, check_continues
 from megarl.run.resume import CHANGEABLE, check_inputs, differing, held_by, run_folder, set_aside
-from megarl.study.config import load_study
+from megarl.run.stages import FIXED
+from megarl.study.config import SAME, load_study
 from megarl.types import UserError
 
 ROOT = Path(__file__).parents[2]
@@ -95,7 +95,7 @@ def other(value, annotation):
 
 
 def test_every_key_but_the_few_that_may_change_is_refused_by_name(project):
-    """On the config's own values, so that a new key is refused until somebody lists it."""
+    """On the config's own values, so that a new key is refused until somebody marks it."""
     before = load(project)
     for section, field in Config.model_fields.items():
         for key, declared in getattr(field.annotation, "model_fields", {}).items():
@@ -104,10 +104,19 @@ def test_every_key_but_the_few_that_may_change_is_refused_by_name(project):
             differs = differing(before.model_copy(update={section: changed}), before, CHANGEABLE)
             name = f"{section}.{key}"
             assert [found[0] for found in differs] == ([] if name in CHANGEABLE else [name])
-    models = {section: field.annotation for section, field in Config.model_fields.items()}
-    sections = {section: getattr(model, "model_fields", {}) for section, model in models.items()}
-    known = {f"{section}.{key}" for section, keys in sections.items() for key in keys}
-    assert set(CHANGEABLE) <= known | {f"reward.judge.{key}" for key in JudgeConfig.model_fields}
+
+
+@pytest.mark.parametrize(
+    ("keys", "among", "not_among"),
+    [
+        (CHANGEABLE, "run.steps model.path reward.judge.url rollout.max_sequences", "reward.judge data.train"),
+        (INDIFFERENT, "run.steps recipe.clip learner.lora data.train_limit", "run.seed rollout.max_sequences"),
+        (FIXED, "learner.lora model.precision optim.beta2", "optim.lr model.path"),
+        (SAME, "run.steps model.path eval.top_p reward.name", "run.seed reward.workers"),
+    ],
+)
+def test_a_mark_holds_for_its_key_and_for_the_keys_of_its_section(keys, among, not_among):
+    assert set(among.split()) <= set(keys) and not set(not_among.split()) & set(keys)
 
 
 def test_the_fp8_recipe_may_change_in_a_run_that_does_not_use_it(project):
