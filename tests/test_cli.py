@@ -199,7 +199,12 @@ MISTAKES = {
         "rows.jsonl:1: this model's chat template changes or drops the problem",
         "use data.chat_template=false",
     ),
-    "a reward that can't be won": (None, ["reward.name=format"], "reward.name=format can't be won", "change data."),
+    "a reward that can't be won": (
+        None,
+        ["reward.name=format"],
+        "reward.name=format can never be satisfied",
+        "change data.",
+    ),
     "run folder below a file": (
         None,
         ["run.dir={folder}/config.yaml/run"],

@@ -25,6 +25,7 @@ from megarl.monitoring.alarm_rules import JUMPS
 from megarl.plugins.loader import FUNCTION, load_function, number_of
 from megarl.run.metrics_file import read_metrics
 from megarl.types import Metrics, SampleGroup
+from megarl.workers.node_agent import NodeAgent
 
 if TYPE_CHECKING:
     from megarl.study.config import Row
@@ -130,6 +131,10 @@ def rope_type(hf_config: Any) -> str:
 
 def rotary_inv_freq(hf_config: Any) -> Tensor:
     return rotary(hf_config)[0]
+
+
+def node_agent(config: Config, invitation: Any, node: int, nodes: int) -> NodeAgent:
+    return NodeAgent(invitation, node)
 
 
 def check_name(name: str) -> None:

@@ -168,7 +168,8 @@ RESTORED = {
         ("PREFILL_TOKENS", "check_engine_options", "cpu_cache_bytes", "engine_options", "weights_dtype"),
         "megarl.rollout.engines.options",
     )
-    | {"EngineDied": "megarl.workers.failures:WorkerDied"},
+    | {"EngineDied": "megarl.workers.failures:WorkerDied", "Here": "megarl.rollout.engines.engine:SingleNodeLauncher"},
+    "megarl.rollout.engines.hosts": {"Host": f"{ADAPTERS}:node_agent"},
     "megarl.rollout.engines.fleet": dict.fromkeys(
         ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS"), "megarl.rollout.engines.supervisor"
     )
@@ -180,5 +181,7 @@ RESTORED = {
     "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
     "megarl.types": {"Batch": ADAPTERS},
-    "megarl.workers.process": {"ProcessLost": "megarl.workers.failures:WorkerDied"},
+    "megarl.workers.connection": {"Door": "megarl.workers.connection:Listener"},
+    "megarl.workers.process": {"ProcessLost": "megarl.workers.failures:WorkerDied"}
+    | dict.fromkeys(("join_parent", "waited_for_core"), "megarl.workers.user_code"),
 }

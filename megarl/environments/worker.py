@@ -15,7 +15,7 @@ from megarl.environments.episode import Episode
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
 from megarl.workers.ipc import Stream
-from megarl.workers.process import MAX_ERROR, join_parent
+from megarl.workers.user_code import MAX_ERROR, join_parent
 
 THREADS = 4096  # most threads of asyncio.to_thread, for episodes whose code awaits nothing
 

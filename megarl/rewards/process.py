@@ -19,10 +19,11 @@ from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Faile
 from megarl.rewards.scoring import Limits, Score
 from megarl.types import RewardStatus, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
-from megarl.workers.process import HERE, Command, Node, UserProcess
+from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.user_code import load_code, waited_for_core
 
 # sympy's search order depends on hashes; each of malloc's arenas takes 64 MiB of the address space.
-COMMAND = Command("megarl.rewards.worker", {"PYTHONHASHSEED": "0", "MALLOC_ARENA_MAX": "2"})
+SPEC = WorkerSpec("megarl.rewards.worker", {"PYTHONHASHSEED": "0", "MALLOC_ARENA_MAX": "2"}, runs_user_code=True)
 STARTS = 3  # failed starts in a row after which a node is given up
 ATTEMPTS = 2  # at a call whose workers die or get stuck while they run nothing else
 SPLIT = 8  # calls that were lost together are repeated in sets this many times smaller, until the culprit is alone
@@ -53,7 +54,7 @@ class _Call:
 @dataclass(eq=False)
 class _Worker:
     node: Node
-    process: UserProcess | None = None  # None: it starts
+    process: WorkerHandle | None = None  # None: it starts
     calls: dict[int, _Call] = field(default_factory=dict)
     computes: int | None = None  # its latest call, until that ends or waits
     served: int = 0
@@ -164,18 +165,19 @@ class Workers:
 
     async def _serve(self, worker: _Worker) -> None:
         try:
-            process = worker.process = await UserProcess.start(worker.node, COMMAND, self._files, self._load)
+            process = await worker.node.spawn(SPEC)
+            self._batched = await load_code(process, self._files, self._load)
         except (UserError, WorkerDied) as error:
             self._not_started(worker.node, error)
             return
-        self._batched, self._failed_starts[worker.node] = process.about, 0
+        worker.process, self._failed_starts[worker.node] = process, 0
         while worker.calls or not worker.retired:
             self._dispatch()
             try:
                 self._hear(worker, await process.stream.receive())
             except EOFError:
                 worker.retired = True
-                self._lost(worker, await process.ended())
+                self._lost(worker, await process.wait())
                 return
 
     def _hear(self, worker: _Worker, message: Awaits | Done | Failed | Cancelled) -> None:
@@ -248,8 +250,8 @@ class Workers:
                     self._move_clocks(worker, worker.process, passed)
         self._watches = False
 
-    def _move_clocks(self, worker: _Worker, process: UserProcess, passed: float) -> None:
-        before, worker.waited = worker.waited, process.waited()
+    def _move_clocks(self, worker: _Worker, handle: WorkerHandle, passed: float) -> None:
+        before, worker.waited = worker.waited, waited_for_core(handle.process.pid)
         passed = max(passed - max(worker.waited - before, 0.0), 0.0)
         first_done, worker.done = min(worker.done, default=None), []
         for number, call in worker.calls.items():
@@ -259,11 +261,11 @@ class Workers:
                 continue
             if number == worker.computes or call.seconds > call.wall_seconds + min(call.wall_seconds, CANCEL_SECONDS):
                 worker.stuck = f"was stuck for {call.wall_seconds:g} s (reward.timeout_seconds)"
-                process.kill()
+                handle.kill()
                 return
             if not call.cancelled:
                 call.cancelled = True
-                process.stream.send(Cancel(number))
+                handle.stream.send(Cancel(number))
 
 
 def _settle(future: asyncio.Future[Any], outcome: Any) -> None:

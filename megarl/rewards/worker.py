@@ -22,7 +22,7 @@ from megarl.plugins.loader import own_line
 from megarl.rewards import reward_named
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
 from megarl.rewards.scoring import Score, Scorer
-from megarl.workers.process import MAX_ERROR, join_parent
+from megarl.workers.user_code import MAX_ERROR, join_parent
 
 THREAD_BYTES = 32 << 20  # of the address space for each thread of asyncio.to_thread; its stack takes a quarter
 

@@ -45,6 +45,6 @@ class Reader:
             if answer and reward.fast_verdict(answer, reference):
                 return
         raise UserError(
-            f"reward.name={name} can't be won: a response {response!r} reads as {read!r} with this model's tokenizer "
-            "and the prompt's templates; change data.prompt_template, data.chat_template or the tokenizer"
+            f"reward.name={name} can never be satisfied: a response {response!r} reads as {read!r} with this model's "
+            "tokenizer and the prompt's templates; change data.prompt_template, data.chat_template or the tokenizer"
         )

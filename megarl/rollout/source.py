@@ -18,7 +18,7 @@ from megarl.data.prompts import PromptSet, Splits, checked_prompts
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.resharding.boxes import Source
-from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.wake_check import WakeCheck
 from megarl.rollout.probe import sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
@@ -29,6 +29,7 @@ from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferEr
 from megarl.run.data_order import in_order
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 from megarl.workers.connection import Invitation
+from megarl.workers.node_agent import NodeAgent
 
 Weights = Callable[[], AbstractContextManager[Source]]  # provides this rank's shards; collective
 RESENT = 1  # how often a failed weight sync is repeated
@@ -80,7 +81,7 @@ class RolloutSource:
         self._clock = self.sampler.pool.clock if self.sampler else Clock()
         self.sync = coordinator.WeightSync(ranks, manifest, self._clock)
         invitation: Invitation | None = ranks.broadcast(nodes and nodes.invitation)
-        self._host: Host | None = None
+        self._host: NodeAgent | None = None
         if invitation and ranks.rank in hosts[1:]:
             self._host = start_host(config, invitation, hosts.index(ranks.rank), len(hosts))
 
@@ -316,10 +317,10 @@ def first_ranks(ranks: Ranks) -> list[int]:
     return [rank for rank, local in enumerate(local_ranks) if 0 in (rank, local)]
 
 
-def start_host(config: Config, invitation: Invitation, node: int, nodes: int) -> Host:
+def start_host(config: Config, invitation: Invitation, node: int, nodes: int) -> NodeAgent:
     """Start the host of this node's engines. Raises UserError if rank 0 can't be reached."""
     try:
-        return Host(config, invitation, node, nodes)
+        return NodeAgent(invitation, node)
     except OSError as error:
         raise UserError(
             f"node {node} of {nodes}: {error}; let the nodes connect to each other on any port, or keep to one engine"

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 
 KNOCK_SECONDS = 10.0  # for whoever connects to prove that it knows the secret
 DELIVERY_SECONDS = 30.0
-HOST, RANK_0 = b"host", b"rank 0"  # which end gives a proof: none can be sent back to the end that gave it
+AGENT, RANK_0 = b"agent", b"rank 0"  # which end gives a proof: none can be sent back to the end that gave it
 
 
 @dataclass(frozen=True)
 class Invitation:
-    """What it takes to connect to rank 0. It holds the run's secret: only the run's own ranks and hosts may have it."""
+    """What it takes to connect to rank 0. It holds the run's secret: only the run's own ranks and agents may see it."""
 
     addresses: list[str]  # names of rank 0's node, tried one after another
     port: int
@@ -36,7 +36,7 @@ class Invitation:
                 try:
                     _watch(connected)
                     async with asyncio.timeout(KNOCK_SECONDS):
-                        await _prove(connected, self.secret, HOST, RANK_0)
+                        await _prove(connected, self.secret, AGENT, RANK_0)
                         await loop.sock_sendall(connected, struct.pack("!q", number))
                     return connected
                 except BaseException:
@@ -44,10 +44,10 @@ class Invitation:
                     raise
             except OSError as error:
                 reasons.append(f"{address}:{self.port} ({error or type(error).__name__})")
-        raise ConnectionError(f"rank 0 isn't to be reached at {' or '.join(reasons)}")
+        raise ConnectionError(f"rank 0 is unreachable at {' or '.join(reasons)}")
 
 
-class Door:
+class Listener:
     """A port of this process. It admits connections that prove the secret and are expected; it refuses all others and
     reports them through `say`. A slow connection doesn't delay the others."""
 
@@ -86,14 +86,14 @@ class Door:
         try:
             _watch(connected)
             async with asyncio.timeout(KNOCK_SECONDS):
-                await _prove(connected, self.invitation.secret, RANK_0, HOST)
+                await _prove(connected, self.invitation.secret, RANK_0, AGENT)
                 (number,) = struct.unpack("!q", await _read(connected, 8))
             expected = self._expected.pop(number, None)
             if expected is None or expected.done():
-                raise PermissionError("nobody expects it")
+                raise PermissionError("it is not expected")
         except OSError as error:
             connected.close()
-            reason = "it said nothing in time" if isinstance(error, TimeoutError) else error
+            reason = "the handshake timed out" if isinstance(error, TimeoutError) else error
             self._say(f"refused a connection from {address.removeprefix('::ffff:')}: {reason}")
         else:
             expected.set_result(connected)
@@ -116,7 +116,7 @@ async def _read(connected: socket.socket, size: int) -> bytes:
     loop, content = asyncio.get_running_loop(), b""
     while len(content) < size:
         if not (more := await loop.sock_recv(connected, size - len(content))):
-            raise ConnectionError("it hung up")
+            raise ConnectionError("the peer closed the connection")
         content += more
     return content
 
@@ -132,7 +132,7 @@ def _watch(connected: socket.socket) -> None:
 def limit_delivery(connected: socket.socket) -> None:
     """Also drop the connection if sent data isn't acknowledged for half a minute.
 
-    Only for a host's connection, whose messages are small. The limit also applies to a live peer that doesn't read, so
-    it would drop an engine that is busy while a large message waits for it.
+    Only for an agent's connection, whose messages are small. The limit also applies to a live peer that doesn't read,
+    so it would drop an engine that is busy while a large message waits for it.
     """
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(DELIVERY_SECONDS * 1000))

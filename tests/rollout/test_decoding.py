@@ -77,5 +77,5 @@ def test_a_reward_that_no_response_can_win_is_refused(tmp_path, make, reward, da
     asked = config(tmp_path, reward, **data)
     with pytest.raises(UserError) as caught:
         Reader(asked, make()).check(asked)
-    assert str(caught.value).startswith(f"reward.name={reward} can't be won: a response ")
+    assert str(caught.value).startswith(f"reward.name={reward} can never be satisfied: a response ")
     assert "\n" not in str(caught.value)

@@ -212,7 +212,7 @@ def test_named_parsers_are_used_or_refused_and_their_process_is_replaced_if_it_d
         parser.check()
     monkeypatch.setattr(parser, "_tool", "hermes")
     monkeypatch.setattr(parser, "_reasoning", "qwen3")
-    parser._process[0].kill()
+    parser._worker.process.popen.kill()
     text = '<think>Hm.</think>Well.<tool_call>{"name": "add", "arguments": {}}</tool_call>'
     assert asyncio.run(parser.parse(text, TOOLS)) == ("Hm.", "Well.", [("add", "{}")])
     assert asyncio.run(parser.parse("<think>Hm.</think>13")) == ("Hm.", "13", [])

@@ -1,4 +1,4 @@
-"""Rewards and environments on a second node, whose host is a thread of this process; no engine runs."""
+"""Rewards and environments on a second node, whose agent is a thread of this process; no engine runs."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -13,11 +13,12 @@ from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.rewards.pool import RewardPool
 from megarl.rollout.decoding import Reader
-from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.types import Prompt
 from megarl.workers.background import Background
+from megarl.workers.node_agent import NodeAgent
 
 pytestmark = pytest.mark.processes
 
@@ -53,11 +54,13 @@ def cluster(tmp_path, monkeypatch):
     said, background = [], Background("rollout")
     nodes = Nodes(config, 2, said.append)
     meeting = background.start(nodes.meet())
-    host = Host(config, nodes.invitation, 1, 2)
+    agent = NodeAgent(nodes.invitation, 1)
     meeting.result()
-    yield SimpleNamespace(config=config, others=nodes.others, host=host, said=said, run=background.run, folder=tmp_path)
+    yield SimpleNamespace(
+        config=config, others=nodes.others, agent=agent, said=said, run=background.run, folder=tmp_path
+    )
     background.close(last=nodes.close)
-    host.close(wait=False)
+    agent.close(wait=False)
     assert not [child for child in psutil.Process().children() if "megarl." in " ".join(child.cmdline()[-2:])]
 
 
@@ -78,7 +81,7 @@ def test_rewards_run_on_both_nodes_and_a_lost_node_costs_no_verdict(cluster):
         grading = ThreadPoolExecutor(1).submit(pool.grade, [("stay", "", False)] * 3)
         try:
             wait_until((cluster.folder / "busy_True").exists)
-            cluster.host.close(wait=False)
+            cluster.agent.close(wait=False)
             wait_until(lambda: cluster.said)
         finally:
             (cluster.folder / "go").touch()

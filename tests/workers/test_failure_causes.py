@@ -20,7 +20,7 @@ from megarl.rollout.weight_sync.sources import Alone
 from megarl.rollout.weight_sync.transfer import CudaIpcError, WeightTransferError
 from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.types import UserError
-from megarl.workers import process
+from megarl.workers import process, user_code
 from megarl.workers.failures import WorkerDied
 
 ROOT = Path(megarl.__file__).parent
@@ -153,7 +153,7 @@ def test_only_a_worker_at_its_cpu_limit_is_a_timeout(reworded, module):
 @pytest.mark.parametrize(("seconds", "starts"), [(120, STARTS), (0, 1)])
 def test_a_worker_is_started_again_unless_its_start_timed_out(reworded, module, monkeypatch, seconds, starts):
     module.write_text("import os\nos._exit(3)")
-    monkeypatch.setattr(process, "START_SECONDS", seconds)
+    monkeypatch.setattr(user_code, "START_SECONDS", seconds)
     monkeypatch.setattr(process, "start_child", start := mock.Mock(wraps=process.start_child))
     with pytest.raises(UserError), RewardPool(reward="mine:grade", workers=1) as pool:
         pool.grade([("1", "1", False)])

@@ -28,7 +28,7 @@ import psutil
 
 from megarl.plugins.loader import Unusable
 from megarl.runtime.memfd import memfd_create
-from megarl.workers.process import waited_for_core
+from megarl.workers.user_code import waited_for_core
 
 NOBODY = 65534
 # Not all of /usr: containers keep projects in /usr/src.

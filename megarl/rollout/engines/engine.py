@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import shutil
-import socket
 import stat
-import subprocess
 import tempfile
-from abc import ABC, abstractmethod
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,13 +18,10 @@ from megarl.rollout.engines.messages import Broken
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.phases import PROCESS
-from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child
 from megarl.types import UserError
 from megarl.workers.failures import WorkerDied
-from megarl.workers.ipc import Stream
+from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
 
-KILL_SECONDS = 5  # to wait for a killed engine's end
-END_SECONDS = 60  # to wait for the end of an engine that has closed its connection
 CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
 
@@ -45,92 +38,60 @@ class Engine(Protocol):
         """Kill it at once: an engine holds nothing worth saving, and the handling of an error must not wait for it."""
 
 
-class Place(Protocol):
-    """A node that engines are started on."""
+class EngineLauncher(Protocol):
+    """Starts engines on a node, or on a group of nodes."""
 
     async def start(self, index: int, life: int, log_path: Path) -> Engine:
         """Start the `life`th process of engine `index`. Raises WorkerDied."""
 
 
-class StreamEngine(ABC):
-    """A worker at the other end of a stream. Subclasses know where its process is."""
+class EngineHandle(WorkerHandle):
+    """An engine of one process."""
 
-    def __init__(self, stream: Stream) -> None:
-        self._stream = stream
-        self._error: WorkerDied | None = None  # that it sent at its end
+    _error: WorkerDied | None = None  # that it sent at its end
 
     def send(self, message: Any) -> None:
-        self._stream.send(message)
+        self.stream.send(message)
 
     async def receive(self) -> Any:
         try:
-            message = await self._stream.receive()
+            message = await self.stream.receive()
         except EOFError:
-            raise self._error or await self._how_it_ended() from None
+            raise self._error or (await self.wait()).prefixed("its process") from None
         if isinstance(message, Broken):
             self._error = message.error
             return await self.receive()
         return message
 
-    @abstractmethod
-    async def _how_it_ended(self) -> WorkerDied:
-        """Say how the engine ended, after its connection is gone."""
-
 
 @dataclass(frozen=True)
-class WorkerProcess:
-    """An engine's process, and the folder of its temporary files, which a killed vLLM doesn't remove."""
-
-    process: subprocess.Popen[bytes]
-    scratch: str
-
-    def kill(self) -> None:
-        kill_tree(self.process, KILL_SECONDS)  # a GPU's driver may hold the process: the other engines go on
-        shutil.rmtree(self.scratch, ignore_errors=True)
-
-
-class LocalEngine(StreamEngine):
-    """An engine that is a child process of this one."""
-
-    def __init__(self, worker: WorkerProcess, stream: Stream) -> None:
-        super().__init__(stream)
-        self.process, self._worker = worker.process, worker
-
-    def kill(self) -> None:
-        self._stream.close()
-        self._worker.kill()
-
-    async def _how_it_ended(self) -> WorkerDied:
-        try:
-            return WorkerDied.from_exit(await asyncio.to_thread(self.process.wait, END_SECONDS)).prefixed("its process")
-        except subprocess.TimeoutExpired:
-            return WorkerDied("its process doesn't end")
-
-
-@dataclass(frozen=True)
-class Here:
-    """The node of this process: the first of `nodes`."""
+class SingleNodeLauncher:
+    """Starts engines on `node`, one of the run's `nodes`."""
 
     config: Config
     nodes: int = 1
+    node: Node = HERE
 
-    async def start(self, index: int, life: int, log_path: Path) -> LocalEngine:
-        ours, theirs = socket.socketpair()
-        stream = await Stream.open(ours)  # first: a wait that is cancelled must leave no worker
-        return LocalEngine(start_worker(self.config, index, life, log_path, theirs, self.nodes), stream)
+    async def start(self, index: int, life: int, log_path: Path) -> EngineHandle:
+        spec = WorkerSpec(
+            "megarl.rollout.engines.worker",
+            {PROCESS: f"engine {index}.{life}"},
+            log_path.absolute(),
+            node_variables=partial(_node_variables, self.config, index, self.nodes),
+            needs_scratch=True,  # a killed vLLM leaves its temporary files
+        )
+        await self.node.restore()
+        try:
+            worker = await self.node.spawn(spec)
+        except WorkerDied as died:
+            raise died.prefixed("its process") from None
+        return EngineHandle(worker.stream, worker.process)
 
 
-def start_worker(
-    config: Config, index: int, life: int, log_path: Path, connected: socket.socket, nodes: int = 1
-) -> WorkerProcess:
-    """Start the process of an engine, connected by this socket. It lives as long as the thread that starts it."""
-    places = nodes // config.rollout.nodes_per_engine
-    variables = engine_environment(config, index // places) | {PROCESS: f"engine {index}.{life}"}
-    if nodes > 1 and torch.cuda.is_available():
-        variables |= local_caches()
-    scratch = variables[SCRATCH] = tempfile.mkdtemp(prefix="megarl-", dir=socket_folder())
-    process = start_child("megarl.rollout.engines.worker", connected=connected, log=log_path, variables=variables)
-    return WorkerProcess(process, scratch)
+def _node_variables(config: Config, index: int, nodes: int) -> dict[str, str]:
+    """On the node of engine `index`: return the variables that give it its GPUs and kernel caches."""
+    variables = engine_environment(config, index // (nodes // config.rollout.nodes_per_engine))
+    return variables | (local_caches() if nodes > 1 and torch.cuda.is_available() else {})
 
 
 def check_node_count(config: Config, nodes: int) -> None:
@@ -218,8 +179,8 @@ def engine_gpus(config: Config, ranks: int | None) -> list[str]:
         return gpus
     if ranks is None:
         raise UserError(
-            "rollout.placement=disaggregated: nobody says how many ranks this node has; set LOCAL_WORLD_SIZE to it, or "
-            "use colocated"
+            "rollout.placement=disaggregated: LOCAL_WORLD_SIZE is not set; set it to the number of ranks on this node, "
+            "or use colocated"
         )
     left = gpus[ranks:]
     if len(left) < config.rollout.gpus_per_node:

@@ -4,8 +4,6 @@ The engine gets Start, StartUpdate, CallWorkers, FinishUpdate, VerifyWeights, Sl
 with a Done before the next is sent. Submit and Abort can be sent at any time and have no answer of their own. The
 engine sends Done, Refused, Finished and Progress, and a final Broken if it can't go on. The leader of a multi-node
 engine gets FindPort before Start; its followers get only Start.
-
-The host of another node gets Launch and Kill, and sends Ended.
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.workers.failures import WorkerDied
-from megarl.workers.process import Command
 
 FIRST = -1  # the `due` of requests that start before those of any training step
 
@@ -197,36 +194,3 @@ class Broken:
     """Generation failed; the engine ends."""
 
     error: WorkerDied
-
-
-@dataclass(frozen=True)
-class Launch:
-    """Start the `life`th process of engine `index`. `number` identifies its connection to rank 0."""
-
-    number: int
-    index: int
-    life: int
-    log_path: str
-
-
-@dataclass(frozen=True)
-class Spawn:
-    """Start a worker for a reward or an environment. `number` identifies its connection to rank 0."""
-
-    number: int
-    command: Command
-
-
-@dataclass(frozen=True)
-class Kill:
-    """Kill the process that was launched with this number, if it is still running."""
-
-    number: int
-
-
-@dataclass(frozen=True)
-class Ended:
-    """The process launched with this number has ended, or could not be started; `how` explains it."""
-
-    number: int
-    how: WorkerDied

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megarl.rollout.engines.engine import Engine, Place
+from megarl.rollout.engines.engine import Engine, EngineLauncher
 from megarl.rollout.engines.messages import FindPort, Start
 from megarl.workers.failures import WorkerDied
 
@@ -58,18 +58,18 @@ class MultiNodeEngine:
 
 
 @dataclass(frozen=True)
-class NodeGroup:
-    """Nodes that engines span."""
+class MultiNodeLauncher:
+    """Starts engines that span several nodes."""
 
-    places: Sequence[Place]
-    addresses: Callable[[], list[str]]  # at which they reach each other; known once their hosts have connected
+    launchers: Sequence[EngineLauncher]
+    addresses: Callable[[], list[str]]  # at which they reach each other; known once their agents have connected
 
     async def start(self, index: int, life: int, log_path: Path) -> MultiNodeEngine:
         parts: list[Engine] = []
         try:
-            for rank, place in enumerate(self.places):
+            for rank, launcher in enumerate(self.launchers):
                 path = log_path.with_suffix(f".node_{rank}.log") if rank else log_path
-                parts.append(await place.start(index, life, path))
+                parts.append(await launcher.start(index, life, path))
             parts[0].send(FindPort())
             return MultiNodeEngine(parts, self.addresses(), await parts[0].receive())
         except BaseException:

@@ -21,31 +21,29 @@ from ray.util import get_node_ip_address, placement_group, remove_placement_grou
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
-from megarl.rollout.engines.hosts import JOIN_SECONDS, Host, Nodes
+from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.processes import python_path
 from megarl.types import UserError
 from megarl.workers.connection import Invitation
 from megarl.workers.failures import WorkerDied
+from megarl.workers.node_agent import JOIN_SECONDS, NodeAgent
 
 REACH_SECONDS = 10.0
 Resources = dict[str, float]
 
 
-class _Host:
-    """A `Host` as a Ray actor: it lives in the process that Ray starts for it, until its placement group is removed."""
-
-    def __init__(self, config: Config, invitation: Invitation, node: int, nodes: int) -> None:
-        self._host = Host(config, invitation, node, nodes)
+class _AgentActor(NodeAgent):
+    """It lives in the process that Ray starts for it, until its placement group is removed."""
 
     def address(self) -> str:
-        """Return the node's address in the cluster. Ray raises the error here if the host could not be started."""
+        """Return the node's address in the cluster. Ray raises the error here if the agent could not be started."""
         return get_node_ip_address()
 
 
 class RayNodes(Nodes):
-    """The nodes of the Ray cluster that RAY_ADDRESS names, or of this machine's. Each has a host, which is an actor.
-    A lost host is replaced, on another node if Ray moves its bundle there."""
+    """The nodes of the Ray cluster that RAY_ADDRESS names, or of this machine's. Each has an agent, which is an actor.
+    A lost agent is replaced, on another node if Ray moves its bundle there."""
 
     def __init__(self, config: Config, say: Callable[[str], object]) -> None:
         try:
@@ -64,12 +62,12 @@ class RayNodes(Nodes):
         check_engine_options(config, self.on_gpu)
         count, self._share = shares(config, list(nodes.values()))
         super().__init__(config, count, say, here=False)
-        self._config, self._count = config, count
+        self._count = count
         self._group = placement_group([self._share] * count, strategy="STRICT_SPREAD")
         self._actors: dict[int, Any] = {}
         self._node_addresses = [""] * count
-        for index, node in enumerate(self._others):
-            node.start_host = partial(self._start_host, index)
+        for index, node in enumerate(self.others):
+            node.start_agent = partial(self._start_agent, index)
 
     @property
     def invitation(self) -> Invitation:
@@ -77,7 +75,7 @@ class RayNodes(Nodes):
         return replace(own, addresses=[*own.addresses, get_node_ip_address()])
 
     async def meet(self) -> None:
-        await asyncio.gather(super().meet(), *map(self._start_host, range(self._count)))
+        await asyncio.gather(super().meet(), *map(self._start_agent, range(self._count)))
 
     def close(self) -> None:
         super().close()
@@ -85,19 +83,19 @@ class RayNodes(Nodes):
         ray.shutdown()
 
     def _addresses(self, nodes: slice) -> list[str]:
-        return self._node_addresses[nodes]  # a host on rank 0's machine may have connected through loopback
+        return self._node_addresses[nodes]  # an agent on rank 0's machine may have connected through loopback
 
-    async def _start_host(self, node: int) -> None:
-        """Start the host of a bundle, in place of any earlier one. Raises WorkerDied."""
+    async def _start_agent(self, node: int) -> None:
+        """Start the agent of a bundle, in place of any earlier one. Raises WorkerDied."""
         if node in self._actors:
             ray.kill(self._actors[node])
-        actor: Any = ray.remote(_Host)
+        actor: Any = ray.remote(_AgentActor)
         self._actors[node] = actor.options(
             num_cpus=self._share["CPU"],
             num_gpus=self._share.get("GPU", 0),
             scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=node),
-        ).remote(self._config, self.invitation, node, self._count)
-        seconds = JOIN_SECONDS - REACH_SECONDS  # ends before the wait for the host's connection, which says less
+        ).remote(self.invitation, node)
+        seconds = JOIN_SECONDS - REACH_SECONDS  # ends before the wait for the agent's connection, which says less
         try:
             self._node_addresses[node] = await asyncio.wait_for(self._actors[node].address.remote(), seconds)
         except TimeoutError:

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from megarl.config import Config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.engine import Here, Place, start_waves
+from megarl.rollout.engines.engine import EngineLauncher, SingleNodeLauncher, start_waves
 from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import Member, State
 from megarl.rollout.engines.messages import Done, Progress, Start
@@ -56,7 +56,7 @@ class Supervisor:
     def __init__(self, client: Client, nodes: Nodes | None, ends: tuple[int, ...], manifest: Manifest) -> None:
         self._client, self._members, self._nodes = client, client.members, nodes
         self._ends, self._manifest = ends, manifest
-        self._places: list[Place] = nodes.places if nodes else [Here(client.config)]
+        self._places: list[EngineLauncher] = nodes.places if nodes else [SingleNodeLauncher(client.config)]
         self._tasks: list[asyncio.Task[None]] = []
         self._may_restart = asyncio.Event()
         self._may_restart.set()
@@ -211,7 +211,7 @@ class Supervisor:
                         member.state = State.SUSPECT
                         self._client.say(
                             f"waiting {silent:.0f} s for rollout engine {member.index}: {len(member.work)} responses "
-                            f"unfinished, {member.tokens} tokens when it last spoke (log: {member.log_path})"
+                            f"unfinished, {member.tokens} tokens at its last report (log: {member.log_path})"
                         )
                 else:
                     self._client.say(f"rollout engine {member.index} has been silent for {silent:.0f} s and is killed")

@@ -38,7 +38,8 @@ from megarl.rollout.multi_turn.parsing import Parser
 from megarl.runtime.processes import cores, without_proxy
 from megarl.types import Prompt, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
-from megarl.workers.process import HERE, Command, Node, UserProcess
+from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.user_code import load_code
 
 STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
 PARTS = 20  # of environment.seconds, in which an episode's silence is counted
@@ -220,7 +221,7 @@ class Episodes:
 class _Process:
     """A process that plays episodes, and the messages that it sends about each."""
 
-    def __init__(self, process: UserProcess) -> None:
+    def __init__(self, process: WorkerHandle) -> None:
         self._process, self.stream = process, process.stream
         self.episodes: dict[int, asyncio.Queue[Any]] = {}
         self.is_lost = False
@@ -281,20 +282,22 @@ class _Process:
                 self._heard += 1
                 inbox.put_nowait(message)
         was_killed, self.is_lost = self.is_lost, True
-        died = await self._process.ended()
+        died = await self._process.wait()
         if was_killed:
             died = WorkerDied("was stuck in code that awaits nothing", FailureCause.STUCK)
         for inbox in self.episodes.values():
             inbox.put_nowait(died.prefixed("the environment's process"))
 
 
-async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> UserProcess:
+async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> WorkerHandle:
     """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
     name = config.environment.name
     assert name
-    command = Command("megarl.environments.worker", without_proxy("127.0.0.1"), log)  # an agent's endpoint is there
+    variables = without_proxy("127.0.0.1")  # the chat endpoint is there
     try:
-        return await UserProcess.start(node, command, files, ENVIRONMENTS.get(name, name))
+        worker = await node.spawn(WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True))
+        await load_code(worker, files, ENVIRONMENTS.get(name, name))
+        return worker
     except WorkerDied as lost:
         raise lost.prefixed("the environment's process ended at its start: it") from None
 

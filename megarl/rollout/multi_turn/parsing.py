@@ -5,22 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import socket
-import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NamedTuple
 
 from megarl.config import Config
 from megarl.data.templates import ANSWER, TOOL, TOOL_NAME, Tools, probe_call
 from megarl.rollout.decoding import Reader
-from megarl.runtime.processes import start_child
 from megarl.types import UserError
+from megarl.workers.background import Background
+from megarl.workers.process import HERE, WorkerHandle, WorkerSpec
 
 CANDIDATES = ("hermes", "qwen3_coder", "glm45", "mistral", "llama3_json", "pythonic")  # of tool_parser=auto
 HARMONY = "openai"  # vLLM's name for gpt-oss's format
+WORKER = "megarl.rollout.multi_turn.parser_worker"
 SECONDS = 600.0  # for a parser to answer, its imports included
 
 
@@ -53,9 +52,9 @@ class Parser:
     def __init__(self, config: Config, reader: Reader, log_path: Path | None = None) -> None:
         self._config, self._reader, self._log_path = config, reader, log_path
         self._tool, self._reasoning = config.environment.tool_parser, config.environment.reasoning_parser
-        self._thread = ThreadPoolExecutor(1, "parser")  # the only user of the process, which ends with it
-        self._process: tuple[subprocess.Popen[bytes], Connection] | None = None
-        self._is_closed = False
+        self._background: Background | None = None  # the only user of the process, which ends with it
+        self._worker: WorkerHandle | None = None
+        self._lock = asyncio.Lock()
         has_channels = config.data.chat_template and "<|channel|>" in str(reader.tokenizer.chat_template)
         self.is_harmony = self._tool == HARMONY or self._tool == "auto" and has_channels
 
@@ -66,35 +65,40 @@ class Parser:
             return parsed if tools else parsed._replace(calls=[])
         if not tools and not self._reasoning:
             return Parsed(None, text, [])
-        return await asyncio.wrap_future(self._thread.submit(self._parse, text, tools))
+        # Cancelling a question would leave its answer for the next one.
+        return await asyncio.shield(asyncio.wrap_future(self._submit(text, tools)))
 
     def check(self) -> None:
         """Raises UserError if a parser that the config names doesn't exist or doesn't fit the tokenizer."""
         if not self.is_harmony and (self._tool != "auto" or self._reasoning):
-            self._thread.submit(self._parse, "1", [] if self._tool == "auto" else [TOOL]).result()
+            self._submit("1", [] if self._tool == "auto" else [TOOL]).result()
 
     def close(self) -> None:
-        self._is_closed = True
-        self._thread.shutdown(wait=False, cancel_futures=True)
-        self._kill()
+        if self._background:
+            self._background.close(last=self._kill)
 
-    def _parse(self, text: str, tools: Tools) -> Parsed:
-        if tools and self._tool == "auto":
-            self._tool = self._choose()
-        tool = self._tool if tools else None
-        parsed = self._ask(text, tools, tool, self._reasoning)
+    def _submit(self, text: str, tools: Tools) -> Future[Parsed]:
+        self._background = self._background or Background("parser")
+        return self._background.start(self._parse(text, tools))
+
+    async def _parse(self, text: str, tools: Tools) -> Parsed:
+        async with self._lock:
+            if tools and self._tool == "auto":
+                self._tool = await self._choose()
+            tool = self._tool if tools else None
+            parsed = await self._ask(text, tools, tool, self._reasoning)
         if isinstance(parsed, str):
             names = {"tool_parser": tool, "reasoning_parser": self._reasoning}
             keys = " with ".join(f"environment.{key}={name}" for key, name in names.items() if name)
             raise UserError(f"{keys} can't be used: {parsed}")
         return parsed
 
-    def _choose(self) -> str:
+    async def _choose(self) -> str:
         """Return the first candidate that reads back a tool call as the chat template writes it."""
         tokenizer = self._reader.tokenizer
         call = tokenizer(probe_call(self._config.data, tokenizer), add_special_tokens=False)["input_ids"]
         for name in CANDIDATES if call else ():
-            parsed = self._ask(self._reader.text_of(call), [TOOL], name, None)
+            parsed = await self._ask(self._reader.text_of(call), [TOOL], name, None)
             with suppress(ValueError):
                 calls = [] if isinstance(parsed, str) else [(tool, json.loads(text)) for tool, text in parsed.calls]
                 if calls == [(TOOL_NAME, {"text": ANSWER})]:
@@ -104,33 +108,21 @@ class Parser:
             "template; name the model's parser, as for vllm serve --tool-call-parser"
         )
 
-    def _ask(self, text: str, tools: Tools, tool: str | None, reasoning: str | None) -> Parsed | str:
+    async def _ask(self, text: str, tools: Tools, tool: str | None, reasoning: str | None) -> Parsed | str:
         """Return what the process answers; one that has died or hangs is replaced once."""
         functions = [{"type": "function", "function": one.get("function", one)} for one in tools]
         for _ in range(2):
-            with suppress(EOFError, OSError):
-                connection = self._connection()
-                connection.send((text, functions, tool, reasoning))
-                if connection.poll(SECONDS):
-                    answer = connection.recv()
-                    return answer if isinstance(answer, str) else Parsed(*answer)
+            with suppress(EOFError, OSError):  # which includes TimeoutError
+                if not self._worker:
+                    self._worker = await HERE.spawn(WorkerSpec(WORKER, log=self._log_path))
+                    self._worker.stream.send((self._reader.tokenizer, self._config.data.chat_template_kwargs))
+                self._worker.stream.send((text, functions, tool, reasoning))
+                answer = await asyncio.wait_for(self._worker.stream.receive(), SECONDS)
+                return answer if isinstance(answer, str) else Parsed(*answer)
             self._kill()
         raise RuntimeError(f"the process of vLLM's parsers exited or hung twice; its log: {self._log_path}")
 
-    def _connection(self) -> Connection:
-        if self._is_closed:
-            raise EOFError
-        if not (process := self._process):
-            ours, theirs = socket.socketpair()
-            child = start_child(
-                "megarl.rollout.multi_turn.parser_worker", connected=theirs, log=self._log_path, variables={}
-            )
-            self._process = process = child, Connection(ours.detach())
-            process[1].send((self._reader.tokenizer, self._config.data.chat_template_kwargs))
-        return process[1]
-
     def _kill(self) -> None:
-        process, self._process = self._process, None
-        if process:
-            process[0].kill()
-            process[0].wait()
+        worker, self._worker = self._worker, None
+        if worker:
+            worker.kill()

@@ -224,7 +224,7 @@ LONG = 40  # tokens of a response that is still being generated when a short one
 
 def interrupted(pool, interrupt, weights, count=SLOTS - 1):
     """Long responses, while which are generated the engine is stopped and `interrupt` done, with its process."""
-    process = pool.members[0].engine.process
+    process = pool.members[0].engine.process.popen
     stopped = threading.Event()
 
     def stop(place, response):
@@ -378,7 +378,7 @@ def test_an_engine_that_dies_asleep_is_started_again_when_the_others_wake(pool, 
         assert all((a.logprobs == b.logprobs).all() for a, b in zip(before, after, strict=True))
     pool.sleep()
     restarts = pool.restarts
-    process = pool.members[0].engine.process
+    process = pool.members[0].engine.process.popen
     process.kill()
     process.wait()
     pool.update_weights(learner.hf_weights(), 1)  # of which there is nobody to be told
@@ -402,7 +402,7 @@ def test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes(con
         for answer in responses(pool)[1]:  # where any token ends a turn
             assert (len(answer.token_ids), len(answer.logprobs), answer.finish_reason) == (1, 1, "stop")
         pool.config = config.model_copy(update={"model": config.model.model_copy(update={"path": "/nowhere"})})
-        pool.members[0].engine.process.kill()
+        pool.members[0].engine.process.popen.kill()
         future = pool.start(pool.generate([Request([2, 3], seed=0)], SAMPLING))
         with pytest.raises(RolloutError, match=r"every engine is dead: rollout engine 0: .*/nowhere.*rollout_0\.log"):
             future.result(timeout=120)

@@ -11,9 +11,10 @@ from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.workers.node_agent import NodeAgent
 
 pytestmark = [pytest.mark.full, pytest.mark.processes]
 
@@ -37,12 +38,12 @@ def pool(qwen3_moe, weights, said, tmp_path_factory):
     config = parse_config({"model": {"path": str(qwen3_moe)}, "data": data, "rollout": rollout})
     nodes, tensors = Nodes(config, 2, said.append), manifest(architecture(read_hf_config(str(qwen3_moe))))
     with RolloutPool(config, tmp_path_factory.mktemp("logs"), tensors, said.append, nodes) as pool:
-        host = Host(config, nodes.invitation, 1, 2)
+        agent = NodeAgent(nodes.invitation, 1)
         try:
             pool.update_weights(weights(), 0)
             yield pool
         finally:
-            host.close(wait=False)
+            agent.close(wait=False)
 
 
 def responses(pool, weights=None):
@@ -63,7 +64,7 @@ def test_its_log_probs_are_those_of_transformers(pool, qwen3_moe):
 
 
 def test_it_is_restarted_on_both_nodes_when_the_follower_dies(pool, weights, said):
-    before, leader = responses(pool), pool.members[0].engine.parts[0].process
+    before, leader = responses(pool), pool.members[0].engine.parts[0].process.popen
     (follower,) = [
         child
         for child in psutil.Process().children()

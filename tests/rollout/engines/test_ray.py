@@ -153,7 +153,7 @@ def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkey
             await nodes.meet()
             engine = await nodes.places[0].start(0, 1, tmp_path / "engine.log")
             cluster.remove_node(first)
-            with pytest.raises(WorkerDied, match="node 0 is gone"):
+            with pytest.raises(WorkerDied, match="was lost with node 0"):
                 await asyncio.wait_for(engine.receive(), 120)
             cluster.add_node(**small, num_cpus=1)
             engine = await nodes.places[0].start(0, 2, tmp_path / "engine.log")

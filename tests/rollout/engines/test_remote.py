@@ -1,4 +1,4 @@
-"""An engine of this node and one of another, whose host is a thread of this process. They are disaggregated: both get
+"""An engine of this node and one of another, whose agent is a thread of this process. They are disaggregated: both get
 their weights in a process group."""
 
 import asyncio
@@ -14,11 +14,12 @@ from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rollout.engines.hosts import Host, Nodes
+from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.workers.node_agent import NodeAgent
 
 pytestmark = pytest.mark.processes
 
@@ -65,10 +66,10 @@ def pool(config, nodes, arch, said, tmp_path_factory):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def host(config, nodes, pool):
-    host = Host(config, nodes.invitation, 1, 2)
-    yield host
-    host.close(wait=False)
+def agent(nodes, pool):
+    agent = NodeAgent(nodes.invitation, 1)
+    yield agent
+    agent.close(wait=False)
 
 
 def responses(pool, on, weights=None):
@@ -76,7 +77,7 @@ def responses(pool, on, weights=None):
 
 
 def worker(index: int) -> psutil.Process:
-    """The process of an engine, which is a child of its host."""
+    """The process of an engine, which is a child of its agent."""
     (process,) = [
         child
         for child in psutil.Process().children()
@@ -183,7 +184,7 @@ def test_an_engine_that_fails_on_another_node_is_started_again_there(pool, weigh
     assert same(responses(pool, on=1), before)
 
 
-def test_without_its_node_an_engine_is_given_up_and_the_others_do_its_work(pool, nodes, host, weights, said):
+def test_without_its_node_an_engine_is_given_up_and_the_others_do_its_work(pool, nodes, agent, weights, said):
     """Last: nobody brings the node back."""
     pool.update_weights(weights(), 4)
     before, process = responses(pool, on=1), worker(1)
@@ -191,10 +192,10 @@ def test_without_its_node_an_engine_is_given_up_and_the_others_do_its_work(pool,
     begun = pool.start(pool.generate(REQUESTS, SAMPLING, on=1))
     pool.background.loop.call_soon_threadsafe(nodes.close)
     assert same(begun.result(), before)
-    host.close(wait=True)
+    agent.close(wait=True)
     assert not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
     deadline = time.monotonic() + 300
     while pool.members[1].state != "dead" and time.monotonic() < deadline:
         time.sleep(0.1)
-    assert "rollout engine 1: node 1 is gone" in "".join(said) and "given up" in said[-1]
+    assert "rollout engine 1: its process was lost with node 1" in "".join(said) and "given up" in said[-1]
     assert same(responses(pool, on=None), before)

@@ -23,7 +23,7 @@ from megarl.rollout.engines.messages import (
     Start,
     Submit,
 )
-from megarl.rollout.engines.multi_node import NodeGroup
+from megarl.rollout.engines.multi_node import MultiNodeLauncher
 from megarl.rollout.engines.scheduling import Affinity, uses_queue
 from megarl.rollout.engines.usage import Usage
 from megarl.workers.failures import FailureCause, WorkerDied
@@ -337,7 +337,7 @@ def test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports(starte
 
 def test_a_multi_node_engine_whose_leader_never_answers_fails_to_start(started):
     cluster = Cluster("hangs")
-    cluster.places = [NodeGroup([cluster, cluster], lambda: ["a", "b"])]
+    cluster.places = [MultiNodeLauncher([cluster, cluster], lambda: ["a", "b"])]
     with pytest.raises(RolloutError, match="rollout engine 0: not ready within 0.05 s; raise rollout.start_seconds"):
         asyncio.run(asyncio.wait_for(started(config_of(engines=1, start_seconds=0.05), cluster), 60))
     assert [str(engine.said.get_nowait()) for engine in cluster.engines] == ["killed"] * 2

@@ -160,7 +160,7 @@ def test_a_rotary_table_is_checked_against_its_first_values(source, learner, poo
 
 @pytest.mark.full
 def test_a_restarted_engine_sleeps_before_the_learners_weights_come_back(source, learner, pool, events):
-    rollout = turn(source, learner, 7, lambda: (pool.members[0].engine.process.kill(), events.clear()))
+    rollout = turn(source, learner, 7, lambda: (pool.members[0].engine.process.popen.kill(), events.clear()))
     assert pool.restarts == 1 and all((sample.weight_versions == 7).all() for sample in rollout.samples)
     restart = ["sleep", "onload", "wake weights", "sync", "offload", "wake cache"]
     assert events[events.index("sleep") :] == [*restart, "sleep", "onload", "onload"]
