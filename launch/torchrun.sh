@@ -71,7 +71,7 @@ else
 fi
 read -r gpus cores < <("$python" -c '
 from megarl.runtime.machine import usable_gpus
-from megarl.runtime.processes import cores
+from megarl.runtime.cgroups import cores
 print(usable_gpus(), cores())')
 NPROC_PER_NODE=${NPROC_PER_NODE:-$((gpus > 0 ? gpus : 1))}
 check_number NPROC_PER_NODE 1 1000

@@ -29,8 +29,8 @@ sys.path.insert(0, str(ROOT))  # where megarl isn't installed
 from gpu.job import Job, file_of, supervise  # noqa: E402
 from gpu.report import Report  # noqa: E402
 
+from megarl.runtime.cgroups import cores  # noqa: E402
 from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES  # noqa: E402
-from megarl.runtime.processes import cores  # noqa: E402
 from megarl.runtime.versions import package_versions  # noqa: E402
 from megarl.types import UserError  # noqa: E402
 

@@ -177,6 +177,7 @@ RESTORED = {
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
+    "megarl.runtime.processes": dict.fromkeys(("cores", "memory_left"), "megarl.runtime.cgroups"),
     "megarl.sft": {"load_demonstrations": ADAPTERS},
     "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},

@@ -28,11 +28,11 @@ from packaging.requirements import Requirement
 from rich.table import Table
 from rich.text import Text
 
+from megarl.runtime.cgroups import cores, memory_limit
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory, has_bf16_products
 from megarl.runtime.memory import GIB
-from megarl.runtime.processes import cores, memory_limit
 from megarl.runtime.terminal import Finding, findings_of
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError

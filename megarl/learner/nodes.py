@@ -20,8 +20,8 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
 from megarl.models.family import architecture, read_hf_config
 from megarl.run.fingerprints import inputs
+from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.distributed.rendezvous import reach_ray_engines
-from megarl.runtime.processes import memory_limit
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 

@@ -18,8 +18,8 @@ from megarl.data.batching import Update
 from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
 from megarl.monitoring.logger import RunLog
+from megarl.runtime.cgroups import memory_left
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
-from megarl.runtime.processes import memory_left
 from megarl.types import Metrics
 
 WINDOW = 30  # earlier steps that a metric is compared with

@@ -12,8 +12,8 @@ from megarl.config.checkpoint_format import choose_format
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.memory import RESERVE, budget, check_budget, of_rollout, of_update
 from megarl.run.launcher import rank_count
+from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
-from megarl.runtime.processes import memory_limit
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 

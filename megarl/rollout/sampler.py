@@ -29,7 +29,7 @@ from megarl.rollout.journal import KeptResponses
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
-from megarl.runtime.processes import cores
+from megarl.runtime.cgroups import cores
 from megarl.types import Prompt, Sample, SampleGroup
 from megarl.workers.process import Node
 

@@ -12,11 +12,12 @@ from typing import Any
 
 from megarl.config import Config, LearnerConfig
 from megarl.run.stopping import TERMINATED, TIME_IS_UP, Stopped
+from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import LAST_WORDS, USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces, reach_ray_engines
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.memory import LARGE_PAGES
-from megarl.runtime.processes import cores, describe_exit, python_command, python_path
+from megarl.runtime.processes import describe_exit, python_command, python_path
 from megarl.types import UserError
 
 FOUND = "found"  # file beside the ranks' last words

@@ -11,14 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from megarl.runtime.cgroups import cores, memory_kills, memory_left, memory_limit
 from megarl.runtime.processes import (
     ROOT,
-    cores,
     describe_exit,
     kill_tree,
-    memory_kills,
-    memory_left,
-    memory_limit,
     python_command,
     python_path,
     socket_folder,
@@ -141,8 +138,8 @@ def test_cores_are_at_most_the_quota_of_a_cgroup_of_either_version(monkeypatch, 
         (tmp_path / name).write_text(f"{text}\n")
         (tmp_path / name).with_name("cpu.cfs_period_us").write_text("100000\n")
     (tmp_path / "own").write_text(groups)
-    monkeypatch.setattr("megarl.runtime.processes.GROUPS", tmp_path)
-    monkeypatch.setattr("megarl.runtime.processes.OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr("megarl.runtime.cgroups.GROUPS", tmp_path)
+    monkeypatch.setattr("megarl.runtime.cgroups.OWN_GROUPS", tmp_path / "own")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
     assert cores() == expected
 

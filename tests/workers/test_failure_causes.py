@@ -35,7 +35,6 @@ READS_TEXT = {
     "json_lines": "json: a bad escape",
     "row": "json: the text ends within a string",
     "check_reference": "megarl's, but only to avoid naming a key twice",
-    "_refused": "megarl's, but only to lay out doctor's line",
 }
 MESSAGES = {"msg", "last_words", "error", "failure", "reason"}  # attributes that hold one
 SEARCHES = {"startswith", "endswith", "find", "index", "count", "search", "match", "fullmatch", "findall"}

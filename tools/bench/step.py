@@ -33,8 +33,9 @@ from megarl.data import arithmetic
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
 from megarl.planner.memory import parameters
+from megarl.runtime.cgroups import cores
 from megarl.runtime.memory import LARGE_PAGES
-from megarl.runtime.processes import cores, kill_tree
+from megarl.runtime.processes import kill_tree
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 

@@ -48,10 +48,10 @@ from megarl.models.storage.find_checkpoint import (
 )
 from megarl.models.storage.hugging_face import copy_model_files, model_files
 from megarl.models.weights import FLOAT32
+from megarl.runtime.cgroups import memory_left
 from megarl.runtime.files import NotWritten, write_whole
 from megarl.runtime.outputs import move_into, remove_own
 from megarl.runtime.phases import phase
-from megarl.runtime.processes import memory_left
 from megarl.types import UserError
 
 T = TypeVar("T")

@@ -17,8 +17,8 @@ from megarl.learner.modules.lora import merged
 from megarl.learner.weights import WeightStream
 from megarl.models.family import Architecture
 from megarl.models.storage.hugging_face import HuggingFaceFiles
+from megarl.runtime.cgroups import memory_left
 from megarl.runtime.files import sha256
-from megarl.runtime.processes import memory_left
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 

@@ -35,7 +35,8 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.scheduling import Affinity
 from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parser
-from megarl.runtime.processes import cores, without_proxy
+from megarl.runtime.cgroups import cores
+from megarl.runtime.processes import without_proxy
 from megarl.types import Prompt, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
