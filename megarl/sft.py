@@ -11,6 +11,7 @@ from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.loop.job import Job, checked
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
@@ -48,7 +49,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
         for step in job.steps(save):
             batch = build_demonstration_batch(chosen.at_step(step)) if chosen else None
             with log.phase("update"):
-                shares = learner.updates(learner.deal(batch))
+                shares = learner.updates(scatter(learner, batch))
                 updates = [learner.update(share, step, job.alarms.max_norm) for share in shares]
             metrics = update_metrics(SFT, updates, mesh, job.alarms.max_norm)
             metrics |= job.alarms.look(metrics, updates)
@@ -88,7 +89,8 @@ def _validate(job: Job, learner: Learner, held_out: Demonstrations | None) -> Me
     count: int = job.mesh.broadcast(len(held_out.prompts.prompts) if held_out else None)
     with job.log.phase("validation", count) as advance:
         for first in range(0, count, size):
-            deal = learner.deal(build_demonstration_batch(held_out.between(first, first + size)) if held_out else None)
+            batch = build_demonstration_batch(held_out.between(first, first + size)) if held_out else None
+            deal = scatter(learner, batch)
             logprobs, _ = learner.score(deal.whole())
             sums.add("loss", -logprobs[deal.batch.mask > 0])
             advance(min(first + size, count))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from contextlib import AbstractContextManager
 
 from megarl.algorithms.credit import credit_groups
 from megarl.batch import Kept
@@ -14,6 +13,7 @@ from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import Probe, probe_policy, step_agreement
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.loop.job import Job, checked
 from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
@@ -84,7 +84,7 @@ class Trainer:
         job, config, state = self.job, self.config, self.state
         self.log.say(f"{job.mesh.layout}; {config.rollout.engines} vLLM engine(s), starting")
         job.mesh.wait_for_rank_0()
-        self.source.claim_memory()
+        self.source.placement.claim_memory()
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
         self.source.give_up = job.stop.now
         if resume and not job.checkpoint and not job.origin:
@@ -93,7 +93,7 @@ class Trainer:
         self.source.retired = state.retired
         if state.kl_coef is not None:
             self.learner.kl_coef = state.kl_coef
-        self.source.wait_ready()
+        self.source.placement.wait_ready()
         self.sync_weights()
         if not job.checkpoint and config.data.eval:
             state.evaluations["before"] = self._evaluate()
@@ -105,8 +105,7 @@ class Trainer:
             state.unevaluated = None
 
     def rollout(self, step: int) -> Rollout | None:
-        with self._engines_turn():
-            return self.source.next_rollout(step, self.learner.shards)
+        return self.source.rollout(self.learner, step)
 
     def advantages(self, rollout: Rollout | None) -> Kept | None:
         if not rollout:
@@ -118,7 +117,7 @@ class Trainer:
         """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps."""
         config, learner, mesh, alarms = self.config, self.learner, self.job.mesh, self.job.alarms
         with self.log.phase("scatter"):
-            scattered = learner.deal(batch, to_learn=True)
+            scattered = scatter(learner, batch, to_learn=True)
         with self.log.phase("annotate"):
             probe = Probe(config, learner, rollout, batch, scattered.plan)
             annotated = learner.annotate(scattered, defer_first=True)
@@ -136,9 +135,7 @@ class Trainer:
         return metrics, updates
 
     def sync_weights(self) -> None:
-        """Engines that sleep would lose the weights again: they get them when their turn begins."""
-        if not self.config.engines_sleep:
-            self._sync()
+        self.source.after_update(self.learner, self.job.done)
 
     def evaluate_if_due(self, metrics: Metrics) -> Metrics:
         """Return the evaluation's metrics, if any, and end the learner's step. A run that is being stopped leaves both
@@ -167,16 +164,8 @@ class Trainer:
             samples, seconds = self.log.total("samples/generated"), time.time() - self._started
             self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
 
-    def _engines_turn(self) -> AbstractContextManager[None]:
-        return self.learner.at_rest(self._sync) if self.config.engines_sleep else self.learner.at_rest()
-
-    def _sync(self) -> None:
-        with self.log.phase("weight_sync"):
-            self.source.update_weights(self.learner.shards, self.job.done)
-
     def _evaluate(self) -> Metrics:
-        with self._engines_turn():
-            groups = self.source.evaluate(self.learner.shards)
+        groups = self.source.evaluation(self.learner, self.job.done)
         if self.job.stop.reason:
             return {}
         self.log.samples(f"eval_{self.job.done:06d}", groups or [])

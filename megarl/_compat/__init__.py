@@ -9,7 +9,8 @@ ops.py        old arguments of the functions in megarl/ops
 import importlib
 import importlib.util
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
@@ -62,15 +63,27 @@ class _Restoring(Loader):
         def old_name(name: str) -> Any:
             if name in names:
                 home, _, other = names[name].partition(":")
-                return getattr(importlib.import_module(home), other or name)
+                return getattr(importlib.import_module(home), other or name.rpartition(".")[2])
             if own:
                 return own(name)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
         if names:
             members["__getattr__"] = old_name
+        for owner, member in (name.split(".") for name in names if "." in name):
+            setattr(members[owner], member, _OldMember(partial(old_name, f"{owner}.{member}")))
         if module.__name__ in PARENTS:
             members.setdefault("__path__", [])  # a package that became a module
+
+
+class _OldMember:
+    """A method or property that a class no longer defines, loaded when it is used."""
+
+    def __init__(self, load: Callable[[], Any]) -> None:
+        self._load = load
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return self._load().__get__(instance, owner)
 
 
 def _current(name: str) -> Any:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -149,3 +150,43 @@ def verdict(name: str, response: str, answer: str) -> bool:
 
 def metrics_of_row(row: Row) -> list[Metrics]:
     return read_metrics(row.folder)
+
+
+# Members of Learner and RolloutSource, for a loop that offloads the learner and syncs the weights itself.
+lent_bytes = property(lambda self: self.offload.size)
+sampler = property(lambda self: self.controller and self.controller.sampler)
+sync = property(lambda self: self.placement.weight_sync)
+claim_memory = property(lambda self: self.placement.claim_memory)
+wait_ready = property(lambda self: self.placement.wait_ready)
+
+
+@contextmanager
+def at_rest(self: Any, sync: Callable[[], None] = lambda: None) -> Iterator[None]:
+    with self.offload.training_state():
+        sync()
+        with self.offload.weights():
+            yield
+
+
+def update_weights(self: Any, weights: Any, version: int) -> None:
+    self.placement.sync(weights, version)
+    self._on_rank_0(lambda controller: controller.prefetch(version))
+
+
+def next_rollout(self: Any, step: int, weights: Any) -> Any:
+    if rollout := _awake(self, "rollout", lambda controller: controller.request_rollout(step), weights):
+        self.controller.accept(rollout, step)
+    return rollout
+
+
+def evaluate(self: Any, weights: Any) -> Any:
+    return _awake(self, "evaluate", lambda controller: controller.request_evaluation(), weights)
+
+
+def _awake(source: Any, *request: Any) -> Any:
+    if not source.config.engines_sleep:
+        return source._wait(*request)
+    source.placement.wake()
+    result = source._wait(*request)
+    source.placement.sleep()
+    return result

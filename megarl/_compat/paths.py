@@ -133,7 +133,7 @@ MOVED = {
 }
 
 ADAPTERS = "megarl._compat.adapters"
-# Module -> names that it no longer defines -> the module that does, or "module:other_name".
+# Module -> names, or "Class.member", that it no longer defines -> the module that does, or "module:other_name".
 RESTORED = {
     "megarl.algorithms.loss": {"count_present": ADAPTERS, "token_weights": ADAPTERS},
     "megarl.algorithms.mismatch": {"REJECTS_SEQUENCES": ADAPTERS},
@@ -148,7 +148,8 @@ RESTORED = {
     "megarl.learner.checkpoints.checkpoint": dict.fromkeys(
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"
     ),
-    "megarl.learner.learner": {"Loss": "megarl.learner.passes"},
+    "megarl.learner.learner": {"Loss": "megarl.learner.passes", "Learner.deal": "megarl.learner.scatter:scatter"}
+    | dict.fromkeys(("Learner.at_rest", "Learner.lent_bytes"), ADAPTERS),
     "megarl.models.family": {"rope_type": ADAPTERS, "rotary_inv_freq": ADAPTERS},
     "megarl.models.storage.hugging_face": {"ROWS": "megarl.models.storage.weight_files"},
     "megarl.monitoring.alarms": {"WATCHED": ADAPTERS},
@@ -175,6 +176,9 @@ RESTORED = {
     )
     | {"START_SECONDS": "megarl.config.rollout"},
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
+    "megarl.rollout.source": dict.fromkeys(("StalenessError", "check_staleness"), "megarl.rollout.controller")
+    | {f"RolloutSource.{name}": ADAPTERS for name in ("update_weights", "next_rollout", "evaluate", "wait_ready")}
+    | {f"RolloutSource.{name}": ADAPTERS for name in ("claim_memory", "sampler", "sync")},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
     "megarl.runtime.processes": dict.fromkeys(("cores", "memory_left"), "megarl.runtime.cgroups"),

@@ -16,6 +16,7 @@ from megarl.config import Config
 from megarl.config.rollout import EvalConfig, RolloutConfig, used_temperature
 from megarl.data.batching import Deal, Plan, Update
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.types import Metrics, Rollout, SampleGroup, Untrustworthy
 
 PROBE_GROUPS = 64
@@ -117,7 +118,7 @@ class Probe:
             keep = torch.tensor([id(sample) not in left for sample in samples], dtype=torch.bool)
             rest = Kept(groups, Credit(keep, torch.zeros(len(samples))))
         self._left: list[int] = learner.mesh.broadcast(list(left.values()))
-        deal = learner.deal(rest)
+        deal = scatter(learner, rest)
         if len(deal.plan):
             self._add(learner.score(deal.whole())[0], deal.batch, deal.batch.mask)
         self.metrics: Metrics = {} if self._left else self._check()
@@ -162,7 +163,7 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
     """
     if used_temperature(config.eval.temperature) != used_temperature(config.rollout.temperature):
         return {}
-    deal = learner.deal(None if groups is None else _all_of(groups[:PROBE_GROUPS]))
+    deal = scatter(learner, None if groups is None else _all_of(groups[:PROBE_GROUPS]))
     logprobs, entropy = learner.score(deal.whole())
     sums, response = Sums(learner.mesh), deal.batch.mask > 0
     assert deal.batch.rollout_logprobs is not None

@@ -16,14 +16,14 @@ from megatron.core.distributed import finalize_model_grads
 from torch import Tensor
 
 from megarl.algorithms.gae import gae, value_loss, whiten
-from megarl.algorithms.loss import Tokens, needs_advantage, next_kl_coef, policy_loss, sequence_weights
+from megarl.algorithms.loss import Tokens, next_kl_coef, policy_loss, sequence_weights
 from megarl.algorithms.mismatch import accepted, mismatch_weights
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
-from megarl.batch import Batch, Samples, Sequences
+from megarl.batch import Batch
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.data.batching import Deal, Rules, Share, Update, make_plan
+from megarl.data.batching import Deal, Share, Update
 from megarl.data.packing import MicroBatch, lay_out
 from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.live_shards import LiveShards
@@ -39,8 +39,8 @@ from megarl.learner.model import (
     transformer_config,
 )
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, without_adapters
-from megarl.learner.modules.routing import Routes, engine_routes, watch_routers
-from megarl.learner.offload import Offload
+from megarl.learner.modules.routing import Routes, watch_routers
+from megarl.learner.offload import LearnerOffload
 from megarl.learner.passes import Head, Outputs, run_pass
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
@@ -120,7 +120,7 @@ class Learner:
         elif compares:
             self.reference = build_model(hf_config, transformer(), mesh).requires_grad_(False)
             self.renew_reference()
-        self._updating, self._weights = Offload(), Offload()  # lent memory: of updates, and of the policy's weights
+        self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
         self._shards = LiveShards(self.policy.module, self.arch, mesh, merged(self.policy.module))
 
@@ -164,65 +164,6 @@ class Learner:
         """Call this before weights are read other than by a forward pass: learner.overlap_param_gather defers it."""
         for trainable in self.trainables.values():
             trainable.gather_weights()
-
-    @contextmanager
-    def at_rest(self, sync: Callable[[], None] = lambda: None) -> Iterator[None]:
-        """Offload what learner.offload names while the block runs; meanwhile the learner only hands out its weights.
-
-        `sync` is called when all but the policy's weights have left the GPU, so that those leave only once.
-        """
-        what, trainables = self.config.learner.offload, list(self.trainables.values())
-        self._gather_weights()
-        for trainable in trainables:
-            free_fp8_weights(trainable.module)
-        if what != "none":
-            keep = [tensor for trainable in trainables for tensor in trainable.optimizer_state]
-            if what == "all":
-                self._weights = Offload(self.policy.weights)
-                keep += self.critic.weights if self.critic else []
-                if self.reference is not None and self.reference is not self.policy.module:
-                    keep += self.reference.parameters()
-            self._updating = Offload(keep, [tensor for trainable in trainables for tensor in trainable.gradients])
-        with self._updating.lent():
-            sync()
-            with self._weights.lent():
-                yield
-
-    @property
-    def lent_bytes(self) -> int:
-        """The bytes of this rank's GPU that the last `at_rest` lent."""
-        return self._updating.size + self._weights.size
-
-    def deal(self, sequences: Sequences | None, *, to_learn: bool = False) -> Deal:
-        """Return this rank's part of a step's sequences, planned and sent by rank 0; only rank 0's `sequences` count.
-
-        `to_learn`: sequences without a gradient are counted but sent nowhere, unless their KL is to be measured.
-        """
-        config, schedule, mesh = self.config.learner, self.config.schedule, self.mesh
-        plan = parts = None
-        if mesh.rank == 0:
-            assert sequences is not None
-            rules = Rules(
-                mesh.dp_size,
-                config.micro_batch_tokens,
-                config.packing,
-                self.share_prompts,
-                pairs=self.recipe.objective == "dpo",
-                multiple=self.token_multiple,
-                pad_each=mesh.cp_size > 1,
-                minibatch_prompts=schedule.minibatch_prompts,
-                needs_advantage=to_learn
-                and needs_advantage(self.recipe)
-                and self.reference is None
-                and not config.router_aux_loss,
-            )
-            plan = make_plan(sequences, rules)
-            parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))
-        plan, part = mesh.broadcast(plan), mesh.scatter(parts)
-        batch = part.batch()
-        if isinstance(part, Samples) and part.routes is not None:
-            batch.routes = engine_routes(self.policy.module, part.routes, batch.cu_seqlens)
-        return Deal(plan, mesh.dp_rank, batch)
 
     def annotate(self, deal: Deal, *, defer_first: bool = False) -> Deal:
         """Return the deal with what the recipe needs to learn from it. Call this before the step's first update.
@@ -387,7 +328,7 @@ class Learner:
     def hf_weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the policy's Hugging Face tensors on rank 0, nothing on other ranks; every rank must iterate."""
         self._gather_weights()
-        with self._weights.back():
+        with self.offload.weights_back():
             yield from self._stream.tensors()
 
     @contextmanager
@@ -395,7 +336,7 @@ class Learner:
         """Provide this rank's shards of the policy, on its device, for a weight sync."""
         self._gather_weights()
         self._shards.forget()
-        with self._weights.back():
+        with self.offload.weights_back():
             yield self._shards
             self._shards.forget()
 

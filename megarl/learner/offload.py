@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+
+from megarl.learner.fast_paths import free_fp8_weights
+from megarl.learner.model import Stage
+from megarl.learner.trainable import Trainable
 
 PIECE = 2**26  # bytes; a power of two, because torch rounds pinned memory up to one
 
@@ -33,13 +37,8 @@ class Offload:
                 storage = tensor.untyped_storage()
                 if storage.nbytes():
                     self._storages.setdefault(storage.data_ptr(), (storage, keeps))
-        self._size = sum(storage.nbytes() for storage, _ in self._storages.values())
+        self.size = sum(storage.nbytes() for storage, _ in self._storages.values())  # bytes
         self._lent: list[_Lent] = []
-
-    @property
-    def size(self) -> int:
-        """The bytes of all storages."""
-        return self._size
 
     @contextmanager
     def lent(self) -> Iterator[None]:
@@ -84,6 +83,42 @@ class Offload:
                 _copy(lent.host, _bytes(lent.storage).split(PIECE))
         _finish_copies()
         self._lent = []
+
+
+class LearnerOffload:
+    """Offloads what learner.offload names. Meanwhile the learner computes nothing, and only hands out its weights."""
+
+    def __init__(self, what: str, policy: Trainable, critic: Trainable | None, reference: Stage | None) -> None:
+        self._what, self._policy, self._critic, self._reference = what, policy, critic, reference
+        self._state, self._weights = Offload(), Offload()
+
+    @property
+    def size(self) -> int:
+        """The bytes of this rank's GPU that were last offloaded."""
+        return self._state.size + self._weights.size
+
+    def training_state(self) -> AbstractContextManager[None]:
+        """Offload all but the policy's weights, which a weight sync still reads. Collective."""
+        trainables = [self._policy, self._critic] if self._critic else [self._policy]
+        for trainable in trainables:
+            trainable.gather_weights()
+            free_fp8_weights(trainable.module)
+        if self._what != "none":
+            keep = [tensor for trainable in trainables for tensor in trainable.optimizer_state]
+            if self._what == "all":
+                self._weights = Offload(self._policy.weights)
+                keep += self._critic.weights if self._critic else []
+                if self._reference is not None and self._reference is not self._policy.module:
+                    keep += self._reference.parameters()
+            self._state = Offload(keep, [tensor for trainable in trainables for tensor in trainable.gradients])
+        return self._state.lent()
+
+    def weights(self) -> AbstractContextManager[None]:
+        """Within `training_state`, offload the policy's weights too."""
+        return self._weights.lent()
+
+    def weights_back(self) -> AbstractContextManager[None]:
+        return self._weights.back()
 
 
 def _copy(pieces: Iterable[Tensor], to: Iterable[Tensor]) -> None:

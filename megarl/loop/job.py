@@ -135,7 +135,7 @@ class Job:
             self._save()
         if self.config.run.is_due(self.done, self.config.run.export_every) and not self.stop.reason:
             self._export(learner)
-        metrics = metrics | memory_of_ranks(self.mesh, learner.lent_bytes) | self.log.take_times()
+        metrics = metrics | memory_of_ranks(self.mesh, learner.offload.size) | self.log.take_times()
         self.log.step(self.done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
         # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
         if self._saved == self.done:

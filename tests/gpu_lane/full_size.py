@@ -161,6 +161,7 @@ def _step(config):
 
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh
+    from megarl.learner.scatter import scatter
 
     counts = Counts()
     _count_syncs_of_micro_batches(counts.syncs)
@@ -174,12 +175,14 @@ def _step(config):
     with phase("build"):
         learner = Learner(config, config.recipe, read_hf_config(config.model.path), Mesh(config.learner))
     with phase("score"):
-        share = learner.updates(learner.annotate(learner.deal(_full_batch(config, learner))))[0]
+        share = learner.updates(learner.annotate(scatter(learner, _full_batch(config, learner))))[0]
     with phase("update"):
         learner.update(share, 0)
     counts.gemm_flop, counts.micro_batches = state.flop, len(share.micro_batches)
-    with learner.at_rest(lambda: _sync(config, learner, counts)):
-        counts.resting, counts.pinned = native.allocated() / GIB, native.pinned_peak() / GIB
+    with learner.offload.training_state():
+        _sync(config, learner, counts)
+        with learner.offload.weights():
+            counts.resting, counts.pinned = native.allocated() / GIB, native.pinned_peak() / GIB
     counts.communicators = len({call.group for calls in trace for call in calls if call.nccl})
     return counts
 

@@ -6,7 +6,7 @@ from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.transformer.attention import Attention
 
-from megarl.learner import learner
+from megarl.learner import learner, scatter
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net
 
@@ -66,7 +66,7 @@ def with_fused_gates():
 
 def without_other_ranks():
     """Answer for absent ranks, whose micro-batches are like this rank's. The weight stream can't run without them."""
-    real_pass, real_deal, real_exchange = learner.run_pass, learner.Learner.deal, P2PCommunicator._communicate_shapes
+    real_pass, real_scatter, real_exchange = learner.run_pass, scatter.scatter, P2PCommunicator._communicate_shapes
 
     def gather(mesh, value):
         ranks = range(mesh.world_size)
@@ -87,11 +87,11 @@ def without_other_ranks():
         P2PCommunicator._communicate_shapes = lambda *args: exchange_shapes(shape, *args)
         return real_pass(mesh, chunks, micros, *args, **kwargs)
 
-    def deal_as_rank_0(self, batch):
-        rank, self.mesh.rank = self.mesh.rank, 0
-        deal, self.mesh.rank = real_deal(self, batch), rank
+    def scatter_as_rank_0(one, batch):
+        rank, one.mesh.rank = one.mesh.rank, 0
+        deal, one.mesh.rank = real_scatter(one, batch), rank
         return deal
 
     Mesh.gather, Mesh.broadcast = gather, lambda mesh, value: value
     Mesh.scatter = lambda mesh, parts: [*parts][mesh.dp_rank]
-    learner.run_pass, learner.Learner.deal = run_pass, deal_as_rank_0
+    learner.run_pass, scatter.scatter = run_pass, scatter_as_rank_0

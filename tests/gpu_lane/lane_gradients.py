@@ -10,6 +10,7 @@ from layout_ranks import make_batch, unsettle
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.learner.optimizer_state import parts_of
+from megarl.learner.scatter import scatter
 from megarl.learner.weights import WeightStream
 from megarl.models.family import read_hf_config
 
@@ -44,7 +45,7 @@ def the_batch(learner):
 def measure(learner, reference=None):
     """Run the backward passes. With the `reference`'s results, follow its routes, and learn from its annotations."""
     batch, routes = the_batch(learner), None
-    deal = learner.annotate(learner.deal(batch))
+    deal = learner.annotate(scatter(learner, batch))
     order = deal.plan.numbers(deal.rank).argsort()
     annotations = ("advantages", "values", "returns") if learner.critic else ()
     found = {name: collected(learner, deal, getattr(deal.batch, name)) for name in annotations}

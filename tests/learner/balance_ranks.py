@@ -13,6 +13,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 
 COEFFICIENT = 0.5
@@ -40,7 +41,7 @@ def check(folder, layout, mesh, multiple=1):
     batch = make_batch(recipe).select(torch.arange(5))
     batch.tokens = batch.tokens.clamp(min=1)  # transformers gives the embedding of padding, 0, no gradient
     batch.advantages = torch.zeros_like(batch.advantages)
-    deal = learner.deal(batch)
+    deal = scatter(learner, batch)
     learner.backward(only_update(learner, deal))
     found = gradients_of(learner.policy, learner)
     if mesh.rank == 0:

@@ -21,6 +21,7 @@ from megarl.learner import passes
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import packed
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.ops.linear import VocabularySlice
 
@@ -103,7 +104,7 @@ def gradients(path: str, layout: Any, fault: Callable[[Learner, pytest.MonkeyPat
     learner = Learner(config_for(path, layout), RECIPE, read_hf_config(path), mesh, shard_optimizer=False)
     with pytest.MonkeyPatch.context() as patch:
         fault(learner, patch)
-        learner.backward(only_update(learner, learner.annotate(learner.deal(make_batch(RECIPE)))))
+        learner.backward(only_update(learner, learner.annotate(scatter(learner, make_batch(RECIPE)))))
     result = gradients_of(learner.policy, learner)
     mesh.close(last=False)
     return result

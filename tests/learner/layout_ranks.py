@@ -25,6 +25,7 @@ from megarl.config import LoraConfig, parse_config
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.routing import Routes
+from megarl.learner.scatter import scatter
 from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, global_name
 from megarl.models.family import read_hf_config
@@ -225,7 +226,7 @@ def run_recipe(learner: Learner, recipe: Recipe, critic: Trainable, scored: dict
     an objective share."""
     learner.recipe, learner.critic = recipe, critic if recipe.needs_critic else None
     batch = make_batch(recipe)
-    deal = learner.deal(batch)
+    deal = scatter(learner, batch)
 
     if recipe.objective not in scored:
         scored[recipe.objective] = learner.score(deal.whole())[0]
@@ -291,9 +292,9 @@ def run_update(model: str, layout, mesh: Mesh, lora: bool = False) -> dict:  # n
     learner = Learner(config, recipe, read_hf_config(model), mesh)
     before = {name: tensor.clone() for name, tensor in learner.hf_weights()}
     batch = make_batch(recipe)
-    update = learner.update(only_update(learner, learner.deal(batch)), step=0)
+    update = learner.update(only_update(learner, scatter(learner, batch)), step=0)
     # And one of a single sequence: all data-parallel ranks but one have nothing.
-    learner.update(only_update(learner, learner.deal(batch.select(torch.tensor([2])))), step=0)
+    learner.update(only_update(learner, scatter(learner, batch.select(torch.tensor([2])))), step=0)
     moved = {name: tensor - before[name] for name, tensor in learner.hf_weights()}
     return {"grad_norm": update.grad_norm, "gradients": moved}
 
@@ -304,7 +305,7 @@ def run_replay(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     changes = {"learner": config.learner.model_copy(update={"replay_routes": True})}
     config = config.model_copy(update=changes)
     learner = Learner(config, RECIPES["reinforce"], read_hf_config(model), mesh, shard_optimizer=False)
-    share = only_update(learner, learner.annotate(learner.deal(make_batch(RECIPES["reinforce"]))))
+    share = only_update(learner, learner.annotate(scatter(learner, make_batch(RECIPES["reinforce"]))))
     with torch.no_grad():
         for name, param in learner.policy.module.named_parameters():
             if name.endswith("router.weight"):
@@ -325,7 +326,7 @@ def run_balance(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     changes = {"learner": config.learner.model_copy(update={"router_aux_loss": 0.5})}
     recipe = RECIPES["reinforce"]
     learner = Learner(config.model_copy(update=changes), recipe, read_hf_config(model), mesh, shard_optimizer=False)
-    _, _, loss = learner.backward(only_update(learner, learner.annotate(learner.deal(make_batch(recipe)))))
+    _, _, loss = learner.backward(only_update(learner, learner.annotate(scatter(learner, make_batch(recipe)))))
     return {"loss": loss, "gradients": gradients_of(learner.policy, learner)}
 
 
@@ -334,14 +335,14 @@ def run_empty(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     advantage is no number."""
     recipe = RECIPES["ppo"]
     learner = Learner(config_for(model, layout), recipe, read_hf_config(model), mesh)
-    learner.update(only_update(learner, learner.annotate(learner.deal(make_batch(recipe)))), step=0)
+    learner.update(only_update(learner, learner.annotate(scatter(learner, make_batch(recipe)))), step=0)
     before = state_of(learner)
     nothing = make_batch(recipe).select(torch.zeros(0, dtype=torch.int64))
-    for share in learner.updates(learner.annotate(learner.deal(nothing))):
+    for share in learner.updates(learner.annotate(scatter(learner, nothing))):
         learner.update(share, step=1)
     broken = make_batch(recipe)
     broken.advantages[broken.cu_seqlens[3] - 1] = torch.nan
-    update = learner.update(only_update(learner, learner.annotate(learner.deal(broken))), step=1)
+    update = learner.update(only_update(learner, learner.annotate(scatter(learner, broken))), step=1)
     assert not math.isfinite(update.grad_norm) and not math.isfinite(update.value_grad_norm)
     after = state_of(learner)
     changed = [name for name in before if not torch.equal(before[name], after[name])]

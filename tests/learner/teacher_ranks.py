@@ -12,6 +12,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.config import LearnerConfig
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.preflight.model import check_reference
 
@@ -34,7 +35,7 @@ def check(policy, teacher, layout, **options):
     batch.tokens = batch.tokens % hf_config.vocab_size
     batch.advantages = torch.zeros_like(batch.advantages)  # as reward_coef=0 leaves them
     batch.rollout_logprobs, _ = score(learner, batch)
-    deal = learner.annotate(learner.deal(batch))
+    deal = learner.annotate(scatter(learner, batch))
     batch.advantages = collected(learner, deal, deal.batch.advantages)
     model = AutoModelForCausalLM.from_pretrained(teacher, dtype=torch.float32)
     rows = model.config.vocab_size

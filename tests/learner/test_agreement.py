@@ -25,6 +25,7 @@ from megarl.learner.agreement import (
     step_agreement,
 )
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.learner.trainable import learning_rate
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
@@ -321,7 +322,7 @@ def probe_with_updates(learner, groups, advantages, engines=2):
         update={"rollout": learner.config.rollout.model_copy(update={"engines": engines})}
     )
     batch = Kept(groups, Credit(torch.ones(len(advantages), dtype=torch.bool), torch.tensor(advantages)))
-    deal = learner.deal(batch, to_learn=True)
+    deal = scatter(learner, batch, to_learn=True)
     with mock.patch.object(learner, "score", wraps=learner.score) as scoring:
         probe = Probe(config, learner, Rollout(groups), batch, deal.plan)
 

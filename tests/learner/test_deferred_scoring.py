@@ -6,6 +6,7 @@ from layout_ranks import Layout, config_for, make_batch, state_of
 
 from megarl.algorithms.recipe import Recipe
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 
 pytestmark = pytest.mark.slow
@@ -16,7 +17,7 @@ def step(model, mesh, recipe, defer_first):
     config = config_for(str(model), Layout())
     schedule = config.schedule.model_copy(update={"minibatch_prompts": 2, "epochs": 2})
     learner = Learner(config.model_copy(update={"schedule": schedule}), recipe, read_hf_config(model), mesh)
-    deal = learner.annotate(learner.deal(make_batch(recipe)), defer_first=defer_first)
+    deal = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=defer_first)
     scored = int(deal.batch.old_logprobs.count_nonzero())
     for share in learner.updates(deal):
         learner.update(share, 0)
@@ -39,7 +40,7 @@ def test_the_first_update_has_no_proximal_gradient_whatever_the_rounding_of_the_
     def norm(**fields):
         recipe = Recipe.named("grpo", mismatch="token_tis", **fields)  # which scores all samples first
         learner = Learner(config_for(str(qwen2), Layout()), recipe, read_hf_config(qwen2), mesh)
-        deal = learner.annotate(learner.deal(make_batch(recipe)), defer_first=True)
+        deal = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)
         deal.batch.old_logprobs += 1e-6  # as from other micro-batches, after a rejection
         return learner.update(learner.updates(deal)[0], 0).grad_norm
 

@@ -12,6 +12,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Credit, Kept
 from megarl.data.batching import Rules, make_plan
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
@@ -71,7 +72,7 @@ def test_an_empty_step_moves_neither_weights_nor_optimizer_state(qwen2, mesh, la
     assert any(name.startswith("optimizer") for name in before)
     assert [name for name in start if name.startswith("weight") and not torch.equal(start[name], before[name])]
 
-    assert learner.updates(learner.annotate(learner.deal(nothing()))) == []
+    assert learner.updates(learner.annotate(scatter(learner, nothing()))) == []
     assert differences(before, state_of(learner)) == []
 
 
@@ -79,7 +80,7 @@ def test_an_empty_step_moves_neither_weights_nor_optimizer_state(qwen2, mesh, la
 def test_annotating_an_empty_batch_gives_empty_values(qwen2, mesh, layout):
     recipe = Recipe.named("ppo", rejection="geometric", kl_coef=0.1)
     learner = Learner(config_for(str(qwen2), layout), recipe, read_hf_config(qwen2), mesh)
-    batch = learner.annotate(learner.deal(nothing())).batch
+    batch = learner.annotate(scatter(learner, nothing())).batch
     for values in (batch.old_logprobs, batch.ref_logprobs, batch.values, batch.returns, batch.correction):
         assert values.shape == (0,)
 
@@ -89,4 +90,4 @@ def test_a_step_whose_every_response_is_rejected_for_mismatch_has_no_updates(qwe
     learner = Learner(config_for(str(qwen2), LAYOUT), recipe, read_hf_config(qwen2), mesh)
     batch = make_batch(recipe)
     batch.rollout_logprobs = torch.full_like(batch.mask, -50.0)
-    assert learner.updates(learner.annotate(learner.deal(batch))) == []
+    assert learner.updates(learner.annotate(scatter(learner, batch))) == []

@@ -14,6 +14,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.ops.linear import linear_logprob
 
@@ -71,7 +72,7 @@ def test_gradients_are_those_of_transformers(mesh, request, family, precision, b
     learner = Learner(config, recipe, read_hf_config(folder), mesh, temperature=TEMPERATURE, shard_optimizer=False)
     batch = make_batch(recipe)
     batch.tokens = batch.tokens.clamp(min=1)  # transformers gives the embedding of padding, 0, no gradient
-    learner.backward(only_update(learner, learner.deal(batch)))
+    learner.backward(only_update(learner, scatter(learner, batch)))
     found, expected = gradients_of(learner.policy, learner), by_transformers(folder, batch)
     assert found.keys() == expected.keys()
     for name, gradient in expected.items():
@@ -89,7 +90,7 @@ def test_the_loss_that_evens_out_the_work_of_experts_is_that_of_transformers(mes
         changes = {"learner": config.learner.model_copy(update={"router_aux_loss": coefficient})}
         config = config.model_copy(update=changes)
         learner = Learner(config, recipe, read_hf_config(folder), mesh, shard_optimizer=False)
-        learner.backward(only_update(learner, learner.deal(batch)))
+        learner.backward(only_update(learner, scatter(learner, batch)))
         found.append(gradients_of(learner.policy, learner))
     model = AutoModelForCausalLM.from_pretrained(folder)
     output = model(batch.tokens[None, :-1], output_router_logits=True)
@@ -108,7 +109,7 @@ def test_padding_to_a_multiple_of_16_tokens_changes_no_gradient(mesh, qwen2, pac
     unsettle(learner.critic.module, mesh)
     found = []
     for learner.token_multiple in (1, 16):
-        deal = learner.annotate(learner.deal(make_batch(recipe)))
+        deal = learner.annotate(scatter(learner, make_batch(recipe)))
         share = only_update(learner, deal)
         logprobs, entropy, loss = learner.backward(share)
         logprobs, entropy = collected(learner, deal, logprobs), collected(learner, deal, entropy)
@@ -132,7 +133,7 @@ def test_the_critics_head_is_in_float32_among_bfloat16_layers(mesh, qwen2):
     assert {param.dtype for param in learner.critic.module.chunks[0].decoder.parameters()} == {torch.bfloat16}
     with torch.no_grad():
         head.fill_(1.0)  # beside which a step of 1e-6 is nothing in bfloat16
-    learner.backward_critic(only_update(learner, learner.annotate(learner.deal(make_batch(RECIPES["ppo"])))))
+    learner.backward_critic(only_update(learner, learner.annotate(scatter(learner, make_batch(RECIPES["ppo"])))))
     assert head.dtype == head.main_grad.dtype == torch.float32
     assert (head.main_grad != head.main_grad.bfloat16()).any()
     learn(learner, make_batch(RECIPES["ppo"]))

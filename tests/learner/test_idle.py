@@ -11,6 +11,7 @@ from megarl.algorithms.loss import needs_advantage
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 
 LAYOUT = (1, 1, 200, True, "none", True)
@@ -52,9 +53,9 @@ def gradient(learner, deal, batch, recipe):
 def test_the_gradient_is_the_same_without_the_samples_that_have_no_advantage(learner, name):
     recipe = TESTED[name]
     batch, idle = half_idle(recipe)
-    whole = learner.deal(batch)
+    whole = scatter(learner, batch)
     learner.recipe = recipe
-    part = learner.deal(batch, to_learn=True)
+    part = scatter(learner, batch, to_learn=True)
     assert part.plan.numbers(0).sort().values.tolist() == (~idle).nonzero().flatten().tolist()
     assert part.plan.tokens < 0.6 * whole.plan.tokens
     expected_loss, expected = gradient(learner, whole, batch, recipe)
@@ -73,9 +74,9 @@ def test_terms_beside_the_advantage_are_why(learner, fields):
     recipe = Recipe.named("grpo", **fields)
     batch, _ = half_idle(recipe)
     learner.recipe = RECIPES["grpo"]
-    part = learner.deal(batch, to_learn=True)
+    part = scatter(learner, batch, to_learn=True)
     learner.recipe = recipe
-    _, expected = gradient(learner, learner.deal(batch, to_learn=True), batch, recipe)
+    _, expected = gradient(learner, scatter(learner, batch, to_learn=True), batch, recipe)
     _, found = gradient(learner, part, batch, recipe)
     assert (found - expected).norm() > 1e-2 * expected.norm()
 
@@ -84,7 +85,7 @@ def test_the_experts_balance_is_that_of_all_sequences(learner, monkeypatch):
     learner.recipe, (batch, _) = RECIPES["grpo"], half_idle(RECIPES["grpo"])
     with_balance = learner.config.learner.model_copy(update={"router_aux_loss": 0.01})
     monkeypatch.setattr(learner, "config", learner.config.model_copy(update={"learner": with_balance}))
-    assert len(learner.deal(batch, to_learn=True).plan.numbers(0)) == len(batch)
+    assert len(scatter(learner, batch, to_learn=True).plan.numbers(0)) == len(batch)
 
 
 def test_an_update_in_which_nothing_has_an_advantage_moves_what_zeros_move(qwen2, mesh):
@@ -92,7 +93,7 @@ def test_an_update_in_which_nothing_has_an_advantage_moves_what_zeros_move(qwen2
     states = []
     for to_learn in (False, True):
         learner = learner_for(qwen2, mesh)
-        learner.update(only_update(learner, learner.deal(moving)), step=0)
-        learner.update(only_update(learner, learner.deal(resting, to_learn=to_learn)), step=0)
+        learner.update(only_update(learner, scatter(learner, moving)), step=0)
+        learner.update(only_update(learner, scatter(learner, resting, to_learn=to_learn)), step=0)
         states.append(state_of(learner))
     assert [name for name in states[0] if not torch.equal(states[0][name], states[1][name])] == []

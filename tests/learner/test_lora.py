@@ -17,6 +17,7 @@ from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import name_in_chunk
 from megarl.learner.modules.lora import save_adapters
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 
@@ -63,7 +64,7 @@ def test_the_gradient_is_the_models_own_through_the_chain_rule(qwen3, mesh, reco
             adapter.b.copy_(0.05 * torch.randn(adapter.b.shape, generator=generator))
             params[f"{name}.weight"].copy_(adapter.merged())
     for each in (whole, learner):
-        each.backward(only_update(each, each.deal(make_batch(RECIPE))))
+        each.backward(only_update(each, scatter(each, make_batch(RECIPE))))
     for name, adapter in adapters.items():
         of_weight = 2 * params[f"{name}.weight"].main_grad  # alpha / rank
         for found, expected in ((adapter.b, of_weight @ adapter.a.t()), (adapter.a, adapter.b.t() @ of_weight)):

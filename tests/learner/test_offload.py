@@ -57,7 +57,12 @@ def test_a_learner_that_lends_its_memory_goes_on_as_one_that_does_not(mesh, qwen
     ours, other = (learner_for(mesh, qwen2, what, precision) for what in (offload, "none"))
     for step in range(3):
         before = held(ours)
-        with ours.at_rest(), other.at_rest():
+        with (
+            ours.offload.training_state(),
+            ours.offload.weights(),
+            other.offload.training_state(),
+            other.offload.weights(),
+        ):
             assert {kind for kind, size in held(ours).items() if size} == stay
             assert held(other) == before and min(before.values()) > 0
             weights = [dict(learner.hf_weights()) for learner in (ours, other)]
@@ -68,5 +73,5 @@ def test_a_learner_that_lends_its_memory_goes_on_as_one_that_does_not(mesh, qwen
         assert torch.equal(updates[0].logprobs, updates[1].logprobs)
         assert updates[0].grad_norm == updates[1].grad_norm > 0
         assert updates[0].value_grad_norm == updates[1].value_grad_norm
-    assert other.lent_bytes == 0
-    assert ours.lent_bytes == sum(size for kind, size in held(ours).items() if kind not in stay)
+    assert other.offload.size == 0
+    assert ours.offload.size == sum(size for kind, size in held(ours).items() if kind not in stay)

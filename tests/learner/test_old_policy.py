@@ -12,6 +12,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.agreement import MismatchError, step_agreement
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 
@@ -32,7 +33,7 @@ def updates_of(model, mesh, recipe):
     config = config_of(model, recipe)
     learner = Learner(config, recipe, read_hf_config(model), mesh)
     batch = make_batch(recipe)
-    deal = learner.annotate(learner.deal(batch))
+    deal = learner.annotate(scatter(learner, batch))
     before, _ = learner.score(deal.whole())
     return before, deal.batch, [learner.update(share, step=0) for share in learner.updates(deal)]
 
@@ -85,7 +86,7 @@ def test_a_ratio_against_the_rollout_uses_the_engines_log_probs(qwen2, mesh, rec
 def test_annotating_leaves_the_given_batch_as_it_is(qwen2, mesh):
     recipe = Recipe.named("ppo", rejection="sequence", kl_coef=0.1)
     learner = Learner(config_of(qwen2, recipe), recipe, read_hf_config(qwen2), mesh)
-    deal = learner.deal(make_batch(recipe))
+    deal = scatter(learner, make_batch(recipe))
     before = dict(vars(deal.batch))
     learned = learner.annotate(deal).batch
     assert not torch.equal(learned.advantages, deal.batch.advantages)
@@ -100,7 +101,7 @@ def test_such_a_step_still_compares_the_engine_with_the_policy_that_sampled(qwen
     sampled = make_batch(recipe)
     sampled.rollout_logprobs = score(learner, sampled)[0] + off
     sampled.weight_versions = torch.zeros(len(sampled.tokens), dtype=torch.int32)
-    deal = learner.deal(sampled)
+    deal = scatter(learner, sampled)
     learned = learner.annotate(deal)
     made = [learner.update(share, step=0) for share in learner.updates(learned)]
     with pytest.raises(MismatchError) if off else nullcontext():

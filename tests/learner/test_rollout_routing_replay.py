@@ -12,6 +12,7 @@ from megarl.config import LearnerConfig
 from megarl.config.learner import LoraConfig
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, Sample, SampleGroup
 
@@ -87,7 +88,7 @@ def test_the_policy_is_scored_and_updated_with_the_engines_experts_and_the_refer
     config = config_for(folder, (1, 1, 200, True, "none", True))
     config = config.model_copy(update={"learner": config.learner.model_copy(update=changes)})
     learner = Learner(config, RECIPES["reinforce"], read_hf_config(folder), mesh, temperature=TEMPERATURE)
-    deal = learner.annotate(learner.deal(Kept(groups, Credit(torch.ones(6, dtype=torch.bool), torch.ones(6)))))
+    deal = learner.annotate(scatter(learner, Kept(groups, Credit(torch.ones(6, dtype=torch.bool), torch.ones(6)))))
     responses = collected(learner, deal, deal.batch.mask) > 0
     forced, free = (by_transformers(folder, groups, forced) for forced in (True, False))
     assert (forced - free).abs().mean() > 0.01

@@ -12,6 +12,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.preflight.model import check_model, check_reference
 from megarl.types import UserError
@@ -94,7 +95,7 @@ def test_entropy_share_keeps_the_most_uncertain_tokens(qwen2, name):
     learner = Learner(config, recipe, read_hf_config(qwen2), mesh, temperature=0.8)
     batch = make_batch(recipe)
     batch.advantages = 1.0 - 2 * (batch.sequence_of_token % 2)
-    deal = learner.annotate(learner.deal(batch))
+    deal = learner.annotate(scatter(learner, batch))
     _, entropy = learner.score(deal.whole())
     own = deal.batch.mask > 0
     kept = (deal.batch.advantages != 0) & own
@@ -111,7 +112,7 @@ def test_the_tokens_that_covary_most_are_not_learned_from_or_are_held(qwen2):
     config = config_for(str(qwen2), LAYOUT)
     mesh = Mesh(config.learner)
     learner = Learner(config, recipe, read_hf_config(qwen2), mesh, temperature=0.8)
-    deal = learner.deal(make_batch(recipe))
+    deal = scatter(learner, make_batch(recipe))
     own, advantages = deal.batch.mask > 0, deal.batch.advantages
     logprobs, _ = learner.score(deal.whole())
     covariance = (logprobs - logprobs[own].mean()) * (advantages - advantages[own].mean())

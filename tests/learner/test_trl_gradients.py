@@ -23,6 +23,7 @@ from megarl.batch import Kept
 from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 from megarl.rewards.extraction import boxed_answer
@@ -134,7 +135,7 @@ def by_megarl(mesh, recipe, groups):
     )
     learner = Learner(config, config.recipe, read_hf_config(MODEL), mesh, temperature=TEMPERATURE)
     groups = [as_group(group) for group in groups]
-    deal = learner.deal(Kept(groups, credit_groups(config.recipe, groups, LIMIT)), to_learn=True)
+    deal = scatter(learner, Kept(groups, credit_groups(config.recipe, groups, LIMIT)), to_learn=True)
     gradients, clipped = [], []
     for share in learner.updates(learner.annotate(deal, defer_first=True)):
         learner.backward(share)

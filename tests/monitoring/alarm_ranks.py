@@ -16,6 +16,7 @@ from megarl.batch import Batch, build_demonstration_batch
 from megarl.config import Config, parse_config
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 from megarl.monitoring import alarms
 from megarl.monitoring.alarms import GRAD_NORM, Alarms, Spike
@@ -59,7 +60,7 @@ def main() -> None:
         log.say("# skip")
         resumed, before = Alarms(config, mesh, log), checksum(learner)
         found["limits"] = [watched.max_norm, resumed.max_norm]
-        share = only_update(learner, learner.deal(make_batch()))
+        share = only_update(learner, scatter(learner, make_batch()))
         updates = [learner.update(share, 0, resumed.max_norm)]
         found["weights"] = [before, checksum(learner)]
         learner.update(share, 0)

@@ -12,10 +12,10 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.reward_alarms import Alarm
+from megarl.rollout.controller import check_staleness
 from megarl.rollout.multi_turn import episodes
 from megarl.rollout.multi_turn.episodes import Episodes, check_environment
 from megarl.rollout.sampler import Sampler, training_sampling
-from megarl.rollout.source import check_staleness
 from megarl.types import RewardStatus, Rollout, UserError
 
 pytestmark = pytest.mark.processes

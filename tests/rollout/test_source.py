@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.rollout.source import StalenessError, check_staleness, start_host
+from megarl.rollout.controller import StalenessError, check_staleness
+from megarl.rollout.source import start_host
 from megarl.types import Prompt, Rollout, Sample, SampleGroup, UserError
 from megarl.workers.connection import Invitation
 

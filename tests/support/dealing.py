@@ -7,6 +7,7 @@ from megarl.batch import Batch
 from megarl.data.batching import Deal, Rules, Share, Update, make_plan
 from megarl.data.packing import MicroBatch, lay_out, segment_positions
 from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
 
 
 def only_update(learner: Learner, deal: Deal) -> Share:
@@ -16,12 +17,12 @@ def only_update(learner: Learner, deal: Deal) -> Share:
 
 def learn(learner: Learner, batch: Batch, step: int = 0) -> Update:
     """A step of one update, annotated as the recipe needs it."""
-    return learner.update(only_update(learner, learner.annotate(learner.deal(batch))), step)
+    return learner.update(only_update(learner, learner.annotate(scatter(learner, batch))), step)
 
 
 def score(learner: Learner, batch: Batch, reference: bool = False) -> tuple[Tensor, Tensor]:
     """(log-probs, entropy), f32[T] each, in the order of the batch, on every rank."""
-    deal = learner.deal(batch)
+    deal = scatter(learner, batch)
     logprobs, entropy = learner.score(deal.whole(), reference=reference)
     return collected(learner, deal, logprobs), collected(learner, deal, entropy)
 

@@ -77,6 +77,7 @@ def measure(case: int, model: str) -> None:
     from megarl.config import parse_config
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh
+    from megarl.learner.scatter import scatter
     from megarl.models.family import architecture, read_hf_config
     from megarl.ops.tuning import TILES
     from megarl.planner.memory import activations, budget
@@ -98,7 +99,7 @@ def measure(case: int, model: str) -> None:
     count = 2 * config.learner.micro_batch_tokens // SEQUENCE  # two micro-batches
     rows = torch.randint(2, arch.vocab_size, (count, SEQUENCE), generator=torch.Generator().manual_seed(0)).numpy()
     batch = build_demonstration_batch([(row[:16], row[16:]) for row in rows])
-    (share,) = policy.updates(policy.annotate(policy.deal(batch)))
+    (share,) = policy.updates(policy.annotate(scatter(policy, batch)))
     Path("/proc/self/clear_refs").write_text("5")  # restart the peak: loading is over
     policy.update(share, step=0)
     held = max(mesh.gather(status("VmHWM") - before)) / GIB

@@ -27,6 +27,7 @@ from megarl.data.prompts import load_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 
 ONE_RANK = ["learner.world_size=1", "learner.tensor_model_parallel_size=1", "learner.pipeline_model_parallel_size=1"]
@@ -50,7 +51,7 @@ def main() -> None:
     for repeat in range(options.repeats + 1):
         for shared in seconds:
             learner.share_prompts = shared
-            deal = learner.annotate(learner.deal(batch))
+            deal = learner.annotate(scatter(learner, batch))
             (share,), tokens[shared] = learner.updates(deal), deal.plan.tokens
             began = time.perf_counter()
             learner.backward(share)

@@ -100,13 +100,13 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
     blocks = torch.ones(2, 2**30, dtype=torch.uint8)
     problems = load_splits(config.data, "train")
     with RolloutSource(config, mesh, problems, load_tokenizer(options.model), manifest(arch), log) as source:  # type: ignore[arg-type]
-        source.wait_ready()
+        source.placement.wait_ready()
         for version in range(options.repeats + 2):
             mesh.barrier()
             processes = [psutil.Process(), *(child for child in psutil.Process().children() if is_engine(child))]
             before = [reset_peak(process) for process in processes]
             log.times, began = {}, time.monotonic()
-            source.update_weights(lambda: nullcontext(shards), version)
+            source.placement.sync(lambda: nullcontext(shards), version)
             seconds = time.monotonic() - began
             grown = [peak(process) - start for process, start in zip(processes, before, strict=True)]
             every = mesh.gather(grown)
@@ -119,14 +119,14 @@ def measure(options: argparse.Namespace, overrides: list[str]) -> None:
                     "engine_peak_gib": max(value for of in every for value in of[1:]) / 2**30,
                 }
             )
-        plan = source.sync.plan
+        plan = source.placement.weight_sync.plan
     if plan:
         report(options, mesh.layout, sum(transfer.size for transfers in plan.rounds for transfer in transfers), updates)
     mesh.close()
 
 
 class Log:
-    """Stands for a run's log and keeps the times that `RolloutSource` reports."""
+    """Stands for a run's log and keeps the times that a weight sync reports."""
 
     def __init__(self) -> None:
         self.folder, self.times = Path(tempfile.mkdtemp()), dict[str, float]()

@@ -18,6 +18,7 @@ from megarl.data.batching import Deal
 from megarl.learner.agreement import LIMITS
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
+from megarl.learner.scatter import scatter
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import check_engine_options
@@ -61,7 +62,7 @@ def _check(report: Report, name: str, config: Any, limit: float) -> None:
             pool.sleep()
             pool.update_weights(learner.hf_weights(), version)
             pool.wake()
-            deal = learner.deal(_sample(pool, learner.arch.vocab_size))
+            deal = scatter(learner, _sample(pool, learner.arch.vocab_size))
             assert deal.batch.rollout_logprobs is not None
             scored, response = learner.score(deal.whole())[0], deal.batch.mask > 0
             difference = float((scored - deal.batch.rollout_logprobs)[response].abs().mean())

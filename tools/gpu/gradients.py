@@ -15,6 +15,7 @@ from megarl.batch import Batch
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
+from megarl.learner.scatter import scatter
 from megarl.learner.weights import WeightStream
 from megarl.types import UserError
 
@@ -90,7 +91,7 @@ def compute(case: Case, folder: Path, mesh: Mesh, layout: dict[str, Any], update
 
 def passes(learner: Learner, batch: Batch) -> Outcome:
     logprobs, again = score(learner, batch), score(learner, batch)
-    deal = learner.deal(batch)
+    deal = scatter(learner, batch)
     (share,) = learner.updates(deal)
     in_update = in_order(deal, learner.backward(share)[0], learner.mesh)
     stream = WeightStream(learner.policy.module, learner.arch, learner.mesh, value=lambda param: param.main_grad)

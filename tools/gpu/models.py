@@ -15,6 +15,7 @@ from megarl.config import parse_config
 from megarl.data.batching import Deal, Share
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.models.family import FAMILIES, architecture, read_hf_config
 from megarl.models.weights import hf_names, hf_shape
 
@@ -188,11 +189,11 @@ def in_order(deal: Deal, values: torch.Tensor, mesh: Mesh) -> torch.Tensor:
 
 def score(learner: Learner, batch: Batch) -> torch.Tensor:
     """Log-probs f32[T] of the batch."""
-    deal = learner.deal(batch)
+    deal = scatter(learner, batch)
     return in_order(deal, learner.score(deal.whole())[0], learner.mesh)
 
 
 def only_update(learner: Learner, batch: Batch) -> Share:
     """The update that learns from the whole batch."""
-    (share,) = learner.updates(learner.deal(batch))
+    (share,) = learner.updates(scatter(learner, batch))
     return share

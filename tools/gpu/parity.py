@@ -24,6 +24,7 @@ from gpu.models import (
 from gpu.report import Report
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Batch
+from megarl.learner.scatter import scatter
 from megarl.learner.weights import WeightStream
 
 MODELS = {"toy": True, "toy, tied": False}  # -> whether sequences are packed
@@ -98,7 +99,7 @@ def _compute(learner: Any, critic: Any, name: str, batch: Batch | None = None) -
 
         scores = score(learner, batch)
         batch.rollout_logprobs = scores + noise(0, 0.1) * batch.mask
-        deal = learner.annotate(learner.deal(batch))
+        deal = learner.annotate(scatter(learner, batch))
         batch = deal.batch.select(deal.plan.numbers(0).argsort())
         batch.old_logprobs, batch.ref_logprobs = scores + noise(1, 0.3), scores + noise(2, 0.3)
     share = only_update(learner, batch)
@@ -107,7 +108,7 @@ def _compute(learner: Any, critic: Any, name: str, batch: Batch | None = None) -
     if learner.critic:
         learner.backward_critic(share)
         gradients |= _gradients(learner, critic, "critic")
-    logprobs = in_order(learner.deal(batch), logprobs, learner.mesh)
+    logprobs = in_order(scatter(learner, batch), logprobs, learner.mesh)
     return {"batch": batch, "logprobs": logprobs, "loss": loss, "gradients": gradients}
 
 

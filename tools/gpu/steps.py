@@ -14,6 +14,7 @@ import torch
 from gpu.models import GPU, layers_of, make_batch, make_config, make_learner, mesh, only_update, random_model
 from gpu.report import Report
 from megarl.learner.mesh import Mesh
+from megarl.learner.scatter import scatter
 from megarl.planner.flops import GPUS, gpu_named, update_flop
 
 SEQUENCES, LENGTH, PROMPT = 32, 1025, 256  # for each data-parallel rank
@@ -50,7 +51,7 @@ def measure_on(
     report.number(f"{what}: layers", layers_of(learner))
     report.timing(f"{what}: ready", time.monotonic() - began, "s")
     torch.cuda.reset_peak_memory_stats()
-    deal, share = learner.deal(batch), only_update(learner, batch)
+    deal, share = scatter(learner, batch), only_update(learner, batch)
     first, loss = _seconds(mesh, lambda: learner.update(share, 0).loss)
     taken: dict[str, list[float]] = {"score": [], "backward": [], "update": []}
     ends, losses = time.monotonic() + seconds, [loss]

@@ -34,13 +34,14 @@ if __name__ == "__main__":
         RolloutSource(config, mesh, problems, arithmetic.tokenizer(), names, log) as source,
     ):
         learner = Learner(config, config.recipe, hf_config, mesh)
-        source.update_weights(learner.shards, 0)
-        if source.sampler:
-            source.sampler.pool.sleep()  # which destroys the weights
+        source.placement.sync(learner.shards, 0)
+        if source.controller:
+            source.controller.pool.sleep()  # which destroys the weights
         before = on_the_link()
-        source.update_weights(learner.shards, 1)
-        if source.sampler:
-            measured, planned = on_the_link() - before, traffic(source.sync.plan, mesh.world_size).between_nodes
-            compared = ask(source.sampler.pool, "compare", config.model.path)
+        source.placement.sync(learner.shards, 1)
+        if source.controller:
+            measured, plan = on_the_link() - before, source.placement.weight_sync.plan
+            planned = traffic(plan, mesh.world_size).between_nodes
+            compared = ask(source.controller.pool, "compare", config.model.path)
             print(json.dumps({"measured": measured, "planned": planned, "compared": compared}))
         mesh.barrier()

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 from inspecting import ask, inspect_engines
 
+from megarl.batch import build_demonstration_batch
 from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.data.prompts import load_splits
@@ -47,13 +48,13 @@ def source(config, mesh, learner):
     with pytest.MonkeyPatch.context() as patch, RunLog(config, leads=True, start=0) as log:
         inspect_engines(patch, plain=True)
         with RolloutSource(config, mesh, problems, arithmetic.tokenizer(), names, log) as source:
-            source.wait_ready()
+            source.placement.wait_ready()
             yield source
 
 
 @pytest.fixture
 def pool(source):
-    return source.sampler.pool
+    return source.controller.pool
 
 
 @pytest.fixture
@@ -68,11 +69,15 @@ def answers(pool):
     return pool.run(pool.generate([Request([2 + i, 3], seed=i) for i in range(4)], sampling))
 
 
-def turn(source, learner, step, meanwhile=lambda: None):
-    """The engines' turn, as the training loop gives it."""
-    with learner.at_rest(lambda: source.update_weights(learner.shards, step)):
-        meanwhile()
-        return source.next_rollout(step, learner.shards)
+@pytest.fixture
+def after_sync(source, monkeypatch):
+    """after_sync(do): calls `do` once, between the next turn's sync and its rollout."""
+
+    def arrange(do):
+        pending, wake = [do], source.placement.wake
+        monkeypatch.setattr(source.placement, "wake", lambda: (pending and pending.pop()(), wake()))
+
+    return arrange
 
 
 @pytest.fixture
@@ -95,7 +100,7 @@ def events(pool, monkeypatch):
 
 def test_slices_in_place_staged_and_untraced_make_what_vllm_loads_at_the_same_addresses(source, learner, pool, config):
     (before,) = ask(pool, "facts")
-    source.update_weights(learner.shards, 0)
+    source.placement.sync(learner.shards, 0)
     (after,) = ask(pool, "facts")
     assert after["addresses"] == before["addresses"] and after["untraced"] == ["model.norm.weight"]
     assert {name.rpartition(".")[2] for name in after["staged"]} == {"routed_experts"}
@@ -104,63 +109,78 @@ def test_slices_in_place_staged_and_untraced_make_what_vllm_loads_at_the_same_ad
 
 
 def test_a_step_offloads_once_and_sleeps_once_and_sleep_destroys_the_weights(source, learner, pool, events):
-    rollout = turn(source, learner, 0)
+    rollout = source.rollout(learner, 0)
     assert all(np.isfinite(sample.rollout_logprobs).all() for sample in rollout.samples)
     assert events == ["offload", "wake weights", "sync", "offload", "wake cache", "sleep", "onload", "onload"]
     assert not ask(pool, "facts")[0]["finite"]
     with pytest.raises(RolloutError, match="no complete weights"):
-        source.next_rollout(1, learner.shards)
+        source.controller.request_rollout(1)
     assert {"time/weights_load", "time/weights_verify", "time/weights_repack"} <= source.log.take_times().keys()
 
 
+def test_a_loop_written_for_earlier_releases_takes_the_same_turn(source, learner, pool, events):
+    expected, order = source.rollout(learner, 0), events.copy()
+    events.clear()
+    source.wait_ready()
+    with learner.at_rest(lambda: source.update_weights(learner.shards, 0)):
+        rollout = source.next_rollout(0, learner.shards)
+    assert events == order and source.sampler.pool is pool and learner.lent_bytes == learner.offload.size > 0
+    assert [sample.text for sample in rollout.samples] == [sample.text for sample in expected.samples]
+    assert len(learner.deal(build_demonstration_batch([(np.array([2, 3]), np.array([4]))])).plan) == 1
+
+
 @pytest.mark.parametrize("name", ["model.norm.weight", "model.layers.3.mlp.experts.routed_experts.w13_weight"])
-def test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned(source, learner, pool, name):
-    source.update_weights(learner.shards, 1)
-    ask(pool, "damage", name)
+def test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned(
+    source, learner, pool, after_sync, name
+):
+    after_sync(lambda: ask(pool, "damage", name))
     with pytest.raises(DamagedWeights, match=rf"rollout engine 0: .* since they were synced: {name} \(worker 0\)"):
-        source.next_rollout(1, learner.shards)
+        source.rollout(learner, 1)
+    for offload in (learner.offload._weights, learner.offload._state):  # an error leaves the learner offloaded
+        offload._take_back()
 
 
 def test_a_change_in_weights_that_a_cpu_kernel_has_packed_is_found(source, learner, pool):
-    source.update_weights(learner.shards, 1)
+    source.placement.sync(learner.shards, 1)
     ask(pool, "damage_packed", "lm_head")
     with pytest.raises(DamagedWeights, match=r"synced: lm_head.weight \(packed\) \(worker 0\) "):
         pool.verify()
 
 
 def test_damaged_weights_are_replaced_where_the_config_says_so(source, learner, pool, said, monkeypatch):
-    source.update_weights(learner.shards, 2)
+    source.placement.sync(learner.shards, 2)
     before = answers(pool)
     ask(pool, "damage", "model.layers.1.self_attn.qkv_proj.weight")
     rollout = source.config.rollout.model_copy(update={"damaged_weights": "reload"})
-    monkeypatch.setattr(source, "config", source.config.model_copy(update={"rollout": rollout}))
-    source.update_weights(learner.shards, 3)
+    monkeypatch.setattr(source.placement, "config", source.config.model_copy(update={"rollout": rollout}))
+    source.placement.sync(learner.shards, 3)
     assert "qkv_proj.weight" in said[-1] and "freshly synced" in said[-1]
     assert all(np.array_equal(a.logprobs, b.logprobs) for a, b in zip(before, answers(pool), strict=True))
 
 
 def test_a_failed_sync_is_named_and_repeated_once(source, learner, pool, said, in_transit, fault):
     with in_transit(fault):
-        source.update_weights(learner.shards, 4)
+        source.placement.sync(learner.shards, 4)
     assert "checksums differ from the learner's for model.layers.1.self_attn.k_proj.weight" in said[-1]
     assert not ask(pool, "compare", source.config.model.path)[0][1]
 
 
 def test_a_rotary_table_is_checked_against_its_first_values(source, learner, pool):
     name = "model.layers.0.self_attn.rotary_emb.cos_sin_cache"
-    source.update_weights(learner.shards, 5)
+    source.placement.sync(learner.shards, 5)
     ask(pool, "damage", name)
     with pytest.raises(DamagedWeights, match=name):
-        source.update_weights(learner.shards, 6)
-    source.update_weights(learner.shards, 6)
+        source.placement.sync(learner.shards, 6)
+    source.placement.sync(learner.shards, 6)
     with pytest.raises(DamagedWeights, match=name):
         pool.verify()
     ask(pool, "damage", name)
 
 
 @pytest.mark.full
-def test_a_restarted_engine_sleeps_before_the_learners_weights_come_back(source, learner, pool, events):
-    rollout = turn(source, learner, 7, lambda: (pool.members[0].engine.process.popen.kill(), events.clear()))
+def test_a_restarted_engine_sleeps_before_the_learners_weights_come_back(source, learner, pool, events, after_sync):
+    after_sync(lambda: (pool.members[0].engine.process.popen.kill(), events.clear()))
+    rollout = source.rollout(learner, 7)
     assert pool.restarts == 1 and all((sample.weight_versions == 7).all() for sample in rollout.samples)
     restart = ["sleep", "onload", "wake weights", "sync", "offload", "wake cache"]
     assert events[events.index("sleep") :] == [*restart, "sleep", "onload", "onload"]

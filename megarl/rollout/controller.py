@@ -1,0 +1,147 @@
+"""Rank 0's part of the rollout: which samples are requested when, and what follows from them. Nothing is collective."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from typing import Any
+
+from megarl.config import Config
+from megarl.data.prompts import PromptSet, Splits, checked_prompts
+from megarl.models.weights import Manifest
+from megarl.monitoring.logger import RunLog
+from megarl.rollout.engines.hosts import Nodes
+from megarl.rollout.probe import sample_probe
+from megarl.rollout.rounds import pass_rate, sample_step
+from megarl.rollout.sampler import Sampler
+from megarl.run.data_order import in_order
+from megarl.types import Rollout, Untrustworthy
+
+POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
+
+
+class StalenessError(Untrustworthy):
+    """A sample is older than schedule.max_staleness allows."""
+
+
+@dataclass
+class SamplingTask:
+    """Sampling in progress on the pool's event loop, and how many of its responses have arrived."""
+
+    total: int
+    arrived: int = 0
+    advance: Callable[[int], object] = lambda arrived: None  # of the phase that waits for it
+    future: Future[Any] = field(init=False)
+
+    def arrive(self, *_: object) -> None:
+        self.arrived += 1
+        self.advance(self.arrived)
+
+
+class RolloutController:
+    """Requests the samples of a step up to schedule.max_staleness steps before they are learned from.
+
+    Steps are learned from in their order, whichever is finished first. With max_staleness=0, a step's samples are
+    requested only when the engines have the weights that are to sample them.
+    """
+
+    def __init__(
+        self, config: Config, problems: Splits, tokenizer: Any, manifest: Manifest, log: RunLog, node_count: int
+    ) -> None:
+        self.config = config
+        self.train_prompts, self.eval_prompts = _load_prompts(config, problems, tokenizer, log)
+        self.nodes = Nodes(config, node_count, log.say) if node_count > 1 else None
+        self.sampler = Sampler(config, tokenizer, manifest, log, self.nodes)
+        self.sampler.epochs_per_step = config.schedule.prompts_per_step / len(self.train_prompts.prompts)
+        self.sampler.first_step = self.train_prompts.first_step
+        self.pool = self.sampler.pool
+        self.retired: dict[str, int] = {}  # id of a prompt that recipe.retire_at has retired -> at which step
+        self._steps: dict[int, SamplingTask] = {}  # requested and not learned from yet
+        self._probe: Future[Any] | None = None  # by the latest weights, where other samples may be older
+        self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
+
+    def prefetch(self, version: int) -> None:
+        """After a weight sync, request what may be sampled while the learner computes."""
+        if self.config.schedule.max_staleness:
+            self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts))
+            self._request_steps(version)
+
+    def request_rollout(self, step: int) -> SamplingTask:
+        self._request_steps(step)
+        task = self._steps.pop(step)
+        if self._probe:
+            task.future = self.pool.start(_with_probe(task.future, self._probe))
+        return task
+
+    def request_evaluation(self) -> SamplingTask:
+        """Its samples start before those of training steps that were requested already."""
+        task = SamplingTask(len(self.eval_prompts.prompts) * self.config.eval.samples_per_prompt)
+        task.future = self.pool.start(self.sampler.evaluate(self.eval_prompts.prompts, task.arrive))
+        return task
+
+    def poll(self, task: SamplingTask, advance: Callable[[int], object]) -> tuple[bool, bool]:
+        """Wait briefly; return whether a restarted engine needs weights, and whether the task is done."""
+        task.advance = advance
+        advance(task.arrived)
+        wait([task.future], POLL_SECONDS)
+        return self.pool.needs_weights, task.future.done()
+
+    def accept(self, rollout: Rollout, step: int) -> None:
+        """Check a step's samples, retire its prompts, add the engines' metrics, and mark it complete in the journal."""
+        check_staleness(rollout, step, self.config.schedule.max_staleness)
+        if limit := self.config.recipe.retire_at:
+            done = [group.prompt.id for group in (*rollout.groups, *rollout.replaced) if pass_rate(group) >= limit]
+            self.retired = dict.fromkeys(done, step) | self.retired
+        busy = statistics.mean(self.pool.busy_seconds())
+        rollout.seconds["engines"], self._busy = busy - self._busy, busy
+        rollout.restarts, rollout.engines = self.pool.restarts, self.pool.take_metrics()
+        self.sampler.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])
+
+    def _request_steps(self, version: int) -> None:
+        """Request the samples of all steps that may use these weights and aren't requested yet."""
+        schedule = self.config.schedule
+        for step in range(version, min(version + schedule.max_staleness + 1, self.config.run.steps)):
+            if step not in self._steps:
+                task = SamplingTask(schedule.prompts_per_step * schedule.samples_per_prompt)
+                task.future = self.pool.start(self._sample(step, task, self._probe))
+                self._steps[step] = task
+
+    async def _sample(self, step: int, task: SamplingTask, probe: Future[Any] | None) -> Rollout:
+        if probe:  # it goes first and has the engines to itself, because the learner waits for it
+            await asyncio.wrap_future(probe)
+        known = step - self.config.schedule.max_staleness  # results of earlier steps are there whenever this starts
+        retired = {prompt for prompt, when in self.retired.items() if when < known}
+        return await sample_step(self.config, self.train_prompts, step, self.sampler.sample, task.arrive, retired)
+
+
+async def _with_probe(sampled: Future[Rollout], probe: Future[Any]) -> Rollout:
+    rollout = await asyncio.wrap_future(sampled)
+    rollout.probe = await asyncio.wrap_future(probe)
+    return rollout
+
+
+def check_staleness(rollout: Rollout, step: int, most: int) -> None:
+    """Raises StalenessError if a token's weights are more than `most` versions older than the step's, or newer."""
+    for sample in rollout.samples:
+        oldest, newest = int(sample.weight_versions.min()), int(sample.weight_versions.max())
+        if not step - most <= oldest <= newest <= step:
+            raise StalenessError(
+                f"step {step} got a sample of weight versions {oldest} to {newest}; schedule.max_staleness={most} lets "
+                f"it have {step - most} to {step}"
+            )
+
+
+def _load_prompts(config: Config, problems: Splits, tokenizer: Any, log: RunLog) -> tuple[PromptSet, PromptSet]:
+    """Return the training and evaluation prompts (none without data.eval), checked against the schedule."""
+    train, held_out = (
+        checked_prompts(config, split, tokenizer, problems[split]) if split in problems else PromptSet([], 0)
+        for split in ("train", "eval")
+    )
+    for name, prompts in (("train", train), ("eval", held_out)):
+        if prompts.dropped:
+            limit = config.data.max_prompt_tokens
+            log.say(f"data.{name}: dropped {prompts.dropped} prompts of over {limit} tokens{prompts.dropped_by_source}")
+    return in_order(config, train, problems["train"], tokenizer), held_out
