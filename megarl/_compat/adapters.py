@@ -152,7 +152,8 @@ def metrics_of_row(row: Row) -> list[Metrics]:
     return read_metrics(row.folder)
 
 
-# Members of Learner and RolloutSource, for a loop that offloads the learner and syncs the weights itself.
+# Members of Learner, RolloutPool and RolloutSource, for a loop that offloads and syncs the weights itself.
+members = property(lambda self: self.replicas)
 lent_bytes = property(lambda self: self.offload.size)
 sampler = property(lambda self: self.controller and self.controller.sampler)
 sync = property(lambda self: self.placement.weight_sync)

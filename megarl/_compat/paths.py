@@ -95,14 +95,19 @@ MOVED = {
     "megarl.rollout.engine": "megarl.rollout.engines.engine",
     "megarl.rollout.engines.connection": "megarl.workers.connection",
     "megarl.rollout.episodes": "megarl.rollout.multi_turn.episodes",
-    "megarl.rollout.fleet": "megarl.rollout.engines.fleet",
+    "megarl.rollout.engines.fleet": "megarl.rollout.engines.supervisor",
+    "megarl.rollout.engines.member": "megarl.rollout.engines.replica",
+    "megarl.rollout.engines.scheduling": "megarl.rollout.engines.router",
+    "megarl.rollout.engines.wake_check": "megarl.rollout.placement",
+    "megarl.rollout.fleet": "megarl.rollout.engines.supervisor",
     "megarl.rollout.hosts": "megarl.rollout.engines.hosts",
     "megarl.rollout.kept": "megarl.rollout.journal",
-    "megarl.rollout.member": "megarl.rollout.engines.member",
+    "megarl.rollout.member": "megarl.rollout.engines.replica",
     "megarl.rollout.messages": "megarl.rollout.engines.messages",
     "megarl.rollout.parser_worker": "megarl.rollout.multi_turn.parser_worker",
     "megarl.rollout.parsing": "megarl.rollout.multi_turn.parsing",
     "megarl.rollout.pool": "megarl.rollout.engines.pool",
+    "megarl.rollout.probe": "megarl.rollout.controller",
     "megarl.rollout.ray": "megarl.rollout.engines.ray",
     "megarl.rollout.reading": "megarl.rollout.decoding",
     "megarl.rollout.transfer": "megarl.rollout.weight_sync.transfer",
@@ -171,10 +176,7 @@ RESTORED = {
     )
     | {"EngineDied": "megarl.workers.failures:WorkerDied", "Here": "megarl.rollout.engines.engine:SingleNodeLauncher"},
     "megarl.rollout.engines.hosts": {"Host": f"{ADAPTERS}:node_agent"},
-    "megarl.rollout.engines.fleet": dict.fromkeys(
-        ("BACK_OFF_SECONDS", "POLL_SECONDS", "RESTARTS"), "megarl.rollout.engines.supervisor"
-    )
-    | {"START_SECONDS": "megarl.config.rollout"},
+    "megarl.rollout.engines.pool": {"RolloutPool.members": ADAPTERS},
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
     "megarl.rollout.source": dict.fromkeys(("StalenessError", "check_staleness"), "megarl.rollout.controller")
     | {f"RolloutSource.{name}": ADAPTERS for name in ("update_weights", "next_rollout", "evaluate", "wait_ready")}

@@ -6,21 +6,22 @@ import asyncio
 import statistics
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.prompts import PromptSet, Splits, checked_prompts
+from megarl.data.prompts import PromptSet, Splits, checked_prompts, stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.rollout.engines.hosts import Nodes
-from megarl.rollout.probe import sample_probe
+from megarl.rollout.engines.messages import Request
 from megarl.rollout.rounds import pass_rate, sample_step
-from megarl.rollout.sampler import Sampler
+from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.run.data_order import in_order
-from megarl.types import Rollout, Untrustworthy
+from megarl.types import Rollout, Sample, SampleGroup, Untrustworthy
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
+PROBE_PROMPTS, PROBE_TOKENS = 8, 32
 
 
 class StalenessError(Untrustworthy):
@@ -115,6 +116,19 @@ class RolloutController:
         known = step - self.config.schedule.max_staleness  # results of earlier steps are there whenever this starts
         retired = {prompt for prompt, when in self.retired.items() if when < known}
         return await sample_step(self.config, self.train_prompts, step, self.sampler.sample, task.arrive, retired)
+
+
+async def sample_probe(sampler: Sampler, prompts: PromptSet) -> list[SampleGroup]:
+    """Return a short response of every engine to each of the first prompts, always with the same seeds; not graded."""
+    config, asked, sampling = sampler.config, prompts.prompts[:PROBE_PROMPTS], training_sampling(sampler.config)
+    sampling = replace(sampling, max_tokens=min(PROBE_TOKENS, sampling.max_tokens))
+    requests = [Request(one.token_ids.tolist(), stable_hash(config.run.seed, "probe", one.id)) for one in asked]
+    generating = (sampler.pool.generate(requests, sampling, on=index) for index in range(config.rollout.engines))
+    groups = [SampleGroup(prompt, []) for prompt in asked]
+    for index, responses in enumerate(await asyncio.gather(*generating)):
+        for group, one in zip(groups, responses, strict=True):
+            group.samples.append(Sample(index, one.token_ids, one.logprobs, "", one.finish_reason, one.weight_versions))
+    return groups
 
 
 async def _with_probe(sampled: Future[Rollout], probe: Future[Any]) -> Rollout:

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from megarl.rollout.engines.pool import PausedEngines
+from megarl.rollout.weight_sync.coordinator import PausedEngines
 
 
 def inspect_engines(patch, plain=False):
@@ -16,6 +16,8 @@ def inspect_engines(patch, plain=False):
 def ask(pool, method, *argument):
     """Return what the workers of all engines answer."""
     size = pool.config.rollout.tensor_parallel_size
-    arguments = {member.index: [*argument] * size for member in pool.members} if argument else None
-    results = PausedEngines(pool, pool._receivers()).call(method, arguments).result()
+    arguments = {replica.index: [*argument] * size for replica in pool.replicas} if argument else None
+    results = (
+        PausedEngines(pool.supervisor, pool.background, pool.supervisor.receivers()).call(method, arguments).result()
+    )
     return [result for workers in results.values() for result in workers]

@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections import defaultdict
 from concurrent.futures import wait
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,10 +28,9 @@ from gpu.models import make_config, random_model  # noqa: E402
 from megarl.models.family import architecture, read_hf_config  # noqa: E402
 from megarl.models.storage.hugging_face import HuggingFaceFiles  # noqa: E402
 from megarl.models.weights import manifest  # noqa: E402
-from megarl.rollout.engines.member import Member  # noqa: E402
 from megarl.rollout.engines.messages import Finished, Request, Sampling  # noqa: E402
 from megarl.rollout.engines.pool import RolloutPool  # noqa: E402
-from megarl.rollout.engines.scheduling import RequestQueue  # noqa: E402
+from megarl.rollout.engines.replica import EngineReplica  # noqa: E402
 
 SLOTS, GROUP, LIMIT = 16, 4, 64
 ENDS = range(10)  # of the toy's 320 tokens: lengths are geometric, with a mean of about 28
@@ -41,23 +41,25 @@ class TimedPool(RolloutPool):
     arrivals: defaultdict[int, list[tuple[float, int]]]  # engine -> (time, tokens) of its responses
 
     def balance(self, queued: bool) -> None:
-        self._queue, self.arrivals = RequestQueue(self.members, SLOTS if queued else None), defaultdict(list)
+        self.supervisor.router.slots, self.arrivals = SLOTS if queued else None, defaultdict(list)
+        for replica in self.replicas:
+            replica._receive = partial(self.on_message, replica)
 
-    def on_message(self, member: Member, message: Any) -> None:
+    def on_message(self, replica: EngineReplica, message: Any) -> None:
         if isinstance(message, Finished):
-            self.arrivals[member.index] += [(time.monotonic(), len(one.token_ids)) for _, one in message.responses]
-        super().on_message(member, message)
+            self.arrivals[replica.index] += [(time.monotonic(), len(one.token_ids)) for _, one in message.responses]
+        EngineReplica._receive(replica, message)
 
 
 def rollout(pool: TimedPool, groups: int, slowdown: float) -> float:
     """Return the seconds of a rollout."""
     requests = [Request([20 + i // GROUP % 300, 30, 40], seed=i) for i in range(groups * GROUP)]
-    slow: Any = pool.members[0].engine
+    slow: Any = pool.replicas[0].engine
     began, future = time.monotonic(), pool.start(pool.generate(requests, Sampling(1.0, 1.0, 0, LIMIT), GROUP))
     while not wait([future], RUN_SECONDS).done:
-        slow.process.send_signal(signal.SIGSTOP)
+        slow.process.popen.send_signal(signal.SIGSTOP)
         wait([future], RUN_SECONDS * (slowdown - 1))
-        slow.process.send_signal(signal.SIGCONT)
+        slow.process.popen.send_signal(signal.SIGCONT)
     future.result()
     return time.monotonic() - began
 

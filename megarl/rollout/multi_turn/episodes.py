@@ -32,7 +32,7 @@ from megarl.rewards.pool import worker_count
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.engines.scheduling import Affinity
+from megarl.rollout.engines.router import Affinity
 from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.runtime.cgroups import cores

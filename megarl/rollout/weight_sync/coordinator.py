@@ -3,8 +3,9 @@ through it only as through any other rank."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -17,12 +18,17 @@ from megarl.resharding.boxes import Source, whole_boxes
 from megarl.resharding.checksum import Checksum, totals
 from megarl.resharding.plan import ALIGNMENT, ReshardPlan, Worker, make_plan
 from megarl.resharding.steps import Step, steps_of
+from megarl.rollout.engines.messages import CallWorkers
+from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncGroup
 from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.transfer import CudaIpcError, Place, Receipt, WeightTransferError, WorkerLayout, listed
+from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
+from megarl.runtime.phases import get_on
+from megarl.workers.background import Background
 
 Results = dict[int, list[Any]]  # engine -> a value for each of its workers
 
@@ -39,25 +45,36 @@ class Ranks(Protocol):
     def collect(self, value: Any) -> list[Any] | None: ...
 
 
-class Update(Protocol):
+class PausedEngines:
     """Rank 0's hold on the engines that are paused for a sync. An engine that dies drops out of it."""
 
-    config: RolloutConfig
-    say: Callable[[str], object]
+    def __init__(self, supervisor: Supervisor, background: Background, receivers: Receivers) -> None:
+        self._supervisor, self._background, self._receivers = supervisor, background, receivers
+        self.config, self.say = supervisor.config.rollout, supervisor.say
 
     @property
     def host(self) -> str:
         """Rank 0's address, for workers on other nodes."""
+        if self.config.placement == "ray" and self._supervisor.nodes:
+            return self._supervisor.nodes.invitation.addresses[-1]  # by which the cluster knows this node
+        return LOOPBACK if on_one_node() else os.environ["MASTER_ADDR"]
 
     @property
     def processes(self) -> list[tuple[int, int]]:
         """Each engine's index and the number of its process."""
+        return [(replica.index, life) for replica, life in self._receivers.items()]
 
     def call(self, method: str, arguments: Results | None = None) -> Future[Results]:
         """Have all workers call a method. The future raises WeightTransferError if one fails."""
+        command = (lambda index: CallWorkers(method, arguments[index])) if arguments else CallWorkers(method)
+        return self._background.start(self._supervisor.command(self._receivers, command))
 
     def progress(self) -> None:
         """Note that the sync has advanced, so that engines that are busy with it don't count as stalled."""
+        get_on()
+        for replica in self._supervisor.replicas:
+            if replica.reply:
+                replica.mark_progress()
 
 
 @dataclass(frozen=True)
@@ -70,7 +87,7 @@ class _Setup:
 
     @property
     def seconds(self) -> float:
-        """How long to wait for a worker: less than the fleet waits for those that this one holds up."""
+        """How long to wait for a worker: less than the supervisor waits for those that this one holds up."""
         return self.config.stall_seconds / 2
 
 
@@ -88,7 +105,7 @@ class WeightSync:
         self._store: object = None
         self._spare: torch.Tensor | None = None  # the last inbox's buffers on the GPU
 
-    def run(self, source: Source, update: Update | None) -> None:
+    def run(self, source: Source, update: PausedEngines | None) -> None:
         """Give the engines of rank 0's `update` the source's weights. Collective.
 
         Raises WeightTransferError on all ranks unless every engine that is still alive has exactly these weights. An
@@ -116,7 +133,7 @@ class WeightSync:
                 link.close()
         self._connected = self._sender = self._inbox = self._group = self._store = None
 
-    def _attempt(self, source: Source, update: Update | None) -> None:
+    def _attempt(self, source: Source, update: PausedEngines | None) -> None:
         clock, setup = self._clock, None
         with clock.during("plan"):
             if update:
@@ -149,7 +166,7 @@ class WeightSync:
             seconds = (receipt.seconds.get(part, 0.0) for workers in receipts.values() for receipt in workers)
             clock.seconds[part] += max(seconds, default=0.0)
 
-    def _connect(self, source: Source, update: Update | None, setup: _Setup) -> None:
+    def _connect(self, source: Source, update: PausedEngines | None, setup: _Setup) -> None:
         """Plan the sync of these engines, and set up the inboxes and the group that it needs."""
         assert setup.engines is not None
         self.close()

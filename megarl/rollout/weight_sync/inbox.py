@@ -33,7 +33,7 @@ class Address:
 
 
 class Inbox:
-    """The rank's end. A worker that dies, or is silent for too long, is dropped: its engine is the fleet's concern."""
+    """The rank's end. A worker that dies, or is silent for too long, is dropped: its engine is restarted later."""
 
     def __init__(
         self, size: int, device: torch.device, workers: Iterable[int], pinned: bool, spare: Tensor | None = None

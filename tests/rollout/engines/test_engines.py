@@ -224,7 +224,7 @@ LONG = 40  # tokens of a response that is still being generated when a short one
 
 def interrupted(pool, interrupt, weights, count=SLOTS - 1):
     """Long responses, while which are generated the engine is stopped and `interrupt` done, with its process."""
-    process = pool.members[0].engine.process.popen
+    process = pool.replicas[0].engine.process.popen
     stopped = threading.Event()
 
     def stop(place, response):
@@ -260,10 +260,10 @@ def configured(pool):
 
     def change(**sections):
         changed = {name: getattr(before, name).model_copy(update=keys) for name, keys in sections.items()}
-        pool.config = before.model_copy(update=changed)
+        pool.config = pool.supervisor.config = before.model_copy(update=changed)
 
     yield change
-    pool.config = before
+    pool.config = pool.supervisor.config = before
 
 
 @pytest.mark.parametrize(
@@ -332,7 +332,7 @@ def test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers
         configured(rollout={"stall_seconds": 300.0})  # for the one that is started
 
     _, again = interrupted(pool, end, learner.hf_weights)
-    assert pool.restarts == restarts + 1 and pool.members[0].state == "healthy"
+    assert pool.restarts == restarts + 1 and pool.replicas[0].state == "healthy"
     for one, other in zip(whole, again, strict=True):
         assert (one.token_ids == other.token_ids).all()
         assert np.allclose(one.logprobs, other.logprobs, atol=1e-5)
@@ -378,11 +378,11 @@ def test_an_engine_that_dies_asleep_is_started_again_when_the_others_wake(pool, 
         assert all((a.logprobs == b.logprobs).all() for a, b in zip(before, after, strict=True))
     pool.sleep()
     restarts = pool.restarts
-    process = pool.members[0].engine.process.popen
+    process = pool.replicas[0].engine.process.popen
     process.kill()
     process.wait()
     pool.update_weights(learner.hf_weights(), 1)  # of which there is nobody to be told
-    assert pool.members[0].engine is None and pool.restarts == restarts
+    assert pool.replicas[0].engine is None and pool.restarts == restarts
     pool.wake()
     requests = [Request(prompt, seed=i) for i, prompt in enumerate(long_prompts(6))]
     again = pool.run(pool.generate(requests, SAMPLING), learner.hf_weights)
@@ -401,8 +401,9 @@ def test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes(con
         pool.update_weights(learner.hf_weights(), 0)
         for answer in responses(pool)[1]:  # where any token ends a turn
             assert (len(answer.token_ids), len(answer.logprobs), answer.finish_reason) == (1, 1, "stop")
-        pool.config = config.model_copy(update={"model": config.model.model_copy(update={"path": "/nowhere"})})
-        pool.members[0].engine.process.popen.kill()
+        nowhere = config.model.model_copy(update={"path": "/nowhere"})
+        pool.supervisor.config = config.model_copy(update={"model": nowhere})
+        pool.replicas[0].engine.process.popen.kill()
         future = pool.start(pool.generate([Request([2, 3], seed=0)], SAMPLING))
         with pytest.raises(RolloutError, match=r"every engine is dead: rollout engine 0: .*/nowhere.*rollout_0\.log"):
             future.result(timeout=120)

@@ -58,13 +58,13 @@ def test_its_log_probs_are_those_of_transformers(pool, qwen3_moe):
         ids, first = torch.tensor([[*request.prompt_ids, *response.token_ids]]), len(request.prompt_ids)
         expected = model(ids).logits[0, first - 1 : -1].log_softmax(-1).gather(-1, ids[0, first:, None])[:, 0]
         assert np.allclose(response.logprobs, expected.detach(), atol=1e-4)
-    leader = pool.members[0].log_path
+    leader = pool.replicas[0].log_path
     assert "Worker_TP0" in leader.read_text()
     assert "Worker_TP1" in leader.with_suffix(".node_1.log").read_text()
 
 
 def test_it_is_restarted_on_both_nodes_when_the_follower_dies(pool, weights, said):
-    before, leader = responses(pool), pool.members[0].engine.parts[0].process.popen
+    before, leader = responses(pool), pool.replicas[0].engine.parts[0].process.popen
     (follower,) = [
         child
         for child in psutil.Process().children()

@@ -15,9 +15,9 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.hosts import Nodes
-from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.replica import State
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.workers.node_agent import NodeAgent
 
@@ -93,12 +93,12 @@ def stalls_after(pool):
     before = pool.config
 
     def change(seconds, **more):
-        pool.config = before.model_copy(
+        pool.config = pool.supervisor.config = before.model_copy(
             update={"rollout": before.rollout.model_copy(update={"stall_seconds": seconds} | more)}
         )
 
     yield change
-    pool.config = before
+    pool.config = pool.supervisor.config = before
 
 
 def same(ours, theirs):
@@ -116,10 +116,10 @@ def test_an_engine_on_another_node_answers_bit_for_bit_as_one_on_this(pool, weig
 
 
 def test_a_fault_on_the_way_to_another_node_is_named_and_the_group_is_built_again(pool, weights, in_transit, fault):
-    pool.members[1].state = State.STALE
+    pool.replicas[1].state = State.STALE
     with in_transit(fault), pytest.raises(WeightTransferError, match=r"engine 1: checksums .*1\.self_attn\.k_proj"):
         pool.update_weights(weights(), 2, only_stale=True)
-    assert pool.members[1].state is State.STALE
+    assert pool.replicas[1].state is State.STALE
     pool.update_weights(weights(), 2)
     assert same(responses(pool, on=0), responses(pool, on=1))
 
@@ -142,7 +142,7 @@ def test_an_engine_that_fails_during_a_sync_serves_nothing_and_the_other_gets_it
     assert same(after, before) and all((response.weight_versions == 3).all() for response in after)
     wait_until(lambda: pool.restarts > restarts)
     pool.update_weights(weights(), 3, only_stale=True)
-    assert pool.members[1].state is State.HEALTHY and same(responses(pool, on=1), before)
+    assert pool.replicas[1].state is State.HEALTHY and same(responses(pool, on=1), before)
 
 
 def test_an_engine_that_waits_for_another_in_an_update_is_not_taken_for_dead(pool, weights, stalls_after):
@@ -151,7 +151,7 @@ def test_an_engine_that_waits_for_another_in_an_update_is_not_taken_for_dead(poo
 
     async def finish_responses(seconds):
         """As the other engine does before it carries out what it was told."""
-        other = pool.members[1]
+        other = pool.replicas[1]
         other.reply = asyncio.get_running_loop().create_future()
         for _ in range(int(10 * seconds)):
             other.heard = time.monotonic()
@@ -195,7 +195,7 @@ def test_without_its_node_an_engine_is_given_up_and_the_others_do_its_work(pool,
     agent.close(wait=True)
     assert not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
     deadline = time.monotonic() + 300
-    while pool.members[1].state != "dead" and time.monotonic() < deadline:
+    while pool.replicas[1].state != "dead" and time.monotonic() < deadline:
         time.sleep(0.1)
     assert "rollout engine 1: its process was lost with node 1" in "".join(said) and "given up" in said[-1]
     assert same(responses(pool, on=None), before)

@@ -12,7 +12,6 @@ from megarl.config import parse_config
 from megarl.config.sections import ScheduleConfig
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import engine_environment, start_waves
-from megarl.rollout.engines.member import State
 from megarl.rollout.engines.messages import (
     CallWorkers,
     Done,
@@ -27,6 +26,7 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.replica import State
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.types import UserError
 from megarl.workers.failures import WorkerDied
@@ -73,7 +73,7 @@ def test_disaggregated_engines_keep_to_the_gpus_that_the_ranks_leave(gpus, monke
     assert visible == ["4,5", "6,7", "4,5"] and start_waves(config) == [[0, 1], [2]]
     monkeypatch.setenv("WORLD_SIZE", "8")
     monkeypatch.delenv("LOCAL_WORLD_SIZE")
-    with pytest.raises(UserError, match="set LOCAL_WORLD_SIZE"):
+    with pytest.raises(UserError, match="LOCAL_WORLD_SIZE is not set"):
         engine_environment(config, 0)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "9,8,7,6,5")
@@ -218,7 +218,7 @@ def answering(tmp_path):
 
 
 def test_what_is_asked_of_an_engine_that_was_given_up_is_answered_by_another(answering):
-    answering.members[1].state = State.DEAD
+    answering.replicas[1].state = State.DEAD
     (response,) = answering.start(answering.generate([Request([1], seed=0)], SAMPLING, on=1)).result(timeout=60)
     assert response.finish_reason == "stop"
 
@@ -229,7 +229,10 @@ def test_a_restarted_engine_waits_for_the_next_turn_while_a_colocated_one_serves
 ):
     answering.config = answering.config.model_copy(update={"schedule": ScheduleConfig(max_staleness=staleness)})
     assert not answering.needs_weights
-    answering.members[0].state, answering.members[1].state = State.STALE, State.HEALTHY if others_serve else State.DEAD
+    answering.replicas[0].state, answering.replicas[1].state = (
+        State.STALE,
+        State.HEALTHY if others_serve else State.DEAD,
+    )
     assert answering.needs_weights is needs
 
 
@@ -264,8 +267,8 @@ def test_engines_sleep_once_the_one_that_is_started_again_is_there(answering, mo
 
     monkeypatch.setattr(Answering, "start", late)
     monkeypatch.setattr("megarl.rollout.engines.supervisor.BACK_OFF_SECONDS", 0)
-    pool.background.loop.call_soon_threadsafe(pool.members[1].engine.die)
-    while not pool.members[1].begins:
+    pool.background.loop.call_soon_threadsafe(pool.replicas[1].engine.die)
+    while not pool.replicas[1].loading:
         time.sleep(0.01)
     with ThreadPoolExecutor() as threads:
         sleeping = threads.submit(pool.sleep)

@@ -9,8 +9,7 @@ import torch
 
 from megarl.config import parse_config
 from megarl.models.weights import Manifest
-from megarl.rollout.engines.fleet import Fleet, RolloutError
-from megarl.rollout.engines.member import State
+from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.messages import (
     Abort,
     Done,
@@ -24,8 +23,10 @@ from megarl.rollout.engines.messages import (
     Submit,
 )
 from megarl.rollout.engines.multi_node import MultiNodeLauncher
-from megarl.rollout.engines.scheduling import Affinity, uses_queue
-from megarl.rollout.engines.usage import Usage
+from megarl.rollout.engines.replica import RolloutError, State
+from megarl.rollout.engines.router import Affinity, uses_queue
+from megarl.rollout.engines.supervisor import Supervisor
+from megarl.rollout.engines.usage import Usage, usage_metrics
 from megarl.workers.failures import FailureCause, WorkerDied
 
 SAMPLING = Sampling(1.0, 1.0, 0, 4)
@@ -97,18 +98,20 @@ def started(tmp_path, monkeypatch):
     monkeypatch.setattr("megarl.rollout.engines.supervisor.POLL_SECONDS", 0)
 
     async def start(config, cluster=None, say=print):
-        fleet = Fleet(config, tmp_path, Manifest({}, {}), say, cluster or Cluster())
-        await fleet._supervisor.start()
-        for member in fleet.members:
-            member.state = State.HEALTHY
-        return fleet, [member.engine for member in fleet.members]
+        supervisor = Supervisor(
+            config, tmp_path, Start({}, (), Manifest({}, {})), say, cluster or Cluster(), has_gpus()
+        )
+        await supervisor.start()
+        for replica in supervisor.replicas:
+            replica.state = State.HEALTHY
+        return supervisor, [replica.engine for replica in supervisor.replicas]
 
     return start
 
 
-async def ask(fleet, lengths, group=1, due=0, **more):
+async def ask(supervisor, lengths, group=1, due=0, **more):
     requests = [Request([i // group], int(length), due) for i, length in enumerate(lengths)]
-    task = asyncio.create_task(fleet.generate(requests, SAMPLING, group, **more))
+    task = asyncio.create_task(supervisor.router.generate(requests, SAMPLING, group, **more))
     await settled()
     return task
 
@@ -123,8 +126,8 @@ def test_with_one_engine_three_times_slower_only_the_queue_stays_near_the_ideal(
     slots, lengths = 16, np.random.default_rng(0).integers(5, 30, 256 * engines)
 
     async def ticks():
-        fleet, simulated = await started(config_of(engines=engines, max_sequences=slots, load_balancing=balancing))
-        task, tick = await ask(fleet, lengths, group=4), 0
+        supervisor, simulated = await started(config_of(engines=engines, max_sequences=slots, load_balancing=balancing))
+        task, tick = await ask(supervisor, lengths, group=4), 0
         while not task.done():
             tick += 1
             for engine in simulated[tick % 3 > 0 :]:
@@ -147,8 +150,8 @@ def test_by_default_the_queue_is_used_unless_runs_are_bitwise_reproducible(engin
 
 def test_round_robin_sends_each_engine_its_whole_share_in_one_message(started):
     async def run():
-        fleet, engines = await started(config_of())
-        await ask(fleet, range(1, 21), group=2)
+        supervisor, engines = await started(config_of())
+        await ask(supervisor, range(1, 21), group=2)
         return [[[request.seed for _, request in told.requests] for told in e.told[1:]] for e in engines]
 
     assert asyncio.run(run()) == [[[1, 2, 5, 6, 9, 10, 13, 14, 17, 18]], [[3, 4, 7, 8, 11, 12, 15, 16, 19, 20]]]
@@ -156,11 +159,11 @@ def test_round_robin_sends_each_engine_its_whole_share_in_one_message(started):
 
 def test_earlier_steps_leave_the_queue_first_and_cancelled_requests_never(started):
     async def run():
-        fleet, (engine, _) = await started(config_of(load_balancing="queue"))
-        await ask(fleet, [1] * 8)
-        await ask(fleet, [7] * 4, group=4, due=2, first=2)
-        (await ask(fleet, [6] * 4, group=4, due=0, first=2)).cancel()
-        await ask(fleet, [5] * 4, group=4, due=1, first=2)
+        supervisor, (engine, _) = await started(config_of(load_balancing="queue"))
+        await ask(supervisor, [1] * 8)
+        await ask(supervisor, [7] * 4, group=4, due=2, first=2)
+        (await ask(supervisor, [6] * 4, group=4, due=0, first=2)).cancel()
+        await ask(supervisor, [5] * 4, group=4, due=1, first=2)
         engine.step(4)
         await settled()
         return list(engine.left.values())
@@ -170,11 +173,11 @@ def test_earlier_steps_leave_the_queue_first_and_cancelled_requests_never(starte
 
 def test_an_engine_whose_kv_cache_is_full_takes_no_more(started):
     async def run():
-        fleet, (full, other) = await started(config_of(load_balancing="queue"))
-        await ask(fleet, [9, 9])
+        supervisor, (full, other) = await started(config_of(load_balancing="queue"))
+        await ask(supervisor, [9, 9])
         full.said.put_nowait(Progress(0, 0.0, Usage(is_full=True)))
         await settled()
-        await ask(fleet, [9] * 8, first=2)
+        await ask(supervisor, [9] * 8, first=2)
         assert (len(full.left), len(other.left)) == (1, 4)
         full.said.put_nowait(Progress(0, 0.0, Usage()))
         await settled()
@@ -185,17 +188,17 @@ def test_an_engine_whose_kv_cache_is_full_takes_no_more(started):
 
 def test_later_turns_follow_their_prefix_past_the_queue_until_its_engine_dies(started):
     async def run():
-        fleet, (other, home) = await started(config_of(load_balancing="queue"))
+        supervisor, (other, home) = await started(config_of(load_balancing="queue"))
         affinity = Affinity()
-        await ask(fleet, [30], first=1, affinity=affinity)
-        await ask(fleet, [9] * 20)
-        await ask(fleet, [31], affinity=affinity)
+        await ask(supervisor, [30], first=1, affinity=affinity)
+        await ask(supervisor, [9] * 20)
+        await ask(supervisor, [31], affinity=affinity)
         assert {30, 31} <= set(home.left.values())
         home.kill()
         for _ in range(70):
             other.step(4)
             await settled()
-        await ask(fleet, [32], affinity=affinity)
+        await ask(supervisor, [32], affinity=affinity)
         assert 32 in other.left.values() and affinity.engine == 0
         seeds = [request.seed for told in other.told[1:] for _, request in told.requests]
         assert sorted(seeds) == [*[9] * 20, 30, 31, 32], "each request is generated once"
@@ -213,9 +216,9 @@ def test_later_turns_follow_their_prefix_past_the_queue_until_its_engine_dies(st
 )
 def test_the_prefix_cache_is_emptied_only_for_reproducibility_and_not_between_turns(started, sections, expected):
     async def run():
-        fleet, (engine,) = await started(config_of(sections, engines=1))
+        supervisor, (engine,) = await started(config_of(sections, engines=1))
         for due in (0, 0, 1):
-            await ask(fleet, [1], due=due)
+            await ask(supervisor, [1], due=due)
         return [told.fresh for told in engine.told[1:]]
 
     assert asyncio.run(run()) == expected
@@ -223,12 +226,13 @@ def test_the_prefix_cache_is_emptied_only_for_reproducibility_and_not_between_tu
 
 def test_metrics_cover_all_engines_since_they_were_last_taken(started):
     async def run():
-        fleet, (one, other) = await started(config_of())
+        supervisor, (one, other) = await started(config_of())
         one.said.put_nowait(Progress(0, 0.0, Usage(1.0, 0.5, 0.9, preemptions=2, prompt_tokens=10, cached_tokens=5)))
         one.said.put_nowait(Finished([], 0.0, Usage(2.0, 1.0, 0.6, preemptions=1, prompt_tokens=10)))
         other.said.put_nowait(Finished([], 0.0, Usage(1.0, 0.1, 0.2, prompt_tokens=20, cached_tokens=5)))
         await settled()
-        return [{name.removeprefix("engines/"): value for name, value in fleet.take_metrics().items()} for _ in "12"]
+        taken = [usage_metrics([replica.take_usage() for replica in supervisor.replicas]) for _ in "12"]
+        return [{name.removeprefix("engines/"): value for name, value in metrics.items()} for metrics in taken]
 
     first, second = asyncio.run(run())
     expected = {"preemptions": 3, "kv_cache_mean": 0.4, "kv_cache_max": 0.9, "prefix_cache_hit_rate": 0.25}
@@ -274,44 +278,44 @@ async def until(condition):
 @pytest.mark.parametrize(("engines", "at_once"), [(2, 2), (4, 1)])
 def test_engines_restart_side_by_side_unless_they_share_gpus(started, gpus, engines, at_once):
     async def run():
-        fleet, simulated = await started(config_of(engines=engines), cluster := Cluster())
+        supervisor, simulated = await started(config_of(engines=engines), cluster := Cluster())
         cluster.starts = ["hangs"] * engines
         for engine in simulated:
             engine.kill()
         for _ in range(10):
             await settled()
-        return sum(member.begins for member in fleet.members)
+        return sum(replica.loading for replica in supervisor.replicas)
 
     assert asyncio.run(run()) == at_once
 
 
 def test_a_restart_makes_the_learner_wait_only_after_it_was_put_off_once(started, gpus):
     async def run():
-        fleet, (engine, _) = await started(config_of(), cluster := Cluster())
+        supervisor, (engine, _) = await started(config_of(), cluster := Cluster())
         cluster.starts = ["hangs"] * 2
         engine.kill()
         await until(lambda: len(cluster.engines) == 3)
-        await asyncio.wait_for(fleet._sleep(), 60)
+        await asyncio.wait_for(supervisor.sleep(), 60)
         await settled()
-        assert fleet.members[0].engine is None and fleet.members[0].deaths == 1
-        fleet._supervisor.resume_restarts()
+        assert supervisor.replicas[0].engine is None and supervisor.replicas[0].deaths == 1
+        await supervisor.wake()
         await until(lambda: len(cluster.engines) == 4)
-        sleeping = asyncio.create_task(fleet._sleep())
+        sleeping = asyncio.create_task(supervisor.sleep())
         await settled()
         assert not sleeping.done()
         cluster.engines[-1].said.put_nowait(Done())
         await asyncio.wait_for(sleeping, 60)
-        assert fleet.restarts == 1
+        assert supervisor.restarts == 1
 
     asyncio.run(run())
 
 
 def test_an_engine_that_restarts_beside_a_working_learner_gets_the_cache_size_that_it_had(started, gpus):
     async def run():
-        fleet, (engine, _) = await started(config_of({"schedule": {"max_staleness": 1}}), cluster := Cluster())
+        supervisor, (engine, _) = await started(config_of({"schedule": {"max_staleness": 1}}), cluster := Cluster())
         engine.said.put_nowait(Progress(0, 0.0, Usage(cache_bytes=12345)))
         engine.kill()
-        await until(lambda: fleet.restarts)
+        await until(lambda: supervisor.restarts)
         return [one.told[0].options.get("kv_cache_memory_bytes") for one in cluster.engines]
 
     assert asyncio.run(run()) == [None, None, 12345]
@@ -320,13 +324,13 @@ def test_an_engine_that_restarts_beside_a_working_learner_gets_the_cache_size_th
 def test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports(started):
     async def run():
         said = []
-        fleet, (engine,) = await started(config_of(engines=1, stall_seconds=0.3), say=said.append)
-        await ask(fleet, [9])
+        supervisor, (engine,) = await started(config_of(engines=1, stall_seconds=0.3), say=said.append)
+        await ask(supervisor, [9])
         before = time.monotonic()
         engine.said.put_nowait(Progress(3, 0.0))
         await settled()
-        assert fleet.members[0].heard >= before
-        while not fleet.restarts:
+        assert supervisor.replicas[0].heard >= before
+        while not supervisor.restarts:
             assert time.monotonic() < before + 60
             engine.said.put_nowait(Progress(3, 0.0))
             await asyncio.sleep(0.01)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from megarl.rollout.engines.wake_check import WakeCheck
+from megarl.rollout.placement import WakeCheck
 from megarl.runtime.memory import GIB
 
 

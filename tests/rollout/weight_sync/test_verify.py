@@ -14,8 +14,8 @@ from megarl.learner.offload import Offload
 from megarl.models.family import read_hf_config
 from megarl.models.weights import manifest
 from megarl.monitoring.logger import RunLog
-from megarl.rollout.engines.fleet import RolloutError
 from megarl.rollout.engines.messages import Request, Sampling, Sleep, Wake
+from megarl.rollout.engines.replica import EngineReplica, RolloutError
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import DamagedWeights
 
@@ -83,16 +83,16 @@ def after_sync(source, monkeypatch):
 @pytest.fixture
 def events(pool, monkeypatch):
     """What happens to the GPU's memory, in order."""
-    seen, ask_engine, lend, take_back = [], type(pool)._ask, Offload._lend, Offload._take_back
+    seen, ask_engine, lend, take_back = [], EngineReplica.call, Offload._lend, Offload._take_back
 
-    async def asking(pool, member, engine, command):
+    async def asking(replica, life, command):
         if isinstance(command, Sleep | Wake):
             seen.append("sleep" if command == Sleep() else "wake weights" if command.for_weights else "wake cache")
         elif getattr(command, "method", None) == "receive":
             seen.append("sync")
-        return await ask_engine(pool, member, engine, command)
+        return await ask_engine(replica, life, command)
 
-    monkeypatch.setattr(type(pool), "_ask", asking)
+    monkeypatch.setattr(EngineReplica, "call", asking)
     monkeypatch.setattr(Offload, "_lend", lambda self: (seen.append("offload"), lend(self)))
     monkeypatch.setattr(Offload, "_take_back", lambda self: (self._lent and seen.append("onload"), take_back(self)))
     return seen
@@ -179,7 +179,7 @@ def test_a_rotary_table_is_checked_against_its_first_values(source, learner, poo
 
 @pytest.mark.full
 def test_a_restarted_engine_sleeps_before_the_learners_weights_come_back(source, learner, pool, events, after_sync):
-    after_sync(lambda: (pool.members[0].engine.process.popen.kill(), events.clear()))
+    after_sync(lambda: (pool.replicas[0].engine.process.popen.kill(), events.clear()))
     rollout = source.rollout(learner, 7)
     assert pool.restarts == 1 and all((sample.weight_versions == 7).all() for sample in rollout.samples)
     restart = ["sleep", "onload", "wake weights", "sync", "offload", "wake cache"]
