@@ -142,6 +142,7 @@ ADAPTERS = "megarl._compat.adapters"
 RESTORED = {
     "megarl.algorithms.loss": {"count_present": ADAPTERS, "token_weights": ADAPTERS},
     "megarl.algorithms.mismatch": {"REJECTS_SEQUENCES": ADAPTERS},
+    "megarl.algorithms.validation": {"CLIP_BOUNDS": "megarl.algorithms.clips"},
     "megarl.cli": dict.fromkeys(("EXAMPLES", "ON_RANKS", "TOOLS"), ADAPTERS),
     "megarl.config.load": {"apply_override": ADAPTERS},
     "megarl.config.sections": dict.fromkeys(("EvalSet", "eval_sets"), "megarl.config.evaluation_sets"),

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from megarl.algorithms.clips import CLIP_RULES
 from megarl.plugins.loader import FUNCTION
 
 # Baselines that give equal rewards of one prompt advantage 0, so that dividing by their spread is safe.
@@ -16,13 +17,6 @@ _GROUP_SCALES = ("group_std", "group_mean")
 # Accepted trainer-to-rollout ratios, as published for each way to measure them. A geometric mean hardly leaves 1.
 _MISMATCH_BOUNDS = {"token_icepop": (0.5, 5.0), "geometric": (0.999, 1.001)}
 _USUAL_BOUNDS = (0.5, 2.0)
-_CLIP_BOUNDS = {  # (clip, whether it is of a sequence's ratio) -> clip_low and clip_high, as published
-    ("ppo", True): (3e-4, 4e-4),
-    ("token_log", True): (0.4, 0.4),
-    ("cispo", False): (1.0, 0.2),
-    ("dppo_tv", False): (0.15, 0.15),
-    ("dppo_kl", False): (0.05, 0.05),
-}
 
 
 def _bound(field: str, of: int) -> Any:
@@ -30,9 +24,11 @@ def _bound(field: str, of: int) -> Any:
     return lambda data: _MISMATCH_BOUNDS.get(data.get(field), _USUAL_BOUNDS)[of]
 
 
-def _clip_bound(of: int) -> Any:
-    """Return the default factory of clip_low (`of`=0) or clip_high (1), which depends on what is clipped."""
-    return lambda data: _CLIP_BOUNDS.get(clipped(data), (0.2, 0.2))[of]
+def _clip_bounds(fields: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the defaults of clip_low and clip_high, which depend on what is clipped."""
+    clip, of_sequences = clipped(fields)
+    rule = CLIP_RULES.get(clip, CLIP_RULES["none"])
+    return rule.sequence_bounds if of_sequences and rule.sequence_bounds else rule.bounds
 
 
 def clipped(fields: Mapping[str, Any]) -> tuple[str, bool]:
@@ -132,17 +128,15 @@ class RecipeFields(BaseModel):
         description="importance ratio; sequence_token: GSPO-token",
     )
     old_policy: Literal["trainer", "rollout"] = Field("trainer", description="source of the old log-probs")
-    clip: Literal["none", "ppo", "cispo", "token_log", "sapo", "dppo_tv", "dppo_kl"] = Field(
-        "none", description="trust region; token_log: GMPO"
-    )
+    clip: Literal[*CLIP_RULES] = Field("none", description="trust region; token_log: GMPO")  # type: ignore[valid-type]
     clip_low: float = Field(
-        default_factory=_clip_bound(0),
+        default_factory=lambda fields: _clip_bounds(fields)[0],
         gt=0,
         description="lower clip range; by default 0.0003 (ppo on sequence ratios), 0.4 nats (token_log), 0.15 "
         "(dppo_tv), 0.05 nats (dppo_kl), 1 (cispo: unbounded)",
     )
     clip_high: float = Field(
-        default_factory=_clip_bound(1),
+        default_factory=lambda fields: _clip_bounds(fields)[1],
         gt=0,
         description="upper clip range; defaults likewise, but 0.0004 (sequence ratios), 0.2 (cispo)",
     )

@@ -10,6 +10,7 @@ import math
 import torch
 from torch import Tensor
 
+from megarl.algorithms.clips import CLIP_RULES, Surrogate
 from megarl.algorithms.custom import own_objective
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
 from megarl.algorithms.pairwise import dpo_loss
@@ -17,7 +18,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import Tokens, token_advantages
 from megarl.ops import rules
 from megarl.ops.epilogue import policy_epilogue
-from megarl.ops.rules import LOG_RATIO_LIMIT, Rule, clipped_objective
+from megarl.ops.rules import LOG_RATIO_LIMIT, Rule
 
 
 def loss(
@@ -170,15 +171,19 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     weights = tokens.on_mask(tokens.weights)
     correction = None if tokens.correction is None else tokens.on_mask(tokens.correction)
     own: Tensor | float = 0.0
-    if recipe.token_objective:
+    used = ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence)
+    if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:  # under autograd; the epilogue adds the rest
         usual = torch.where(tokens.mask > 0, logprobs, -1.0)  # finite on prompt tokens too, though they don't count
-        objective = tokens.on_mask(own_objective(recipe.token_objective, usual, log_ratio, advantages))
-        own = (objective * weights * (1 if correction is None else correction)).sum()
+        if recipe.token_objective:
+            objective = own_objective(recipe.token_objective, usual, log_ratio, advantages)
+        else:
+            objective = surrogate(recipe, usual, used, advantages).value * advantages
+        own = (tokens.on_mask(objective) * weights * (1 if correction is None else correction)).sum()
         advantages = torch.zeros_like(advantages)
     total = policy_epilogue(
         rule,
         logprobs,
-        ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence),
+        used,
         advantages,
         weights,
         correction=correction,
@@ -218,6 +223,10 @@ def ratio_of(recipe: Recipe, log_ratio: Tensor, advantages: Tensor, mask: Tensor
     return log_ratio
 
 
+def surrogate(recipe: Recipe, logprobs: Tensor, log_ratio: Tensor, advantages: Tensor) -> Surrogate:
+    return CLIP_RULES[recipe.clip].surrogate(recipe, logprobs, log_ratio.clamp(max=LOG_RATIO_LIMIT), advantages)
+
+
 def clipped_tokens(
     recipe: Recipe, logprobs: Tensor, old_logprobs: Tensor, advantages: Tensor, mask: Tensor, sequence: Tensor
 ) -> tuple[Tensor, Tensor]:
@@ -228,9 +237,9 @@ def clipped_tokens(
     advantages, log_ratio = (torch.where(mask > 0, x, 0.0) for x in (advantages, logprobs - old_logprobs))
     if recipe.clip == "token_log":
         return (advantages < 0) & (log_ratio < -recipe.clip_low), (advantages > 0) & (log_ratio > recipe.clip_high)
-    log_ratio = ratio_of(recipe, log_ratio, advantages, mask, sequence)
-    _, _, _, low, high = clipped_objective(logprobs, log_ratio, advantages, *token_rule(recipe).of_objective)
-    return low, high
+    _, below, above = surrogate(recipe, logprobs, ratio_of(recipe, log_ratio, advantages, mask, sequence), advantages)
+    never = torch.zeros_like(mask, dtype=torch.bool)
+    return never if below is None else below, never if above is None else above
 
 
 def _proximal(recipe: Recipe, tokens: Tokens, log_ratio: Tensor) -> Tensor:

@@ -2,8 +2,8 @@
 
 To make a new algorithm, recombine the fields: in Python `Recipe(baseline="mean", ...)` or `Recipe.named("grpo",
 clip_high=0.28)`, in YAML `recipe: {name: grpo, clip_high: 0.28}`. What each field does is defined where it acts:
-selection, baseline and scale in `credit.py`; ratio, aggregation and proximal term in `loss.py`; clip and KL in
-`ops/rules.py`; the critic in `gae.py`; DPO in `pairwise.py`; correction and rejection of rollout mismatch in
+selection, baseline and scale in `credit.py`; ratio, aggregation and proximal term in `loss.py`; clip in
+`clips.py`; KL in `ops/rules.py`; the critic in `gae.py`; DPO in `pairwise.py`; correction and rejection of mismatch in
 `mismatch.py`; refilling in `rollout/rounds.py`.
 """
 
@@ -16,9 +16,10 @@ from typing import Any
 from pydantic import ValidationError, model_validator
 
 from megarl._compat.arguments import with_rejection
+from megarl.algorithms.clips import CLIP_BOUNDS
 from megarl.algorithms.definitions import DEFINITIONS, VARIANTS, variant_fields
 from megarl.algorithms.fields import RecipeFields, clipped
-from megarl.algorithms.validation import ACTS, CLIP_BOUNDS, contradictions, effective
+from megarl.algorithms.validation import ACTS, contradictions, effective
 from megarl.runtime.distributed.rank import warn_for_job
 from megarl.types import UserError
 

@@ -7,9 +7,15 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from megarl.algorithms.clips import CLIP_RULES
 from megarl.algorithms.fields import CENTRED, RecipeFields
 
-CLIP_BOUNDS = ("clip_low", "clip_high")
+
+def _with_its_clips(field: str) -> tuple[str, Callable[[RecipeFields], bool]]:
+    *others, last = clips = [name for name, rule in CLIP_RULES.items() if field in rule.fields]
+    return f"clip={', '.join(others)}{' or ' * bool(others)}{last}", lambda r: r.clip in clips
+
+
 # Fields that act only under a condition, in words and as a test. A field stands before those that depend on it.
 ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
     **{
@@ -46,14 +52,8 @@ ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
         lambda r: r.ratio != "none" or r.proximal != "none" or r.token_objective is not None,
     ),
     "clip": ("ratio=token or sequence", lambda r: r.ratio != "none"),
-    **{
-        field: ("clip=ppo, cispo, token_log, dppo_tv or dppo_kl", lambda r: r.clip not in ("none", "sapo"))
-        for field in CLIP_BOUNDS
-    },
     "off_policy_limit": ("ratio=token or sequence", lambda r: r.ratio != "none"),
-    "dual_clip": ("clip=ppo", lambda r: r.clip == "ppo"),
-    **{field: ("clip=sapo", lambda r: r.clip == "sapo") for field in ("sapo_tau_positive", "sapo_tau_negative")},
-    "ratio_cap": ("clip=dppo_tv or dppo_kl", lambda r: r.clip.startswith("dppo")),
+    **{field: _with_its_clips(field) for rule in CLIP_RULES.values() for field in rule.fields},
     "mismatch_low": ("mismatch=token_icepop", lambda r: r.mismatch == "token_icepop"),
     "mismatch_high": ("a mismatch correction", lambda r: r.mismatch != "none"),
     **{field: ("a rejection", lambda r: r.rejection != "none") for field in ("rejection_low", "rejection_high")},
@@ -104,14 +104,11 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
         )
     if r.objective == "dpo" and r.overlong == "soft":
         yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo ignores; use overlong=mask"
-    if r.clip == "token_log" and r.ratio != "sequence":
-        yield f"recipe.clip=token_log clips inside a sequence's ratio, but recipe.ratio={r.ratio}; use ratio=sequence"
-    if r.clip in ("cispo", "sapo", "dppo_tv", "dppo_kl") and r.ratio != "token":
-        yield f"recipe.clip={r.clip} acts on token ratios, but recipe.ratio={r.ratio}; use ratio=token"
-    if r.clip in ("ppo", "dppo_tv") and r.clip_low >= 1:
-        yield f"recipe.clip_low={r.clip_low:g} removes the lower bound of clip={r.clip}; use less than 1"
-    if r.clip == "dppo_tv" and r.clip_high >= 1:
-        yield f"recipe.clip_high={r.clip_high:g} removes the upper bound of clip=dppo_tv; use less than 1"
+    if (ratio := CLIP_RULES[r.clip].ratio) not in (None, r.ratio):
+        yield f"recipe.clip={r.clip} acts on {ratio} ratios, but recipe.ratio={r.ratio}; use ratio={ratio}"
+    for field, side in (("clip_low", "lower"), ("clip_high", "upper")):
+        if field in CLIP_RULES[r.clip].below_one and (value := getattr(r, field)) >= 1:
+            yield f"recipe.{field}={value:g} removes the {side} bound of clip={r.clip}; use less than 1"
     if r.old_policy == "rollout" and r.corrects_mismatch:
         field = "rejection" if r.mismatch == "none" else "mismatch"
         yield (

@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 import numpy as np
 import torch
 
+from megarl.algorithms.clips import CLIP_BOUNDS, CLIP_RULES
 from megarl.algorithms.loss import clipped_tokens, kl_estimate, needs_advantage
 from megarl.algorithms.mismatch import sequence_mean
 from megarl.algorithms.recipe import Recipe
@@ -143,7 +144,7 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
         if recipe.ratio.startswith("sequence"):
             log_ratio = sequence_mean(log_ratio, batch.mask, batch.sequence_of_token)
         sums.add("ratio", log_ratio[response].exp())
-        if recipe.clip not in ("none", "sapo"):  # sapo's gate has no edge to count tokens beyond
+        if set(CLIP_BOUNDS) & set(CLIP_RULES[recipe.clip].fields):  # a soft gate has no bound to count tokens beyond
             given = (update.logprobs, old, batch.advantages, batch.mask, batch.sequence_of_token)
             for name, clipped in zip(("low", "high"), clipped_tokens(recipe, *given), strict=True):
                 sums.add(f"ratio/clipped_{name}", clipped[response])

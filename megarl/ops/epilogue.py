@@ -23,6 +23,7 @@ def policy_epilogue(
     """f[T]: (-objective * correction + kl_coef * KL - entropy_coef * entropy) * weight; all arguments are [T].
 
     Differentiable by `logprobs`, `log_ratio` and `entropy`. No argument may hold NaN, not even where the weight is 0.
+    A clip that isn't in FUSED_CLIPS clips nothing here.
 
     Args:
         log_ratio: log-ratio of the policy to the old one, for the token or its sequence; unused by ratio=none.

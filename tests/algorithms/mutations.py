@@ -264,16 +264,11 @@ MUTATIONS = [
         "xp.where(above, 1 + high, xp",
         "xp.where(above, high, xp",
     ),
-    Mutation(
-        "cispo: clipped below by default",
-        "fields.py",
-        '("cispo", False): (1.0, 0.2)',
-        '("cispo", False): (0.2, 0.2)',
-    ),
-    Mutation("a sequence's ratio: clipped like a token's by default", "fields.py", "(3e-4, 4e-4)", "(0.2, 0.2)"),
-    Mutation("gmpo: clipped less by default", "fields.py", '("token_log", True): (0.4', '("token_log", True): (0.5'),
-    Mutation("dppo: clipped less by default", "fields.py", '("dppo_tv", False): (0.15', '("dppo_tv", False): (0.2'),
-    Mutation("dppo_kl: clipped less by default", "fields.py", '("dppo_kl", False): (0.05', '("dppo_kl", False): (0.1'),
+    Mutation("cispo: clipped below by default", "clips.py", "(1.0, 0.2)", "(0.2, 0.2)"),
+    Mutation("a sequence's ratio: clipped like a token's by default", "clips.py", "(3e-4, 4e-4)", "(0.2, 0.2)"),
+    Mutation("gmpo: clipped less by default", "clips.py", "(0.4, 0.4)", "(0.5, 0.4)"),
+    Mutation("dppo: clipped less by default", "clips.py", "(0.15, 0.15)", "(0.2, 0.15)"),
+    Mutation("dppo_kl: clipped less by default", "clips.py", "(0.05, 0.05)", "(0.1, 0.05)"),
     Mutation("cispo: not clipped below", "ops/rules.py", "xp.where(below, 1 - low, ratio)", "ratio"),
     Mutation("dppo_kl: divergence the other way round", "ops/rules.py", "(1 - before) * others", "(1 - now) * others"),
     Mutation(
@@ -432,6 +427,14 @@ MUTATIONS = [
     ),
     Mutation("log-ratios not limited", "ops/rules.py", "LOG_RATIO_LIMIT = 20.0", "LOG_RATIO_LIMIT = 40.0"),
     Mutation("objective minimised", "ops/reference.py", "scale = -weights if", "scale = weights if"),
+    # the clip rules under autograd
+    Mutation("autograd: no ratio is a ratio", "clips.py", 'logprobs if r.ratio == "none" else ', ""),
+    Mutation("autograd ppo: no lower clip", "clips.py", ".masked_fill(below, 1 - r.clip_low)", ""),
+    Mutation("autograd ppo: no dual clip", "clips.py", "(r.dual_clip or torch.inf)", "torch.inf"),
+    Mutation("autograd cispo: not detached", "clips.py", "learns = log_ratio.detach()", "learns = log_ratio"),
+    Mutation("autograd sapo: temperatures swapped", "clips.py", "fill(advantages > 0", "fill(advantages < 0"),
+    Mutation("autograd dppo: not truncated", "clips.py", ".clamp(max=r.ratio_cap)", ""),
+    Mutation("autograd dppo_kl: as dppo_tv", "clips.py", 'r.clip == "dppo_kl"', "False"),
     # mismatch of rollout and trainer
     Mutation("mismatch weights not applied", "ops/reference.py", "-weights * correction", "-weights"),
     Mutation(
@@ -742,19 +745,21 @@ def likeliest_first(mutation: Mutation) -> list[Case]:
 
 
 def first_difference(mutation: Mutation) -> str | None:
-    with mutant(mutation) as package:
+    with mutant({mutation.file: mutated(mutation)}) as package:
+        if mutation.file == "clips.py":  # the fused path doesn't run its functions
+            sys.modules[f"{package}.ops.rules"].FUSED_CLIPS = ()
         return next(filter(None, (difference(case, package) for case in likeliest_first(mutation))), None)
 
 
 @contextlib.contextmanager
-def mutant(mutation: Mutation | None, name: str = "mutant") -> Iterator[str]:
-    """A copy of the package under another name, with one mutation or none, importable meanwhile."""
+def mutant(texts: dict[str, str], name: str = "mutant") -> Iterator[str]:
+    """A copy of the package under another name, with these texts for some of its files, importable meanwhile."""
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder) / name
         for part, place in ((MEGARL / "algorithms", copy), (MEGARL / "ops", copy / "ops")):
             shutil.copytree(part, place, ignore=shutil.ignore_patterns("__pycache__"))
-        if mutation is not None:
-            (copy / mutation.file).write_text(mutated(mutation))
+        for file, text in texts.items():
+            (copy / file).write_text(text)
         for file in copy.rglob("*.py"):
             renamed = file.read_text().replace("megarl.algorithms", name).replace("megarl.ops", f"{name}.ops")
             file.write_text(renamed)

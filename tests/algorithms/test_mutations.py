@@ -9,7 +9,7 @@ from test_reference import check
 
 @pytest.mark.full
 def test_an_unmutated_copy_is_the_definitions():
-    with mutant(None) as package:
+    with mutant({}) as package:
         assert list(check(package)) == []
 
 

@@ -305,7 +305,7 @@ def loss_by_package(algorithms, recipe, rows: list[Row], advantages: torch.Tenso
 
 @dataclass
 class LossCase(Case):
-    runs = ("fields.py", "definitions.py", "loss.py", "tokens.py", "ops", "mismatch.py", "pairwise.py")
+    runs = ("fields.py", "definitions.py", "clips.py", "loss.py", "tokens.py", "ops", "mismatch.py", "pairwise.py")
     name: str
     fields: dict
     rows: list[Row]
@@ -450,6 +450,7 @@ class StepCase(Case):
         "definitions.py",
         "credit.py",
         "gae.py",
+        "clips.py",
         "loss.py",
         "tokens.py",
         "ops",

@@ -1,4 +1,4 @@
-"""The epilogue by Triton against the same lines by torch, and torch's derivatives against finite differences."""
+"""The epilogue by Triton against the same lines by torch, and both against autograd and finite differences."""
 
 import itertools
 
@@ -6,10 +6,10 @@ import pytest
 import torch
 from difficulties import implementations, seeded
 
-from megarl.algorithms.loss import token_rule
+from megarl.algorithms.loss import surrogate, token_rule
 from megarl.algorithms.recipes import RECIPES
 from megarl.ops.epilogue import policy_epilogue
-from megarl.ops.rules import Rule
+from megarl.ops.rules import FUSED_CLIPS, Rule, clipped_objective
 
 CLIPS = ["none", "ppo", "cispo", "sapo", "dppo_tv", "dppo_kl"]
 RULES = {
@@ -59,6 +59,24 @@ def test_the_kernel_computes_what_torch_computes(rule):
         for value, right in zip(found, expected, strict=True):
             assert right.isfinite().all()
             torch.testing.assert_close(value, right, rtol=1e-5, atol=1e-6)
+
+
+FUSED = {name: rule for name, rule in RULES.items() if name.endswith("k3 entropy 0.0")}
+FUSED |= {name: RULES[name] for name in ("rloo", "gspo", "gmpo")}
+
+
+@pytest.mark.parametrize("rule", FUSED.values(), ids=FUSED)
+def test_a_fused_rule_is_its_torch_function_in_value_gradient_and_clipped_tokens(ops, rule):
+    assert {one.clip for one in FUSED.values()} == set(FUSED_CLIPS)
+    logprob, log_ratio, advantage, weight, *_ = make_tokens()
+    found = ops.policy_epilogue(rule, logprob, log_ratio, advantage, weight, None, None, None)
+    held = clipped_objective(logprob, log_ratio, advantage, *rule.of_objective)[3:]
+    value, *clipped = surrogate(rule, logprob.requires_grad_(), log_ratio.requires_grad_(), advantage)
+    loss = -value * advantage * weight
+    expected = (loss.detach(), *torch.autograd.grad(loss.sum(), (logprob, log_ratio), materialize_grads=True))
+    torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-6)
+    for ours, fused in zip(clipped, held, strict=True):
+        assert not fused.any() if ours is None else torch.equal(ours, fused)
 
 
 # The others' derivative is by definition not that of their value; tests/algorithms has them.
