@@ -310,6 +310,7 @@ def parts() -> dict[str, Finding]:
         found[part] = _finding(check) if on_gpu else Finding(f"{otherwise}: there is no GPU")
     found["engine"] = engine("gpu" if on_gpu else "cpu")
     if on_gpu:
+        found["engine kernels"] = engine_kernels()
         found["between nodes"] = _finding(between_nodes)
     else:
         found["bf16"] = Finding(
@@ -332,6 +333,21 @@ def engine(kind: str) -> Finding:
             return Finding(f"{_listed(versions)} needs a GPU", "warning", "run doctor on a GPU node")
         return Finding(f"{_listed(versions)} is built for the CPU", "fails", lock)
     return Finding(_listed(versions))
+
+
+def engine_kernels() -> Finding:
+    """Check FlashInfer's precompiled kernels, which must be of its own release."""
+    library, *kernels = "flashinfer-python", "flashinfer-cubin", "flashinfer-jit-cache"
+    found = {name: version.partition("+")[0] for name, version in package_versions([library, *kernels]).items()}
+    if library not in found:
+        return Finding("FlashInfer isn't installed: vLLM uses its other kernels")
+    fix = "FLASHINFER_DISABLE_VERSION_CHECK=1 python -m flashinfer download-kernels"
+    if len(set(found.values())) > 1:
+        return Finding(f"{_listed(found)}: FlashInfer refuses the kernels of another release", "fails", fix)
+    if missing := [name for name in kernels if name not in found]:
+        slow = "engines with TP, FP8 experts or Qwen3.5 compile kernels at start-up"
+        return Finding(f"no {' or '.join(missing)}: {slow}", "warning", fix.partition(" ")[2])
+    return Finding(f"FlashInfer {found[library]}, precompiled")
 
 
 def check_config(config: Config, weights: bool = True) -> Finding:

@@ -121,6 +121,22 @@ def test_an_engine_that_is_not_there_or_built_for_another_machine_is_told(monkey
     assert doctor.engine("cpu").fix == "make env"
 
 
+@pytest.mark.parametrize(
+    ("installed", "severity"),
+    [
+        ({}, "ok"),
+        ({"python": "0.7.0"}, "warning"),
+        ({"python": "0.7.0", "cubin": "0.7.0"}, "warning"),
+        ({"python": "0.7.0", "cubin": "0.6.9"}, "fails"),
+        ({"python": "0.7.0", "cubin": "0.7.0", "jit-cache": "0.7.0+cu130"}, "ok"),
+    ],
+)
+def test_flashinfer_needs_the_precompiled_kernels_of_its_release(monkeypatch, installed, severity):
+    monkeypatch.setattr(doctor, "package_versions", lambda _: {f"flashinfer-{n}": v for n, v in installed.items()})
+    found = doctor.engine_kernels()
+    assert found.severity == severity and found.fix.endswith("flashinfer download-kernels") == (severity != "ok")
+
+
 @pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU that torch can use")
 @pytest.mark.parametrize(("built_for", "verdict"), [(None, "warning"), ("13.0", "fails")])
 def test_a_gpu_that_torch_cannot_use_is_named(monkeypatch, tmp_path, built_for, verdict):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass
@@ -136,6 +137,10 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         environment["TRITON_F32_DEFAULT"] = "ieee"  # in float32 vLLM's attention would compute in TF32
         # Neither vLLM's sleep nor its all-reduce works with segments that a user has made expandable for the learner.
         environment |= dict.fromkeys(("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"), "expandable_segments:False")
+        if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":  # for Megatron; it would serialize vLLM's streams
+            environment["CUDA_DEVICE_MAX_CONNECTIONS"] = "8"  # CUDA's default
+        # vLLM does without FlashInfer unless it finds ninja, also in an environment that isn't activated.
+        environment["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)])
     else:
         environment |= {
             "OMP_NUM_THREADS": str(config.rollout.cpu_threads),

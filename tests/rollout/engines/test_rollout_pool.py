@@ -1,6 +1,8 @@
 """Where engines run and in which order they start, on GPUs that this machine need not have."""
 
 import asyncio
+import os
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -95,6 +97,11 @@ def test_engines_round_log_probs_no_more_than_the_learner_and_share_no_setting_o
     gpus(1)
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
     assert engine_environment(config_of(), 0)["PYTORCH_CUDA_ALLOC_CONF"] == "expandable_segments:False"
+    for given, own in (("1", "8"), ("32", None)):
+        monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", given)
+        assert engine_environment(config_of(), 0).get("CUDA_DEVICE_MAX_CONNECTIONS") == own
+    monkeypatch.setenv("PATH", "/usr/bin")
+    assert engine_environment(config_of(), 0)["PATH"] == f"/usr/bin:{os.path.dirname(sys.executable)}"
     assert engine_options(config_of())["hf_overrides"] == {"head_dtype": "float32"}
 
 
