@@ -64,6 +64,10 @@ def check_not_owned(arguments: VllmArguments) -> None:
             "rollout.vllm.speculative_config.rejection_sample_method=synthetic accepts drafts at random, so the engine "
             "would sample from another distribution than the learner's; remove it"
         )
+    refined = arguments.get("quantization_config") or {}
+    ignored = refined.get("ignore", []) if isinstance(refined, dict) else None
+    if not (isinstance(ignored, list) and all(isinstance(layer, str) for layer in ignored)):
+        raise UserError("rollout.vllm.quantization_config: expected a mapping such as {ignore: ['*.o_proj']}")
     if arguments.get("moe_backend") == "cutlass":
         raise UserError("rollout.vllm.moe_backend=cutlass keeps GPU state that a weight sync invalidates; use triton")
     for name in arguments:

@@ -10,7 +10,7 @@ from megarl.config import Config
 from megarl.data.loading import Splits
 from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward
 from megarl.preflight.machine import check_machine, check_precision
-from megarl.preflight.memory import check_gpu_memory
+from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
@@ -32,6 +32,8 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
         check_reference(config, weights=weights)
         check_own(config.recipe)
     check_gpu_memory(config, command)
+    if command != "sft":
+        check_state_blocks(config)
     problems = check_data(config, command, resume)
     if config.run.keep_best:
         check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))

@@ -10,12 +10,39 @@ from megarl.config import Config
 from megarl.config.attention import has_fused_layers
 from megarl.config.checkpoint_format import choose_format
 from megarl.models.family import architecture, read_hf_config
-from megarl.planner.memory import RESERVE, budget, check_budget, of_rollout, of_update
+from megarl.planner.engines import state_blocks_gib
+from megarl.planner.memory import (
+    ENGINE_GIB,
+    RESERVE,
+    Budget,
+    budget,
+    check_budget,
+    lacks_state_blocks,
+    of_rollout,
+    of_update,
+    parameters,
+)
 from megarl.run.launcher import rank_count
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
+
+
+def check_state_blocks(config: Config) -> None:
+    """Check that the KV cache of engines on this machine's GPUs has a block of recurrent state for each sequence."""
+    if config.rollout.placement == "ray" or not torch.cuda.is_available():
+        return
+    arch, width = architecture(read_hf_config(config.model.path)), 2  # vLLM serves such models in bf16 only
+    total = torch.cuda.get_device_properties(0).total_memory / GIB
+    weights = parameters(arch).all * width / config.rollout.tensor_parallel_size / GIB
+    of = Budget(
+        total, 0, 0, 0, config.engine_share * total, weights, 1, state_blocks=state_blocks_gib(config, arch, width)
+    )
+    if refusal := lacks_state_blocks(config, of):
+        raise UserError(refusal)
+    if doubt := lacks_state_blocks(config, of, ENGINE_GIB):
+        warn(f"engines may fail to start: {doubt}", "rollout.max_sequences")
 
 
 def check_gpu_memory(config: Config, command: str) -> None:

@@ -1,12 +1,20 @@
 """What an engine holds besides its weights and KV cache, against sums done by hand."""
 
+import json
+from contextlib import nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+import torch
+from published_models import MODELS
 from sync_table import shipped
 
+from megarl.config import load_config
 from megarl.planner.ledger import ledger
 from megarl.planner.search import refusal_of
+from megarl.preflight.memory import check_state_blocks
+from megarl.types import UserError
 
 ON_ONE_NODE = ("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=1", "rollout.engines=16")
 
@@ -60,3 +68,17 @@ def test_recurrent_layers_need_a_block_for_each_sequence_unless_no_graphs_are_ca
         config, _, of = shipped("qwen3_5_4b", *small, way_out)
         assert refusal_of(config, of) is None
     assert shipped("qwen3_4b", *small)[2].state_blocks == 0
+
+
+@pytest.mark.parametrize("placement", ["colocated", "disaggregated"])
+@pytest.mark.parametrize(("slots", "verdict"), [(256, "starts"), (900, "warns"), (1024, "refuses")])
+def test_preflight_counts_the_blocks_on_this_machines_gpus(slots, verdict, placement, monkeypatch, tmp_path, capsys):
+    """0.3 of an H100 leave 15.9 GiB beside the weights, and a block takes 16.4 MiB."""
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda gpu: SimpleNamespace(total_memory=79.1 * 2**30))
+    (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen3_5_4b"][1]))
+    rollout = ("gpu_memory_utilization=0.3", f"max_sequences={slots}", f"placement={placement}")
+    config = load_config("qwen3_5_4b", [f"model.path={tmp_path}", *(f"rollout.{one}" for one in rollout)])
+    with pytest.raises(UserError, match="rollout.max_sequences=1024") if verdict == "refuses" else nullcontext():
+        check_state_blocks(config)
+    assert ("engines may fail to start" in capsys.readouterr().err) == (verdict == "warns")

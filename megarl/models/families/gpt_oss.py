@@ -37,6 +37,14 @@ class GptOss(Architecture):
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         assert self.experts
         size, features = config.rollout.tensor_parallel_size, self.experts.ffn_hidden_size
+        refined: Any = config.rollout.vllm.get("quantization_config") or {}
+        if config.rollout.quantization == "fp8_per_block" or refined.get("moe"):
+            # vLLM pads the experts, then zeroes what would be padding if gate and up were not interleaved.
+            key = "rollout.vllm.quantization_config.moe" if refined.get("moe") else "rollout.quantization=fp8_per_block"
+            raise UserError(
+                f"{key} is not supported for this model, whose experts vLLM would partly zero when it pads them; "
+                f"{'remove it, and ' * bool(refined.get('moe'))}use rollout.quantization=fp8_per_channel"
+            )
         if not on_gpu and features % (size * CPU_FEATURES):
             raise UserError(
                 f"rollout.tensor_parallel_size={size}: vLLM's kernel for CPUs needs each shard of the experts' "

@@ -16,6 +16,7 @@ from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.latent_attention import latent_options
+from megarl.rollout.engines.quantization import quantization_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
@@ -66,11 +67,6 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     options |= latent_options(model, on_gpu)
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
-    if rollout.quantization != "none":
-        options["quantization"] = rollout.quantization
-    if rollout.quantization == "fp8_per_channel":
-        # CUTLASS's MoE kernel keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.
-        options["moe_backend"] = "triton"
     if rollout.kv_cache_dtype != "auto":
         options["kv_cache_dtype"] = rollout.kv_cache_dtype
     if rollout.routing_replay:
@@ -98,7 +94,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
     given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
-    return options | {"hf_overrides": engine_overrides(model, changes)} | given
+    return options | {"hf_overrides": engine_overrides(model, changes)} | given | quantization_options(rollout)
 
 
 def cpu_cache_bytes(config: Config) -> int:

@@ -21,6 +21,7 @@ from megarl.rollout.engines.engine import engine_environment, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.quantization import ROUTERS, quantization_options
 from megarl.rollout.engines.vllm_engine import routes_of
 from megarl.rollout.sampler import evaluation_sampling, training_sampling
 from megarl.types import UserError
@@ -64,6 +65,7 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
         (["rollout.vllm.speculative_config={method: ngram, rejection_sample_method: synthetic}"], "at random"),
+        (["rollout.vllm.quantization_config={ignore: x}"], "expected a mapping such as"),
         (["rollout.start_seconds=5400"], "the watchdog would end the run before that; set run.stall_minutes=91"),
         (["rollout.vllm.quantization_config={ignore: [x]}"], "rollout.quantization, which is none"),
         (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
@@ -124,7 +126,7 @@ def test_every_argument_that_megarl_sets_exists_and_is_owned_or_harmless():
             free.add(name)
         except UserError:
             pass
-    assert free == {"disable_log_stats", "async_scheduling"}
+    assert free == {"disable_log_stats", "async_scheduling", "quantization_config"}
     assert [pattern for text in OWNED.values() for pattern in text.split() if not matching(known, pattern)] == []
 
 
@@ -141,7 +143,9 @@ def test_vllm_reads_the_gpu_only_options_as_they_are_meant():
     assert SamplingParams(temperature=1e-7).temperature == LOWEST_TEMPERATURE
     assert "fp8" in CacheDType.__args__
     for scheme in RolloutConfig.model_fields["quantization"].annotation.__args__[1:]:
-        online = resolve_quantization_config(scheme, None)  # quantizes bf16 weights as they are loaded
+        refined = quantization_options(RolloutConfig(quantization=scheme))["quantization_config"]
+        online = resolve_quantization_config(scheme, refined)  # quantizes bf16 weights as they are loaded
+        assert online.ignore == list(ROUTERS)
         assert online.linear.weight.dtype == online.moe.weight.dtype == torch.float8_e4m3fn
 
 

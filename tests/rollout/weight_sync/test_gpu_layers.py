@@ -46,4 +46,5 @@ def test_after_a_sleep_and_a_sync_they_hold_what_vllm_loads_at_the_same_addresse
         assert ask(pool, "storage") == before and not pool.restarts
     for parameters, staged in before:
         assert ("routed_experts" in staged) == ("qkv_proj" in staged) == quantized
+        assert {dtype for name, (_, dtype) in parameters.items() if ".mlp.gate." in name} == {torch.bfloat16}
         assert any(dtype == torch.float8_e4m3fn for _, dtype in parameters.values()) == quantized
