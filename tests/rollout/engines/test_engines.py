@@ -15,11 +15,14 @@ from dealing import learn, score
 from safetensors.torch import save_file
 
 from megarl.config import parse_config
-from megarl.models.weights import manifest
+from megarl.models.weights import Manifest, manifest
 from megarl.resharding.steps import Step
-from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.engine import SingleNodeLauncher
+from megarl.rollout.engines.messages import Request, Sampling, Start
+from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutError, RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.workers.failures import FailureCause, WorkerDied
 
 pytestmark = pytest.mark.processes
 
@@ -410,3 +413,18 @@ def test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes(con
         with pytest.raises(RolloutError, match="every engine is dead"):
             pool.update_weights(learner.hf_weights(), 20)
             pool.run(pool.generate([Request([2, 3], seed=0)], SAMPLING))
+
+
+@pytest.mark.parametrize("options", [{"no_such_argument": 1}, {"gpu_memory_utilization": 7}])
+def test_an_engine_reports_arguments_that_vllm_rejects_as_a_cause(config, tmp_path, options):
+    async def start():
+        engine = await SingleNodeLauncher(config).start(0, 1, tmp_path / "log")
+        try:
+            engine.send(Start(engine_options(config) | options, (), Manifest({}, {})))
+            await engine.receive()
+        finally:
+            engine.kill()
+
+    with pytest.raises(WorkerDied, match=next(iter(options))) as died:
+        asyncio.run(start())
+    assert died.value.cause is FailureCause.BAD_ARGUMENTS
