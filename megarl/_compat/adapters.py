@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,9 +21,11 @@ from megarl.commands.table import COMMANDS
 from megarl.config import Config, RewardConfig, published
 from megarl.config.load import validated
 from megarl.config.overrides import apply_overrides
+from megarl.data.conversations import BadMessage, Turn, messages_of
 from megarl.data.prompts import PromptSet, load_problems
-from megarl.models.family import rotary
+from megarl.models.family import layers_of_stages, rotary
 from megarl.monitoring.alarm_rules import JUMPS
+from megarl.planner.memory import Parameters, of_stage
 from megarl.plugins.loader import FUNCTION, load_function, number_of
 from megarl.run.metrics_file import read_metrics
 from megarl.types import Metrics, SampleGroup
@@ -37,6 +40,7 @@ NAME = re.compile(FUNCTION)
 ON_RANKS = tuple(name for name, command in COMMANDS.items() if command.on_ranks)
 REJECTS_SEQUENCES = tuple(REJECTIONS)
 TOOLS = {name: command.run for name, command in COMMANDS.items() if isinstance(command.run, str)}
+stop_requested = property(lambda self: self.stop_file.exists())  # of RunLog
 WATCHED = {name: (jump.least, jump.try_this) for name, jump in JUMPS.items()}
 
 
@@ -132,6 +136,27 @@ def rope_type(hf_config: Any) -> str:
 
 def rotary_inv_freq(hf_config: Any) -> Tensor:
     return rotary(hf_config)[0]
+
+
+def turns_of(value: Any) -> tuple[Turn, ...]:
+    """Return a list of messages as turns, () for anything else."""
+    try:
+        return messages_of(value)
+    except BadMessage:
+        return ()
+
+
+def of_fullest_stage(arch: Any, stages: int) -> Parameters:
+    layers = layers_of_stages(arch.num_layers, stages)
+    return max((of_stage(arch, layers, stage) for stage in range(stages)), key=lambda count: count.all)
+
+
+def patch_megatron() -> None:
+    importlib.import_module("megarl.learner.megatron_patches").apply()
+
+
+def probe_agreement(config: Config, learner: Any, rollout: Any) -> Metrics:
+    return importlib.import_module("megarl.learner.agreement").Probe(config, learner, rollout).metrics
 
 
 def node_agent(config: Config, invitation: Any, node: int, nodes: int) -> NodeAgent:

@@ -88,11 +88,12 @@ MOVED = {
     "megarl.rewards.rational": "megarl.rewards.math.rational",
     "megarl.rewards.restated": "megarl.rewards.math.restated",
     "megarl.rewards.units": "megarl.rewards.math.units",
-    "megarl.rollout.background": "megarl.rollout.engines.background",
+    "megarl.rollout.background": "megarl.workers.background",
     "megarl.rollout.clock": "megarl.rollout.weight_sync.clock",
     "megarl.rollout.connection": "megarl.workers.connection",
     "megarl.rollout.dialogue": "megarl.rollout.multi_turn.dialogue",
     "megarl.rollout.engine": "megarl.rollout.engines.engine",
+    "megarl.rollout.engines.background": "megarl.workers.background",
     "megarl.rollout.engines.connection": "megarl.workers.connection",
     "megarl.rollout.episodes": "megarl.rollout.multi_turn.episodes",
     "megarl.rollout.engines.fleet": "megarl.rollout.engines.supervisor",
@@ -151,19 +152,23 @@ RESTORED = {
         "build_demonstration_batch": "megarl.batch",
         "minibatches": ADAPTERS,
     },
+    "megarl.data.columns": {"turns_of": ADAPTERS},
+    "megarl.learner.agreement": {"probe_agreement": ADAPTERS},
     "megarl.learner.checkpoints.checkpoint": dict.fromkeys(
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"
     ),
+    "megarl.learner.cpu": {"patch_megatron": ADAPTERS},
     "megarl.learner.learner": {"Loss": "megarl.learner.passes", "Learner.deal": "megarl.learner.scatter:scatter"}
     | dict.fromkeys(("Learner.at_rest", "Learner.lent_bytes"), ADAPTERS),
     "megarl.models.family": {"rope_type": ADAPTERS, "rotary_inv_freq": ADAPTERS},
     "megarl.models.storage.hugging_face": {"ROWS": "megarl.models.storage.weight_files"},
     "megarl.monitoring.alarms": {"WATCHED": ADAPTERS},
-    "megarl.monitoring.logger": {"PACKAGES": "megarl.runtime.versions"},
+    "megarl.monitoring.logger": {"PACKAGES": "megarl.runtime.versions", "RunLog.stop_requested": ADAPTERS},
     "megarl.monitoring.metrics": {"mismatch_metrics": ADAPTERS},
     "megarl.monitoring.reward_alarms": {"ALARM_SHARE": "megarl.monitoring.alarm_rules:FAILED_VERDICTS"},
     "megarl.ops.kernels": {"linear_stats": "megarl._compat.logprob"},
     "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
+    "megarl.planner.memory": {"of_fullest_stage": ADAPTERS},
     "megarl.planner.search": dict.fromkeys(("COPIED", "HOST"), ADAPTERS)
     | dict.fromkeys(("ALL_REDUCE", "EXPERT", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"),
     "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"}

@@ -10,7 +10,6 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any
 
-from megarl.data.conversations import BadMessage, messages_of
 from megarl.data.conversations import Turn as Turn
 from megarl.runtime.terminal import printable, shortened
 from megarl.types import UserError
@@ -152,11 +151,3 @@ def answer_text(value: Any) -> str:
         texts = [answer_text(item) for item in value]
         return ", ".join(texts) if all(texts) else ""
     return json.dumps(value, ensure_ascii=False, default=str) if value else ""
-
-
-def turns_of(value: Any) -> tuple[Turn, ...]:
-    """Return a list of messages as turns, () for anything else."""
-    try:
-        return messages_of(value)
-    except BadMessage:
-        return ()

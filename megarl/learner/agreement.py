@@ -142,11 +142,6 @@ class Probe:
         return {"mismatch/probe": metrics["mismatch/mean"]} if metrics else {}
 
 
-def probe_agreement(config: Config, learner: Learner, rollout: Rollout | None) -> Metrics:
-    """Return the metrics of a `Probe` that scores all of its responses itself."""
-    return Probe(config, learner, rollout).metrics
-
-
 def _run_first(plan: Plan) -> list[int]:
     """Return the sequences that the step's first update runs."""
     first = next((update for i, update in enumerate(plan.updates) if plan.of_update(i).any()), [])

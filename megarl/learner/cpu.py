@@ -64,13 +64,6 @@ def install() -> None:
     torch.distributed.reduce_scatter = _scatter_any_sizes(torch.distributed.reduce_scatter)
 
 
-def patch_megatron() -> None:
-    """Apply megarl's patches to Megatron, as creating a Mesh does."""
-    from megarl.learner import megatron_patches
-
-    megatron_patches.apply()
-
-
 def _uncompiled(function: Any = None, **_: Any) -> Any:
     """Return the function as it is: Megatron compiles for GPUs, and the compiler takes a third of its import time."""
     return (lambda found: found) if function is None else function

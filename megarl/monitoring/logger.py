@@ -89,11 +89,6 @@ class RunLog:
         if self.console.is_interactive:
             self._live.start()
 
-    @property
-    def stop_requested(self) -> bool:
-        """Whether there is a file STOP in the run folder."""
-        return self.stop_file.exists()
-
     @contextmanager
     def phase(self, name: str, total: int | None = None) -> Iterator[Callable[[int], None]]:
         """Time a phase of the step, then give back its memory. Yields a function that takes how many of `total` are

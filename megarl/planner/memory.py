@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from megarl.config import Config
-from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
+from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.weights import hf_names, hf_shape, lora_target, weight_table
 from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
@@ -100,12 +100,6 @@ def of_stage(arch: Architecture, layers: list[int], stage: int) -> Parameters:
     share, outside = layers[stage] / arch.num_layers, arch.vocab_size * arch.hidden_size
     own = share * _in_layers(arch) + outside * (stage in (0, len(layers) - 1))
     return Parameters(own, share * count.experts, count.active)
-
-
-def of_fullest_stage(arch: Architecture, stages: int) -> Parameters:
-    """Count the parameters of the largest pipeline stage."""
-    layers = layers_of_stages(arch.num_layers, stages)
-    return max((of_stage(arch, layers, stage) for stage in range(stages)), key=lambda count: count.all)
 
 
 def _in_layers(arch: Architecture) -> float:

@@ -186,3 +186,20 @@ def test_the_first_readmes_commands_give_valid_configs(command, tmp_path, monkey
         assert len(load_study(options.config, options.scale, options.overrides).rows) == 6
     else:
         assert load_config(options.config, options.overrides).run.steps
+
+
+def test_functions_that_the_package_no_longer_calls(tmp_path, qwen2):
+    from megarl.gpu_budget import of_fullest_stage, parameters
+    from megarl.runlog import RunLog
+
+    from megarl.data.columns import turns_of
+    from megarl.models.family import architecture, read_hf_config
+
+    turn = {"role": "user", "content": "1+1="}
+    assert turns_of([turn]) == (turn,) and turns_of("1+1=") == ()
+    arch = architecture(read_hf_config(str(qwen2)))
+    assert of_fullest_stage(arch, 2).all < of_fullest_stage(arch, 1).all == parameters(arch).all
+    log = type("Log", (RunLog,), {"__init__": lambda self: None, "stop_file": tmp_path / "STOP"})()
+    assert not log.stop_requested
+    log.stop_file.touch()
+    assert log.stop_requested

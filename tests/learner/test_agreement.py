@@ -20,7 +20,6 @@ from megarl.learner.agreement import (
     MismatchError,
     Probe,
     check_agreement,
-    probe_agreement,
     probe_policy,
     step_agreement,
 )
@@ -295,12 +294,12 @@ def test_a_probe_by_other_weights_is_refused_however_old_the_samples_may_be(move
     learner, groups = moved
     config = learner.config.model_copy(update={"schedule": config_with("fp32", **STALE).schedule})
     rollout = Rollout([], probe=groups)
-    assert probe_agreement(config, learner, rollout) == {"mismatch/probe": 0}
+    assert Probe(config, learner, rollout).metrics == {"mismatch/probe": 0}
     for sample in groups[0].samples:
         sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.1)
     with pytest.raises(MismatchError):
-        probe_agreement(config, learner, rollout)
-    assert probe_agreement(learner.config, learner, rollout) == {}  # where no sample may be old, there is no probe
+        Probe(config, learner, rollout)
+    assert Probe(learner.config, learner, rollout).metrics == {}  # where no sample may be old, there is no probe
 
 
 def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_from_its_answers(moved):
@@ -308,12 +307,12 @@ def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_fro
     assert not any(sample.correct for group in groups for sample in group.samples)
     config = learner.config
     for rollout in (Rollout(groups), Rollout([], replaced=groups)):
-        assert probe_agreement(config, learner, rollout)["mismatch/probe"] < 1e-6
+        assert Probe(config, learner, rollout).metrics["mismatch/probe"] < 1e-6
     for sample in groups[0].samples:
         sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.1)
     for rollout in (Rollout(groups), Rollout([], replaced=groups)):
         with pytest.raises(MismatchError):
-            probe_agreement(config, learner, rollout)
+            Probe(config, learner, rollout)
 
 
 def probe_with_updates(learner, groups, advantages, engines=2):
@@ -351,7 +350,7 @@ def test_the_probe_takes_from_the_first_update_what_that_computes(in_minibatches
     for i, sample in enumerate(sample for group in groups for sample in group.samples):
         sample.rollout_logprobs = sample.rollout_logprobs + np.float32(1e-4 * (i + 1))
     config, scored_itself, complete = probe_with_updates(learner, groups, advantages, engines)
-    alone = probe_agreement(config, learner, Rollout(groups))
+    alone = Probe(config, learner, Rollout(groups)).metrics
     assert scored_itself == itself and complete() == pytest.approx(alone, abs=2e-6)
 
 
