@@ -303,7 +303,7 @@ class RewardPool:
         except NoVerdict as failure:
             verdict = Verdict(failure.status, None, str(failure))
             if failure.status is RewardStatus.TIMEOUT and self._parts[name].outweighs(*question):
-                verdict = self._of_score(Score(False), f"{failure}, and much more than the reference")
+                verdict = self._of_score(Score(False), f"{failure}, and much more than the ground truth")
         finally:
             del self._asked[name, question]
         return self._remember((name, question), verdict)
@@ -331,8 +331,8 @@ def _refusal(reward: Reward, answer: str, reference: str) -> str | None:
     if (refusal := reward.guard(answer)) is not None:
         return refusal
     if len(reference) > MAX_REFERENCE_CHARACTERS and not reward.whole_response:
-        return "the reference is too long to compare with"
-    return (refusal := reward.guard(reference)) and f"of the reference: {refusal}"
+        return "the ground truth is too long to compare with"
+    return (refusal := reward.guard(reference)) and f"of the ground truth: {refusal}"
 
 
 def _unless_restated(reward: Reward, verdict: Verdict, prompt: Prompt) -> Verdict:

@@ -13,8 +13,8 @@ from megarl.config import Config
 from megarl.data.prompts import PromptSet, Splits, checked_prompts, stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Request
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.run.data_order import in_order

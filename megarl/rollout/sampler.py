@@ -21,8 +21,8 @@ from megarl.rewards.pool import RewardPool, worker_count
 from megarl.rewards.references import CHECKED
 from megarl.rewards.scoring import TrainerState
 from megarl.rollout.decoding import Reader
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import KeptResponses

@@ -33,16 +33,16 @@ class RolloutSource:
         # Collective; if it returns True, a wait for samples ends with None, and nothing more can be sampled.
         self.give_up: Callable[[], bool] = lambda: False
         self._closed = False
-        hosts = first_ranks(ranks)[: config.rollout.engine_nodes] if config.rollout.placement != "ray" else []
+        leaders = first_ranks(ranks)[: config.rollout.engine_nodes] if config.rollout.placement != "ray" else []
         leads = ranks.rank == 0
-        self.controller = RolloutController(config, problems, tokenizer, manifest, log, len(hosts)) if leads else None
+        self.controller = RolloutController(config, problems, tokenizer, manifest, log, len(leaders)) if leads else None
         placement = ColocatedPlacement if config.engines_sleep else DisaggregatedPlacement
         self.placement = placement(config, ranks, manifest, log, self._on_rank_0(lambda c: c.pool))
         nodes = self._on_rank_0(lambda c: c.nodes)
         invitation: Invitation | None = ranks.broadcast(nodes.invitation if nodes else None)
-        self._host: NodeAgent | None = None
-        if invitation and ranks.rank in hosts[1:]:
-            self._host = start_host(config, invitation, hosts.index(ranks.rank), len(hosts))
+        self._agent: NodeAgent | None = None
+        if invitation and ranks.rank in leaders[1:]:
+            self._agent = start_agent(config, invitation, leaders.index(ranks.rank), len(leaders))
 
     @property
     def retired(self) -> dict[str, int]:
@@ -91,12 +91,12 @@ class RolloutSource:
         return work(self.controller) if self.controller else None
 
     def _close(self, wait: bool) -> None:
-        """End this rank's engines; with `wait`, a host does so only when rank 0 no longer needs them."""
+        """End this rank's engines; with `wait`, an agent does so only when rank 0 no longer needs them."""
         if not self._closed:
             self._closed = True
             self._on_rank_0(lambda c: c.sampler.close())
-            if self._host:
-                self._host.close(wait)
+            if self._agent:
+                self._agent.close(wait)
 
     def __enter__(self) -> RolloutSource:
         return self
@@ -117,8 +117,8 @@ def first_ranks(ranks: Mesh) -> list[int]:
     return [rank for rank, local in enumerate(local_ranks) if 0 in (rank, local)]
 
 
-def start_host(config: Config, invitation: Invitation, node: int, nodes: int) -> NodeAgent:
-    """Start the host of this node's engines. Raises UserError if rank 0 can't be reached."""
+def start_agent(config: Config, invitation: Invitation, node: int, nodes: int) -> NodeAgent:
+    """Start this node's agent. Raises UserError if rank 0 can't be reached."""
     try:
         return NodeAgent(invitation, node)
     except OSError as error:

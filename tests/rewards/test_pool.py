@@ -141,7 +141,7 @@ def test_an_answer_over_the_cpu_budget_is_a_timeout_and_the_pool_goes_on():
 def test_an_answer_can_not_choose_a_timeout_over_wrong(reference):
     with RewardPool(cpu_seconds=0.5) as pool:
         (verdict,) = pool.grade(items([(LONG, reference)]))
-        assert verdict.status == "wrong" and "much more than the reference" in verdict.reason
+        assert verdict.status == "wrong" and "much more than the ground truth" in verdict.reason
 
 
 def test_only_cpu_time_counts_against_the_budget():

@@ -13,8 +13,8 @@ from megarl.config import parse_config
 from megarl.data import arithmetic
 from megarl.rewards.pool import RewardPool
 from megarl.rollout.decoding import Reader
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.types import Prompt
 from megarl.workers.background import Background

@@ -7,7 +7,7 @@ import pytest
 
 from megarl.config import parse_config
 from megarl.rollout.controller import StalenessError, check_staleness
-from megarl.rollout.source import start_host
+from megarl.rollout.source import start_agent
 from megarl.types import Prompt, Rollout, Sample, SampleGroup, UserError
 from megarl.workers.connection import Invitation
 
@@ -44,4 +44,4 @@ def test_a_node_that_cannot_reach_rank_0_says_so_in_one_line():
         port = bound.getsockname()[1]
         invitation = Invitation(["127.0.0.1", "no.such.host.invalid"], port, bytes(32))
         with pytest.raises(UserError, match=rf"^node 1 of 2: .*127.0.0.1:{port} .*or no.such.host.invalid.*any port"):
-            start_host(parse_config(sections), invitation, 1, 2)
+            start_agent(parse_config(sections), invitation, 1, 2)

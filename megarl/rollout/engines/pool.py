@@ -12,8 +12,8 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import check_node_count, has_gpus
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import CallWorkers, FinishUpdate, Profile, Start, StartUpdate, VerifyWeights, Wake
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.replica import RolloutError, State
 from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.engines.usage import usage_metrics
@@ -51,7 +51,7 @@ class RolloutPool:
         if not nodes:
             check_node_count(config, 1)
         self.config, self.say, self._manifest = config, say, manifest
-        self.other_nodes = nodes.others if nodes else []  # whose hosts also start reward and environment workers
+        self.other_nodes = nodes.others if nodes else []  # whose agents also start reward and environment workers
         self.version: int | None = None  # of the weights served; None: none yet, or the last ones were refused
         self.supervisor = Supervisor(config, log_dir, Start({}, tuple(ends), manifest), say, nodes, self.on_gpu)
         self.replicas, self.generate = self.supervisor.replicas, self.supervisor.router.generate

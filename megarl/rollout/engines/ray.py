@@ -21,7 +21,7 @@ from ray.util import get_node_ip_address, placement_group, remove_placement_grou
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from megarl.config import Config
-from megarl.rollout.engines.hosts import Nodes
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.processes import python_path
 from megarl.types import UserError

@@ -13,8 +13,8 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.rollout.engines.engine import EngineLauncher, SingleNodeLauncher, start_waves
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Done, Sleep, Start, Wake
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.replica import EngineReplica, RolloutError, State
 from megarl.rollout.engines.router import RequestRouter

@@ -11,8 +11,8 @@ from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rollout.engines.hosts import Nodes
 from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.workers.node_agent import NodeAgent
 
