@@ -49,10 +49,8 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
     module_name, _, function_name = name.partition(":")
     try:
         module = _import(module_name)
-    except MemoryError:
-        raise Unusable(f"{setting}={name}: importing {module_name} needs more than reward.memory_mib") from None
     except (Exception, SystemExit) as error:  # the user's module may raise anything
-        if "failed to map segment" in str(error):
+        if isinstance(error, MemoryError) or "failed to map segment" in str(error):
             raise Unusable(f"{setting}={name}: importing {module_name} needs more than reward.memory_mib") from None
         reason = f"{type(error).__name__}: {first_line(error)}"
         package = module_name.partition(".")[0]

@@ -1,7 +1,6 @@
 """Workers on other nodes. An agent on each node starts and kills them for rank 0, to which all of them connect.
 
-The agent gets Spawn, Wait and Kill, and sends one Exited for each worker. `number` identifies a worker and its
-connection.
+The agent gets Spawn and Reap, and sends (number, WorkerDied) once for each worker. `number` also names its connection.
 """
 
 from __future__ import annotations
@@ -10,8 +9,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from megarl.types import UserError
 from megarl.workers.background import Background
@@ -25,26 +23,14 @@ REPORT_SECONDS = 10.0  # for an agent to report how a worker ended, after its co
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class Spawn:
+class Spawn(NamedTuple):
     number: int
     spec: WorkerSpec
 
 
-@dataclass(frozen=True)
-class Wait:
+class Reap(NamedTuple):
     number: int
-
-
-@dataclass(frozen=True)
-class Kill:
-    number: int
-
-
-@dataclass(frozen=True)
-class Exited:
-    number: int
-    error: WorkerDied
+    kill: bool  # else its connection has ended, and it may exit by itself
 
 
 class NodeAgent:
@@ -80,9 +66,9 @@ class NodeAgent:
                     case Spawn(number, spec):
                         disconnected[number] = asyncio.Event()
                         tasks[number] = asyncio.create_task(self._run(number, spec, disconnected[number]))
-                    case Wait(number):
+                    case Reap(number, kill=False):
                         disconnected[number].set()
-                    case Kill(number):
+                    case Reap(number, kill=True):
                         tasks[number].cancel()
         except EOFError:  # rank 0 is gone, or has finished
             pass
@@ -98,14 +84,14 @@ class NodeAgent:
             with await self._invitation.accept(number) as connected:
                 child = ChildProcess(spec, connected)
         except (OSError, UserError) as error:
-            self._stream.send(Exited(number, WorkerDied(f"could not be started: {error}")))
+            self._stream.send((number, WorkerDied(f"could not be started: {error}")))
             return
         try:
             await disconnected.wait()
             await child.wait()
         finally:
             child.kill()
-            self._stream.send(Exited(number, child.outcome()))
+            self._stream.send((number, child.outcome()))
 
 
 class RemoteNode:
@@ -153,12 +139,12 @@ class RemoteNode:
         """Run a coroutine on the node's event loop, from any other."""
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
-    def send(self, message: Wait | Kill) -> None:
-        """Send the agent a message about a worker that is still running, from any thread."""
+    def reap(self, number: int, kill: bool) -> None:
+        """Have the agent report the end of a worker; from any thread."""
 
         def send() -> None:
-            if self._agent and message.number in self._running:
-                self._agent.send(message)
+            if self._agent and number in self._running:
+                self._agent.send(Reap(number, kill))
 
         if self._agent:
             with suppress(RuntimeError):  # the loop is closed, and the agent has killed its workers
@@ -190,8 +176,8 @@ class RemoteNode:
         try:
             with suppress(EOFError):
                 while True:
-                    exited = await agent.receive()
-                    self._running.pop(exited.number).exited.set_result(exited.error)
+                    number, error = await agent.receive()
+                    self._running.pop(number).exited.set_result(error)
         finally:  # whatever the cause, the agent will report nothing more about its workers
             self._agent = None
             agent.close()  # the node waits for it at the end of a run
@@ -210,10 +196,10 @@ class RemoteProcess:
         self._node, self.number = node, number
 
     def kill(self) -> None:
-        self._node.send(Kill(self.number))
+        self._node.reap(self.number, kill=True)
 
     async def wait(self) -> WorkerDied:
-        self._node.send(Wait(self.number))
+        self._node.reap(self.number, kill=False)
         await self._node.run(asyncio.wait([self.exited], timeout=REPORT_SECONDS))
         return self.outcome("lost its connection")
 

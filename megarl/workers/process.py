@@ -11,13 +11,16 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Protocol
 
+from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.fork.startup import MALLOC
 from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child
 from megarl.workers.failures import WorkerDied
@@ -133,3 +136,11 @@ class ChildProcess:
     def outcome(self) -> WorkerDied:
         code = self.popen.returncode
         return WorkerDied("does not exit") if code is None else WorkerDied.from_exit(code)
+
+
+def parent_connection() -> Connection:
+    """In a worker: tie its life to its parent, and return a blocking connection to rank 0."""
+    end_with_parent()
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the parent decides when to stop
+        signal.signal(number, signal.SIG_IGN)
+    return Connection(int(sys.argv[1]))

@@ -1,7 +1,7 @@
 """The start of a worker that runs a reward or an environment, at both ends.
 
-The parent sends `Setup`. The worker loads what it is to run, and answers `Loaded` or `LoadFailed`; all later messages
-are its own module's. It imports no torch.
+The parent sends the user's files and the worker's settings. The worker loads its code, and answers with a description
+of it or with an error; all later messages are its own module's. It imports no torch.
 """
 
 from __future__ import annotations
@@ -11,9 +11,8 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -29,33 +28,15 @@ START_SECONDS = 120.0  # for a worker to import the user's code
 MAX_ERROR = 400  # characters
 
 
-@dataclass(frozen=True)
-class Setup:
-    folder: str  # where megarl was started
-    files: Mapping[str, bytes]  # the user's, as they were then
-    settings: Any  # for the child's `load`
-
-
-@dataclass(frozen=True)
-class Loaded:
-    about: Any
-
-
-@dataclass(frozen=True)
-class LoadFailed:
-    reason: str
-    by_mistake: bool  # of the user; otherwise the process has failed
-
-
 async def load_code(worker: WorkerHandle, files: Snapshot, settings: Any) -> Any:
     """Have a new worker load its code; return what it says of it. Raises UserError if it can't use the user's code, and
     WorkerDied if it ends or hangs first. Then it has been killed."""
     try:
-        worker.stream.send(Setup(files.folder, files.contents, settings))
+        worker.stream.send((files, settings))
         reply = await asyncio.wait_for(worker.stream.receive(), START_SECONDS)
-        if isinstance(reply, LoadFailed):
-            raise UserError(reply.reason) if reply.by_mistake else WorkerDied(f"failed with {reply.reason}")
-        return reply.about
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
     except EOFError:
         raise await worker.wait() from None
     except BaseException as error:
@@ -86,18 +67,18 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
     os.register_at_fork(after_in_child=lambda: os.dup2(nothing, descriptor, False))  # a fork would hide this one's end
     asyncio.set_event_loop(loop)
     stream = loop.run_until_complete(Stream.open(socket.socket(fileno=descriptor)))
-    setup: Setup = loop.run_until_complete(stream.receive())
+    files, settings = loop.run_until_complete(stream.receive())
     with suppress(OSError):  # another node may lack the folder; built-in code doesn't need it
-        os.chdir(setup.folder)
-    import_as_they_were(setup.files)
+        os.chdir(files.folder)
+    import_as_they_were(files.contents)
     try:
-        code, about = load(setup.settings)
+        code, about = load(settings)
     except Unusable as reason:
-        stream.send(LoadFailed(str(reason)[:MAX_ERROR], by_mistake=True))
+        stream.send(UserError(str(reason)[:MAX_ERROR]))
     except Exception as error:
-        stream.send(LoadFailed(f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR], by_mistake=False))
+        stream.send(WorkerDied(f"failed with {type(error).__name__}: {first_line(error)}"[:MAX_ERROR]))
     else:
-        stream.send(Loaded(about))
+        stream.send(about)
         return stream, code
     with suppress(EOFError):
         loop.run_until_complete(stream.receive())  # until the parent has read it

@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import torch
 
 from megarl.config import Config
-from megarl.rollout.engines.messages import Broken
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.phases import PROCESS
@@ -59,8 +58,8 @@ class EngineHandle(WorkerHandle):
             message = await self.stream.receive()
         except EOFError:
             raise self._error or (await self.wait()).prefixed("its process") from None
-        if isinstance(message, Broken):
-            self._error = message.error
+        if isinstance(message, WorkerDied):
+            self._error = message
             return await self.receive()
         return message
 

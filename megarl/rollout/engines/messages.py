@@ -2,8 +2,8 @@
 
 The engine gets Start, StartUpdate, CallWorkers, FinishUpdate, VerifyWeights, Sleep, Wake and Profile, and answers each
 with a Done before the next is sent. Submit and Abort can be sent at any time and have no answer of their own. The
-engine sends Done, Refused, Finished and Progress, and a final Broken if it can't go on. The leader of a multi-node
-engine gets FindPort before Start; its followers get only Start.
+engine sends Done, Refused, Finished and Progress, and a final WorkerDied if it can't go on. The leader of a
+multi-node engine gets FindPort before Start; its followers get only Start.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import numpy as np
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.workers.failures import WorkerDied
 
 FIRST = -1  # the `due` of requests that start before those of any training step
 
@@ -187,10 +186,3 @@ class Progress:
     tokens: int  # of all unfinished responses
     busy: float
     usage: Usage = field(default_factory=Usage)
-
-
-@dataclass(frozen=True)
-class Broken:
-    """Generation failed; the engine ends."""
-
-    error: WorkerDied

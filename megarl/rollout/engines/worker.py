@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import socket
-import sys
 import time
 import traceback
 from collections.abc import Callable
@@ -22,7 +20,6 @@ from pydantic import ValidationError
 
 from megarl.rollout.engines.messages import (
     Abort,
-    Broken,
     CallWorkers,
     Done,
     FindPort,
@@ -39,9 +36,9 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.memory import SPARE_BYTES, give_back
 from megarl.workers.failures import FailureCause, WorkerDied
+from megarl.workers.process import parent_connection
 
 PROGRESS_SECONDS = 1.0
 # How vLLM rejects its arguments. Subclasses, such as JSONDecodeError, may have a passing cause.
@@ -138,10 +135,7 @@ class Worker:
 
 
 def main() -> None:
-    end_with_parent()
-    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the parent decides when to stop
-        signal.signal(number, signal.SIG_IGN)
-    connection = Connection(int(sys.argv[1]))
+    connection = parent_connection()
     hung_up = select.poll()
     hung_up.register(connection, select.POLLRDHUP)
     if hung_up.poll(0):  # the parent died during the imports, too early for `end_with_parent`; its Start is still there
@@ -156,7 +150,7 @@ def main() -> None:
         traceback.print_exc()
         cause = FailureCause.BAD_ARGUMENTS if type(error) in ARGUMENT_ERRORS else FailureCause.LOST
         with suppress(OSError):
-            connection.send(Broken(WorkerDied(told(error), cause)))
+            connection.send(WorkerDied(told(error), cause))
     os._exit(status)
 
 

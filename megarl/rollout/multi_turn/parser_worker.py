@@ -8,15 +8,13 @@ tokenizer and the chat template's kwargs, and then answers each (text, tools, to
 from __future__ import annotations
 
 import os
-import signal
-import sys
 import traceback
 from functools import cache
 from multiprocessing.connection import Connection
 from typing import Any
 
 from megarl.plugins.loader import first_line
-from megarl.runtime.distributed.rank import end_with_parent
+from megarl.workers.process import parent_connection
 
 
 @cache
@@ -64,10 +62,7 @@ def serve(connection: Connection) -> None:
 
 
 if __name__ == "__main__":
-    end_with_parent()
-    for number in (signal.SIGINT, signal.SIGTERM):  # the parent decides when to stop
-        signal.signal(number, signal.SIG_IGN)
     try:
-        serve(Connection(int(sys.argv[1])))
+        serve(parent_connection())
     except EOFError:
         os._exit(0)
