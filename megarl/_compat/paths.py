@@ -14,7 +14,8 @@ REGROUPED = {
     ("megarl.models", "megarl.models.families"): """
         deepseek_v3 gemma3 glm4_moe gpt_oss llama mistral qwen2 qwen3 qwen3_5 qwen3_5_moe qwen3_moe""",
     ("megarl.models", "megarl.models.storage"): """
-        carried dequantize export find_checkpoint find_model generation hub hugging_face quantization restricted_pickle weight_files""",
+        carried dequantize export find_checkpoint find_model generation hub hugging_face quantization
+        restricted_pickle weight_files""",
     ("megarl.rewards", "megarl.rewards.math"): "equations guards library lists normalise prose rational restated units",
     ("megarl.rollout", "megarl.rollout.engines"): "engine messages pool ray worker",
     ("megarl.rollout", "megarl.rollout.multi_turn"): "dialogue episodes parser_worker parsing",
