@@ -181,6 +181,8 @@ def metrics_of_row(row: Row) -> list[Metrics]:
 members = property(lambda self: self.replicas)
 lent_bytes = property(lambda self: self.offload.size)
 sampler = property(lambda self: self.controller and self.controller.sampler)
+train_prompts = property(lambda self: self.controller.train_prompts)
+eval_prompts = property(lambda self: self.controller.eval_prompts)
 sync = property(lambda self: self.placement.weight_sync)
 claim_memory = property(lambda self: self.placement.claim_memory)
 wait_ready = property(lambda self: self.placement.wait_ready)

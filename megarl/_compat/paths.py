@@ -125,7 +125,8 @@ RESTORED = {
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
     "megarl.rollout.source": dict.fromkeys(("StalenessError", "check_staleness"), "megarl.rollout.controller")
     | {f"RolloutSource.{name}": ADAPTERS for name in ("update_weights", "next_rollout", "evaluate", "wait_ready")}
-    | {f"RolloutSource.{name}": ADAPTERS for name in ("claim_memory", "sampler", "sync")},
+    | {f"RolloutSource.{name}": ADAPTERS for name in ("claim_memory", "sampler", "sync")}
+    | {f"RolloutSource.{name}": ADAPTERS for name in ("train_prompts", "eval_prompts")},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
     "megarl.runtime.processes": dict.fromkeys(("cores", "memory_left"), "megarl.runtime.cgroups"),

@@ -126,6 +126,7 @@ def test_a_loop_written_for_earlier_releases_takes_the_same_turn(source, learner
         rollout = source.next_rollout(0, learner.shards)
     assert events == order and source.sampler.pool is pool and learner.lent_bytes == learner.offload.size > 0
     assert [sample.text for sample in rollout.samples] == [sample.text for sample in expected.samples]
+    assert source.train_prompts.prompts and not source.eval_prompts.prompts and pool.members == pool.replicas
     assert len(learner.deal(build_demonstration_batch([(np.array([2, 3]), np.array([4]))])).plan) == 1
 
 
