@@ -4,6 +4,7 @@ A block of shell or Python that no test can look at says why behind its language
 a block of YAML stands for itself, that says so: ```yaml one of them.
 """
 
+import ast
 import re
 import runpy
 import shlex
@@ -117,6 +118,21 @@ def test_the_files_that_a_page_names_are_there():
     for page in [*PAGES, *ROOT.glob("docs/results/*.md")]:
         for path in re.findall(r"`((?:megarl|tests|tools|configs|launch)/[\w./]+)`", page.read_text()):
             assert (ROOT / path).exists(), f"{page.name}: {path}"
+
+
+def test_the_files_functions_and_threads_that_the_architecture_page_names_exist():
+    text = (ROOT / "docs/architecture.md").read_text()
+    named = re.findall(r"([\w/]+\.py)(?:::([\w.]+))?", text)
+    assert len(named) > 30
+    for file, name in named:
+        node = ast.parse((ROOT / "megarl" / file).read_text())
+        for part in filter(None, name.split(".")):
+            node = next((child for child in node.body if getattr(child, "name", None) == part), None)
+            assert node, f"{file} has no {name}"
+    code = "".join(file.read_text() for file in ROOT.glob("megarl/**/*.py"))
+    threads = re.findall(r'(?:Background\(|ThreadPoolExecutor\(1, |Thread\(.*name=)"([a-z ]+)"', code)
+    words = [*re.findall(r'"(.+?)"', text), *(span for span in text.split("```")[2].split("`")[1::2] if span.isalpha())]
+    assert words and set(words) <= set(threads)
 
 
 def test_contributing_lists_every_package_and_no_folder_that_is_gone():
