@@ -133,6 +133,7 @@ def _stage_budgets(
         reference = architecture(read_hf_config(config.model.reference))
     workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)
     nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # the weight sync's all-to-all
+    tile = min(TILE, learner.micro_batch_tokens * arch.vocab_size // tp)  # less only for a tiny vocabulary
     bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
     def of_rank(of_ranks: Parameters) -> float:
@@ -153,7 +154,7 @@ def _stage_budgets(
             engine_weights=count.all * width / rollout.tensor_parallel_size / GIB,
             engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
             longest=cached_per_sequence(config, arch, config.max_sequence_tokens) / GIB,
-            activations=activations(config, arch, own_layers=own_layers, stage=stage) / GIB,
+            activations=activations(config, arch, tile, own_layers, stage) / GIB,
             fp8=2 * models * cast,  # a reference's copies are freed before the update, and have no transposes
             workspace=workspace,
             nccl=nccl,
