@@ -21,12 +21,14 @@ struct CountingAllocator : Allocator {
   Device device;
   std::mutex mutex;
   std::map<const char*, size_t> blocks;
-  int64_t allocated = 0, peak = 0;
+  int64_t allocated = 0, peak = 0, limit = INT64_MAX;
   explicit CountingAllocator(Device device) : device(device) {}
 
   DataPtr allocate(size_t size) override {
     if (!size) return {nullptr, device};
     size = (size + ROUNDING - 1) / ROUNDING * ROUNDING;
+    TORCH_CHECK_WITH(OutOfMemoryError, allocated + int64_t(size) <= limit, "CUDA out of memory. Tried to allocate ", size,
+                     " bytes beside ", allocated, ", of ", limit, " allowed");
     void* start = size < MAPPED
         ? aligned_alloc(ROUNDING, size)
         : mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -115,6 +117,7 @@ TORCH_LIBRARY_IMPL(aten, CUDA, m) {
 TORCH_LIBRARY(emulated_gpu, m) {
   m.def("host", host);
   m.def("poison", [](bool on) { poison = on; });
+  m.def("limit", [](int64_t bytes) { gpu.limit = bytes; });
   m.def("allocated", [] { return gpu.allocated; });
   m.def("peak", [] { return gpu.peak; });
   m.def("pinned_peak", [] { return pinned.peak; });

@@ -214,6 +214,8 @@ def install(values):
     state.values = values
     torch.ops.load_library(_compiled())
     native.poison(values)
+    if limit := os.environ.get("EMULATED_GPU_LIMIT"):  # bytes that a process may allocate; the GPU's size stays
+        native.limit(int(limit))
     has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
     own = {"copy_": _copy, "resize_": _resized}
     with warnings.catch_warnings(action="ignore"):
