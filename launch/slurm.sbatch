@@ -18,7 +18,7 @@
 # megarl saves and exits when its next step would not fit before the time limit, and on SIGTERM; this script then
 # requeues the job. As a fallback, Slurm sends it USR1 300 s before the limit, which makes it create the file STOP in
 # the run folder. To stop a run for good, create STOP yourself: the run saves and isn't requeued. An evaluation is
-# requeued at USR1, and continues after the results that it has saved.
+# requeued at USR1, and continues after the results that it has saved. A rehearsal is never requeued by this script.
 #SBATCH --job-name=megarl
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
@@ -59,9 +59,13 @@ for argument in "$@"; do
 done
 [[ $run_dir != \~/* ]] || run_dir=~/${run_dir#\~/} # no shell expands ~ there, but megarl does
 [[ $run_dir == /* ]] || run_dir=$PWD/$run_dir      # also valid in a container
-[[ $command == train || $command == sft || $command == eval ]] && arguments+=("run.dir=$run_dir")
+[[ $command =~ ^(train|sft|eval|rehearse)$ ]] && arguments+=("run.dir=$run_dir")
 [[ $command == train || $command == sft ]] && arguments+=(--resume)
-mkdir -p "$run_dir"
+if [[ $command == rehearse ]]; then # it has nothing to save or continue, and leaves the run folder alone
+    run_dir=$run_dir.rehearsal
+else
+    mkdir -p "$run_dir"
+fi
 
 # This script's own STOP is empty and dated 1970. A user's touch makes it the user's.
 stop_file=$run_dir/STOP
@@ -94,7 +98,9 @@ again=$run_dir/.requeue-$SLURM_JOB_ID-$$ # exists if the command is to be contin
 time_is_up=false
 # shellcheck disable=SC2317  # called by the trap
 near_time_limit() {
-    if [[ $command == eval ]] && (($(saved) == saved_before)); then
+    if [[ $command == rehearse ]]; then
+        log "time limit is near: the rehearsal may need more time"
+    elif [[ $command == eval ]] && (($(saved) == saved_before)); then
         log "time limit is near, and no problem was finished: give it more time, or a lower eval.problems_per_batch"
     elif [[ $command == eval ]]; then # an evaluation saves its results as it goes
         requeue "time limit is near: requeueing"
@@ -130,6 +136,8 @@ log "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)), $NNODES nodes x ${ranks
 # shellcheck disable=SC2016  # expanded by the task
 task='cd "$1" || exit; trap : TERM; "${@:3}"; status=$?
 case $status in 75 | 130 | 143) touch "$2" ;; *) exit $status ;; esac'
+# shellcheck disable=SC2016
+[[ $command != rehearse ]] || task='cd "$1" && exec "${@:3}"'
 # shellcheck disable=SC2086  # SRUN_OPTIONS is a list of words
 srun --relative=0 --nodes="$NNODES" --ntasks="$NNODES" --cpus-per-task="$cpus" --cpu-bind=none --kill-on-bad-exit=1 \
     ${SRUN_OPTIONS:-} bash -c "$task" megarl "$PWD" "$again" "$root/launch/torchrun.sh" "${arguments[@]}" &
@@ -143,6 +151,7 @@ while kill -0 "$srun" 2>/dev/null; do # a trapped signal ends wait early
 done
 wait "$srun" && status=0 || status=$?
 
+[[ $command != rehearse ]] || exit "$status"
 remove_own_stop
 ls "$run_dir" >/dev/null # makes NFS show another node's new file
 if ((status == 0)) && [[ ! -e $stop_file ]] && { $time_is_up || [[ -e $again ]]; }; then

@@ -18,7 +18,7 @@ def _use_utf8() -> None:
 def main() -> None:
     _use_utf8()
     try:
-        if sys.argv[1:2] in (["train"], ["sft"], ["eval"]):
+        if sys.argv[1:2] in (["train"], ["sft"], ["eval"], ["rehearse"]):
             restart_to_fork()
         with importing():
             from megarl.cli import main as command_line

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Self
 
 from megarl.algorithms.credit import credit_groups
 from megarl.batch import Kept
@@ -22,6 +23,7 @@ from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
 from megarl.rollout.journal import KeptResponses
+from megarl.rollout.sampler import Sampler
 from megarl.rollout.source import RolloutSource
 from megarl.run.models import with_models
 from megarl.types import Metrics, Rollout
@@ -41,21 +43,25 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
         if job.start == config.run.steps and state.unevaluated is None:
             return _export_again(job)
         with job, Trainer(job, state, found) as trainer:
-            trainer.begin(resume)
-            for step in job.steps(trainer.save, trainer.source.profile):
-                rollout = trainer.rollout(step)
-                if job.stop.reason:
-                    continue
-                batch = trainer.advantages(rollout)
-                metrics, updates = trainer.update(step, rollout, batch)
-                job.done = step + 1
-                if not job.stop.now():
-                    trainer.sync_weights()
-                metrics |= trainer.evaluate_if_due(metrics)
-                job.checkpoint_if_due()
-                job.record(trainer.learner, updates, metrics, rollout)
-            if not job.stop.reason:
-                trainer.finish()
+            run_steps(job, trainer, resume)
+
+
+def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
+    trainer.begin(resume)
+    for step in job.steps(trainer.save, trainer.source.profile):
+        rollout = trainer.rollout(step)
+        if job.stop.reason:
+            continue
+        batch = trainer.advantages(rollout)
+        metrics, updates = trainer.update(step, rollout, batch)
+        job.done = step + 1
+        if not job.stop.now():
+            trainer.sync_weights()
+        metrics |= trainer.evaluate_if_due(metrics)
+        job.checkpoint_if_due()
+        job.record(trainer.learner, updates, metrics, rollout)
+    if not job.stop.reason:
+        trainer.finish()
 
 
 class Trainer:
@@ -63,16 +69,16 @@ class Trainer:
 
     learner: Learner
 
-    def __init__(self, job: Job, state: TrainState, problems: Splits) -> None:
+    def __init__(self, job: Job, state: TrainState, problems: Splits, sampler: type[Sampler] = Sampler) -> None:
         self.job, self.state, self.config, self.log = job, state, job.config, job.log
         self._started = time.time()
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files
         tensors = manifest(architecture(self._hf_config))
-        self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log)
+        self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
 
-    def __enter__(self) -> Trainer:
+    def __enter__(self) -> Self:
         self.source.__enter__()
         return self
 
@@ -96,10 +102,10 @@ class Trainer:
         self.source.placement.wait_ready()
         self.sync_weights()
         if not job.checkpoint and config.data.eval:
-            state.evaluations["before"] = self._evaluate()
+            state.evaluations["before"] = self.evaluate()
             self.log.step(0, state.evaluations["before"])
         if state.unevaluated is not None:
-            state.evaluations["after"] = self._evaluate()
+            state.evaluations["after"] = self.evaluate()
             self.log.amend(job.done, state.evaluations["after"])
             self.learner.end_step(job.done, state.unevaluated)
             state.unevaluated = None
@@ -143,7 +149,7 @@ class Trainer:
         job, state, evaluated = self.job, self.state, Metrics()
         if self.config.data.eval and job.is_due(self.config.run.evaluate_every):
             if not job.stop.reason:
-                evaluated = state.evaluations["after"] = self._evaluate()
+                evaluated = state.evaluations["after"] = self.evaluate()
             state.unevaluated = metrics | evaluated if job.stop.reason else None
         if state.unevaluated is None:
             self.learner.end_step(job.done, metrics | evaluated)
@@ -154,17 +160,20 @@ class Trainer:
         stored = self.state.as_json()
         self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, stored, self._ends)
 
-    def finish(self) -> None:
-        """Export the model and show the summary."""
+    def export(self) -> None:
         if self.config.run.export:
             with self.log.phase("export"):
                 self.learner.export(self.log.folder / "hf", self._ends)
+
+    def finish(self) -> None:
+        """Export the model and show the summary."""
+        self.export()
         if self.job.mesh.rank == 0:
             before, after = self.state.evaluations["before"], self.state.evaluations["after"]
             samples, seconds = self.log.total("samples/generated"), time.time() - self._started
             self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
 
-    def _evaluate(self) -> Metrics:
+    def evaluate(self) -> Metrics:
         groups = self.source.evaluation(self.learner, self.job.done)
         if self.job.stop.reason:
             return {}

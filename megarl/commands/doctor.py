@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import math
 import os
 import platform
 import re
@@ -361,16 +360,14 @@ def check_config(config: Config, weights: bool = True) -> Finding:
 
 def checkpoints_gib(config: Config) -> float:
     """Return the size of all checkpoints kept and the one being written: weights, their float32 copy, two moments."""
-    run = config.run
-    most = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1
     from megarl.models.family import architecture, read_hf_config
     from megarl.planner.memory import adapter_parameters, parameters
+    from megarl.run.retention import most_checkpoints
 
     arch, lora = architecture(read_hf_config(config.model.path)), config.learner.lora
     trained = adapter_parameters(arch, lora.rank, tuple(lora.targets)) if lora else parameters(arch).all
     width = 4 if config.model.precision == "fp32" else 2
-    kept = min(run.keep_checkpoints + 1, most) + bool(run.keep_best) + (run.keep_every and run.steps // run.keep_every)
-    return kept * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
+    return most_checkpoints(config.run) * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
 
 
 def disk(folder: Path, needed: float) -> Finding:

@@ -6,7 +6,7 @@ import argparse
 import os
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -44,8 +44,12 @@ def _config(options: argparse.Namespace) -> Config:
     return config
 
 
-def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Namespace) -> None:
-    """Run a training loop as a rank, or else launch its ranks."""
+def _on_ranks(
+    loop: Callable[[Config, Splits, bool], None],
+    options: argparse.Namespace,
+    within: Callable[[Config], AbstractContextManager[Config]] = nullcontext,
+) -> None:
+    """Run a training loop as a rank, or else launch its ranks; with the config that `within` provides."""
     is_rank = join_launcher()
     named = _config(options)
     if not is_rank:
@@ -53,6 +57,7 @@ def _on_ranks(loop: Callable[[Config, Splits, bool], None], options: argparse.Na
     config = with_models(named, options.resume)
     problems: Splits = {}  # stays empty on ranks that don't need them
     with ExitStack() as held:
+        config = held.enter_context(within(config))
         if not is_rank or os.environ["RANK"] == "0":
             check = partial(check_run, config, options.command, options.resume)
             problems = found_by_launch() if launched_by_megarl() else check()
@@ -77,6 +82,19 @@ def _sft(config: Config, problems: Splits, resume: bool) -> None:
         from megarl.sft import sft
 
     sft(config, problems, resume)
+
+
+def _rehearse(options: argparse.Namespace) -> None:
+    from megarl.rehearsal.folder import rehearsal_folder
+
+    def loop(config: Config, problems: Splits, resume: bool) -> None:
+        with importing(), without_wandb():
+            from megarl.rehearsal.trainer import rehearse
+
+        rehearse(config, problems)
+
+    options.command, options.resume = "train", False  # whose checks apply
+    _on_ranks(loop, options, partial(rehearsal_folder, keep=options.keep))
 
 
 def _eval(options: argparse.Namespace) -> None:
@@ -160,6 +178,11 @@ def _training_arguments(parser: Parser) -> None:
     parser.add_argument("--resume", action="store_true", help="resume from the run's latest checkpoint, if any")
 
 
+def _rehearsal_arguments(parser: Parser) -> None:
+    _config_arguments(parser)
+    parser.add_argument("--keep", action="store_true", help="keep the rehearsal's folder and logs, beside run.dir")
+
+
 def _plan_arguments(parser: Parser) -> None:
     from megarl.planner.flops import GPUS
 
@@ -223,6 +246,13 @@ COMMANDS = {
         _plan,
         _plan_arguments,
         ("megarl plan qwen3_32b --gpus 64 --gpu h100",),
+    ),
+    "rehearse": Command(
+        "run two worst-case steps, evaluation, checkpoint and export; show each phase's memory and time",
+        _rehearse,
+        _rehearsal_arguments,
+        ("megarl rehearse quickstart", "megarl rehearse my.yaml learner.micro_batch_tokens=8192"),
+        on_ranks=True,
     ),
     "study": Command(
         "train every recipe of a study with every seed, then write its report; resumable",

@@ -50,12 +50,19 @@ class RolloutController:
     """
 
     def __init__(
-        self, config: Config, problems: Splits, tokenizer: Any, manifest: Manifest, log: RunLog, node_count: int
+        self,
+        config: Config,
+        problems: Splits,
+        tokenizer: Any,
+        manifest: Manifest,
+        log: RunLog,
+        node_count: int,
+        sampler: type[Sampler] = Sampler,
     ) -> None:
         self.config = config
         self.train_prompts, self.eval_prompts = _load_prompts(config, problems, tokenizer, log)
         self.nodes = Nodes(config, node_count, log.say) if node_count > 1 else None
-        self.sampler = Sampler(config, tokenizer, manifest, log, self.nodes)
+        self.sampler = sampler(config, tokenizer, manifest, log, self.nodes)
         self.sampler.epochs_per_step = config.schedule.prompts_per_step / len(self.train_prompts.prompts)
         self.sampler.first_step = self.train_prompts.first_step
         self.pool = self.sampler.pool

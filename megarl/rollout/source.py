@@ -12,6 +12,7 @@ from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.rollout.controller import RolloutController, SamplingTask
 from megarl.rollout.placement import ColocatedPlacement, DisaggregatedPlacement, Weights
+from megarl.rollout.sampler import Sampler
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 from megarl.workers.connection import Invitation
 from megarl.workers.node_agent import NodeAgent
@@ -27,15 +28,23 @@ class RolloutSource:
     """Every method is collective. Only rank 0 gets samples; the others get None."""
 
     def __init__(
-        self, config: Config, ranks: Mesh, problems: Splits, tokenizer: Any, manifest: Manifest, log: RunLog
+        self,
+        config: Config,
+        ranks: Mesh,
+        problems: Splits,
+        tokenizer: Any,
+        manifest: Manifest,
+        log: RunLog,
+        sampler: type[Sampler] = Sampler,
     ) -> None:
         self.config, self.ranks, self.log = config, ranks, log
         # Collective; if it returns True, a wait for samples ends with None, and nothing more can be sampled.
         self.give_up: Callable[[], bool] = lambda: False
         self._closed = False
         leaders = first_ranks(ranks)[: config.rollout.engine_nodes] if config.rollout.placement != "ray" else []
-        leads = ranks.rank == 0
-        self.controller = RolloutController(config, problems, tokenizer, manifest, log, len(leaders)) if leads else None
+        self.controller: RolloutController | None = None
+        if ranks.rank == 0:
+            self.controller = RolloutController(config, problems, tokenizer, manifest, log, len(leaders), sampler)
         placement = ColocatedPlacement if config.engines_sleep else DisaggregatedPlacement
         self.placement = placement(config, ranks, manifest, log, self._on_rank_0(lambda c: c.pool))
         nodes = self._on_rank_0(lambda c: c.nodes)

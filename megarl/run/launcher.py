@@ -26,6 +26,10 @@ FOUND = "found"  # file beside the ranks' last words
 class RunFailed(RuntimeError):
     """A rank ended the run; the message names the first rank that failed and what to do."""
 
+    def __init__(self, failure: str = "", advice: str = "", was_killed: bool = False) -> None:
+        super().__init__(failure + advice)
+        self.failure, self.was_killed = failure, was_killed
+
 
 def launch(config: Config, arguments: list[str], found: Any) -> None:
     """Run `megarl ARGUMENTS` on the config's number of ranks and wait for them. Raises UserError or RunFailed,
@@ -79,7 +83,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
             raise UserError(said)
         resume = ", continue with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
         why = f": {said}" if said else f" {describe_exit(code)}"
-        raise RunFailed(f"rank {rank}{why}; logs are in {logs}{resume}")
+        raise RunFailed(f"rank {rank}{why}", f"; logs are in {logs}{resume}", was_killed=code < 0)
 
 
 def found_by_launch() -> Any:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.run import RunConfig
 from megarl.run.metrics_file import read_metrics
 from megarl.types import Metrics, UserError
 
@@ -26,6 +27,13 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     run = config.run
     best = best_step(run.keep_best, read_metrics(Path(run.dir)), steps) if run.keep_best else None
     return {step for step in steps if step == best or run.is_due(step, run.keep_every)}
+
+
+def most_checkpoints(run: RunConfig) -> int:
+    """Return how many checkpoints a run may have on disk at a time, with the one that is being written."""
+    written = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1
+    spared = bool(run.keep_best) + (run.keep_every and run.steps // run.keep_every)
+    return min(run.keep_checkpoints + 1, written) + spared
 
 
 def check_metric(config: Config, command: str, sets: Collection[str]) -> None:

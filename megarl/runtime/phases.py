@@ -79,6 +79,17 @@ def phase(name: str, total: int | None = None) -> Iterator[Phase]:
         _running.remove(running)
 
 
+@contextmanager
+def marked_by(marker: Callable[[str], AbstractContextManager[Any]]) -> Iterator[None]:
+    """Within the block, every phase runs in `marker(its name)`."""
+    global mark
+    before, mark = mark, marker
+    try:
+        yield
+    finally:
+        mark = before
+
+
 def running_phases() -> list[Phase]:
     """Return the phases that run now, on any thread, in the order in which they began."""
     return list(_running)

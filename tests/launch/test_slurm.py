@@ -269,6 +269,13 @@ def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, un
     same(run, undisturbed)
 
 
+def test_a_rehearsal_with_engines_in_a_ray_cluster_leaves_no_run_folder(cluster, tmp_path):
+    pytest.importorskip("ray", reason="ray is not installed: pip install ray")
+    job = cluster.submit("launch/slurm_ray.sbatch", "rehearse", *QUICKSTART, f"run.dir={tmp_path / 'run'}", ranks=2)
+    cluster.finish(job)
+    assert "The rehearsal passed" in cluster.log(job) and not any(tmp_path.iterdir())
+
+
 def test_an_evaluation_goes_on_across_its_time_limit(cluster, tmp_path):
     run = tmp_path / "run"
     many = ["eval.samples_per_prompt=200", "eval.problems_per_batch=8"]

@@ -124,6 +124,22 @@ def test_two_nodes_train_as_one_does(config, qwen2, port, forked_ranks, tmp_path
         assert not actual[name].equal(before[name]), f"{name} was not trained"
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("failpoint", ["", "rank 1 update 2 raise"])
+def test_a_rehearsal_on_two_nodes_leaves_nothing_behind(failpoint, qwen2, port, forked_ranks, tmp_path):
+    config, runs = write_config(tmp_path, qwen2, 100, recipe="grpo"), tmp_path / "runs"
+    cluster = {"NNODES": 2, "NPROC_PER_NODE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    logs = [tmp_path / f"node{rank}.log" for rank in range(2)]
+    arguments = ("rehearse", str(config), f"run.dir={runs / 'one'}")
+    nodes = [
+        start(*arguments, log=log, NODE_RANK=rank, MEGARL_FAILPOINT=failpoint, **cluster)
+        for rank, log in enumerate(logs)
+    ]
+    statuses, said = finish(*nodes, timeout=ENGINES_TIMEOUT_S), "".join(log.read_text() for log in logs)
+    assert statuses[1] == bool(failpoint) == bool(statuses[0]) and not runs.exists(), said[-4000:]
+    assert (failpoint or "The rehearsal passed") in said
+
+
 def open_beyond_loopback(process: subprocess.Popen[bytes]) -> list[str]:
     family = [top := psutil.Process(process.pid), *top.children(recursive=True)]
     listening = [one.laddr.ip for member in family for one in member.net_connections("tcp") if one.status == "LISTEN"]

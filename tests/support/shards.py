@@ -28,8 +28,9 @@ SHARDS = {
         "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
     ),
     "faults": Shard(
-        "e2e/ run/ runtime/ monitoring/ compat/",
-        "megarl/train.py megarl/loop/ megarl/run/ megarl/runtime/ megarl/monitoring/ megarl/learner/checkpoint",
+        "e2e/ run/ runtime/ monitoring/ compat/ rehearsal/",
+        "megarl/train.py megarl/loop/ megarl/run/ megarl/runtime/ megarl/monitoring/ megarl/learner/checkpoint "
+        "megarl/rehearsal/",
     ),
     "gpu": Shard(
         "gpu_lane/ emulated_gpu/ planner/ ops/test_compile tools/test_gpu_check tools/test_bench_kernels",

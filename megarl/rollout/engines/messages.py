@@ -29,6 +29,7 @@ class Sampling:
     top_k: int
     max_tokens: int
     stop: tuple[str, ...] = ()  # texts that also end a response
+    ignore_eos: bool = False  # whether no token ends a response
 
 
 @dataclass(frozen=True)

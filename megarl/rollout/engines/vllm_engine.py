@@ -213,7 +213,8 @@ class Engine:
             seed=request.seed,
             logprobs=0,
             stop=list(sampling.stop),
-            stop_token_ids=list(self.ends),
+            stop_token_ids=[] if sampling.ignore_eos else list(self.ends),
+            ignore_eos=sampling.ignore_eos,
             include_stop_str_in_output=True,
             detokenize=bool(sampling.stop),
             skip_special_tokens=not sampling.stop,  # the stop texts may include special tokens

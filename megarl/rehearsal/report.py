@@ -1,0 +1,98 @@
+"""What a rehearsal prints: each phase beside the plan, and the whole run's duration and disk use."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+
+from megarl.config import Config
+from megarl.rehearsal.meter import PhaseUsage
+from megarl.rehearsal.plan import PHASES, Hardware, PhasePlan
+from megarl.run.retention import most_checkpoints
+from megarl.runtime.memory import GIB
+from megarl.types import Metrics
+
+
+def phase_table(usage: Mapping[str, PhaseUsage], plan: PhasePlan, hardware: Hardware) -> Table:
+    """Leaves out the columns that have no figures on this hardware."""
+    columns = {
+        "GPU": {name: one.gpu for name, one in usage.items()} if plan.gpu else {},
+        "plan": plan.gpu,
+        "host": {name: one.host for name, one in usage.items()},
+        "plan ": plan.host,
+        "seconds": {name: one.seconds for name, one in usage.items()},
+        " plan": plan.seconds(),
+    }
+    columns = {title: figures for title, figures in columns.items() if figures}
+    gpu = f"a GPU's {hardware.gpu_gib:.1f} and " if plan.gpu else ""
+    table = Table(title=f"Peak GiB, of {gpu}a node's {hardware.host_gib:,.1f}", title_justify="left", box=SIMPLE_HEAD)
+    table.add_column("phase")
+    for title in columns:
+        table.add_column(title.strip(), justify="right")
+    for name in filter(usage.__contains__, PHASES):
+        table.add_row(name, *(f"{figures[name]:,.1f}" if name in figures else "" for figures in columns.values()))
+    return table
+
+
+def projected_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics]) -> float:
+    """Return the duration of the config's run, if every step were like the rehearsal's last. `steps`: their metrics."""
+    run, took = config.run, {name: usage[name].seconds if name in usage else 0.0 for name in PHASES}
+    step = took["weight sync"] + took["rollout"] + took["update"]
+    if config.schedule.max_staleness:  # the last rollout was generated ahead, and hardly waited for
+        step = max(step, sum(row["time/engines"] for row in steps) / len(steps))
+    evaluation = took["evaluation"] + took["weight sync"] * config.engines_sleep
+    saves = _times(run.steps, run.checkpoint_every, run.keep_every)
+    once = took["start"] + took["checkpoint write"]  # earlier checkpoints are written in the background
+    rest = _evaluations(config) * evaluation + saves * took["checkpoint"] + _exports(config) * took["export"]
+    return once + run.steps * step + rest
+
+
+def projected_bytes(config: Config, folder: Path) -> dict[str, int]:
+    """Return the most that the config's run holds on disk, by the files of a rehearsal in this folder."""
+
+    def largest(*patterns: str) -> int:
+        return sum(max((_size(path) for path in folder.glob(one)), default=0) for one in patterns)
+
+    return {
+        "checkpoints": most_checkpoints(config.run) * largest("checkpoints/step_*"),
+        "exports": _exports(config) * largest("hf", "adapter"),
+        "samples": config.run.steps * largest("samples/step_*") + _evaluations(config) * largest("samples/eval_*"),
+    }
+
+
+def conclusions(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics], folder: Path) -> list[str]:
+    uses, free = projected_bytes(config, folder), shutil.disk_usage(folder).free + _size(folder)
+    minutes = projected_seconds(config, usage, steps) / 60
+    duration = f"{minutes / 60:,.1f} hours" if minutes > 120 else f"{minutes:.1f} minutes"
+    cache, preemptions = (max(row[f"engines/{name}"] for row in steps) for name in ("kv_cache_max", "preemptions"))
+    terms = ", ".join(f"{use} {size / GIB:,.2f}" for use, size in uses.items())
+    lines = [
+        "Host memory is that of all processes on the node; its plan has only what grows with the model.",
+        f"KV cache: up to {cache:.0%} full, and {preemptions:,.0f} preemptions in a step.",
+        f"Duration: {duration} for {config.run.steps:,} steps, if every sequence has its maximum length.",
+        f"Disk: {sum(uses.values()) / GIB:,.2f} GiB ({terms}), of {free / GIB:,.1f} free.",
+    ]
+    if sum(uses.values()) > free:
+        lines.append("warning: the run may fill the disk; make room, or keep fewer checkpoints and exports")
+    return lines
+
+
+def _times(steps: int, *periods: int) -> int:
+    """Count the steps after which something happens that has these periods (0: never), and happens after the last."""
+    return len({steps}.union(*(range(every, steps, every) for every in periods if every)))
+
+
+def _evaluations(config: Config) -> int:
+    return 1 + _times(config.run.steps, config.run.evaluate_every) if config.data.eval else 0
+
+
+def _exports(config: Config) -> int:
+    return config.run.export + (config.run.export_every and config.run.steps // config.run.export_every)
+
+
+def _size(path: Path) -> int:
+    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())

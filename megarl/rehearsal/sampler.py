@@ -1,0 +1,50 @@
+"""The worst case of sampling, by the real engines: the log-probs and routes of its samples are true ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from megarl.data.prompts import stable_hash
+from megarl.rollout.engines.messages import FIRST, Request, Sampling
+from megarl.rollout.sampler import Sampler
+from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
+
+
+class WorstCaseSampler(Sampler):
+    """Prompts are repeated up to data.max_prompt_tokens, and responses run to their limit. Neither the reward nor an
+    environment sees them: they count as correct and wrong in turns, so that no recipe filters their group."""
+
+    async def sample(
+        self,
+        prompts: Sequence[Prompt],
+        n: int,
+        sampling: Sampling,
+        seed: tuple[Any, ...],
+        *,
+        first: int = 0,
+        due: int = FIRST,
+        on_response: Callable[[], object] = lambda: None,
+        seconds: dict[str, float] | None = None,
+    ) -> list[SampleGroup]:
+        longest = self.config.data.max_prompt_tokens
+        groups = [SampleGroup(replace(one, token_ids=np.resize(one.token_ids, longest)), []) for one in prompts]
+        requests = [
+            Request(token_ids, stable_hash(self.config.run.seed, *seed, group.prompt.id, i), due)
+            for group in groups
+            for token_ids in [group.prompt.token_ids.tolist()]
+            for i in range(first, first + n)
+        ]
+        endless = replace(sampling, stop=(), ignore_eos=True)
+        responses = await self.pool.generate(requests, endless, n, lambda *_: on_response())
+        texts = await asyncio.to_thread(self._reader.read, [response.token_ids for response in responses])
+        for place, (one, text) in enumerate(zip(responses, texts, strict=True)):
+            index = first + place % n
+            status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
+            sample = Sample(index, one.token_ids, one.logprobs, text, "stop", one.weight_versions, status)
+            groups[place // n].samples.append(replace(sample, routes=one.routes))
+        return groups

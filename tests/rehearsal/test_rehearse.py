@@ -1,0 +1,78 @@
+"""megarl rehearse on CPUs, through the command line."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+from small_runs import rows_of
+
+from megarl.rehearsal.plan import PHASES
+
+pytestmark = pytest.mark.processes
+SMALL = """quickstart schedule.prompts_per_step=4 schedule.samples_per_prompt=4 data.eval_limit=2
+    rollout.max_response_tokens=48 learner.world_size=1 learner.tensor_model_parallel_size=1"""
+
+
+def rehearse(run, *arguments, failpoint=""):
+    command = [sys.executable, "-m", "megarl.cli", "rehearse", *SMALL.split(), f"run.dir={run}", *arguments]
+    variables = os.environ | {"MEGARL_FAILPOINT": failpoint}
+    return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=600)
+
+
+def test_it_measures_every_phase_and_leaves_the_run_folder_as_it_was(tmp_path):
+    """The built-in model ends its responses by itself, and RAFT would learn from the correct ones alone."""
+    (run := tmp_path / "run").mkdir()
+    (run / "metrics.jsonl").write_text("of a run that train would refuse to overwrite")
+    done = rehearse(run, "recipe=raft", "rollout.stop=['=']", "run.checkpoint_every=10", "run.wandb_project=x")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert sorted(tmp_path.rglob("*")) == [run, run / "metrics.jsonl"] and "wandb" not in done.stdout + done.stderr
+    assert len(re.findall(r"step \d/2 .* kept 16  length 48 ", done.stdout)) == 2
+    assert f"instead of {16 * (16 + 48 - 1):,}" in done.stdout, "the tokens of a pass, if prompts weren't shared"
+    assert re.findall(r"^  ([a-z ]+?)(?: +[\d.,]+){3} *$", done.stdout, re.MULTILINE) == list(PHASES)
+    assert "for 100 steps" in done.stdout and done.stdout.endswith("The rehearsal passed.\n")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "recipe=ppo critic.head_start_steps=5 schedule.max_staleness=1 recipe.old_policy=rollout learner.lora.rank=4",
+        "recipe=iterative_dpo environment.name=calculator",
+    ],
+)
+def test_other_kinds_of_run_update_their_policy_at_full_length(settings, tmp_path):
+    done = rehearse(tmp_path / "run", *settings.split(), "--keep")
+    assert done.returncode == 0, done.stdout + done.stderr
+    steps = rows_of(tmp_path / "run.rehearsal/run/metrics.jsonl")[1:]
+    assert [(row["response/length"], row["optim/grad_norm"] > 0) for row in steps] == [(48, True)] * 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("failpoint", "words"),
+    [
+        ("rank 0 update 2", "rank 0 was killed by SIGKILL in phase update\n"),
+        ("engine 0.1 generation 3", "in phase rollout, rollout engine 0: its process was killed by SIGKILL"),
+    ],
+)
+def test_a_process_that_dies_fails_it_though_a_run_would_go_on(failpoint, words, tmp_path):
+    done = rehearse(tmp_path / "runs/one", failpoint=failpoint)
+    assert done.returncode == 1 and words in done.stderr and "--resume" not in done.stderr, done.stderr
+    assert ("The end of" in done.stderr) == ("engine" in failpoint) and not any(tmp_path.iterdir())
+
+
+@pytest.mark.full
+def test_sigterm_ends_a_rank_of_another_launcher_without_a_save_and_removes_the_folder(tmp_path, monkeypatch):
+    with socket.socket() as held:  # the kernel gives the port to nobody else, and rank 0 can listen on it
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        place = {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": held.getsockname()[1]}
+        for name, value in place.items():
+            monkeypatch.setenv(name, str(value))
+        done = rehearse(tmp_path / "runs/one", failpoint="rank 0 update 2 term")
+    assert done.returncode == -signal.SIGTERM and done.stdout.endswith("phase: update\n"), done.stdout + done.stderr
+    assert not any(tmp_path.iterdir())
