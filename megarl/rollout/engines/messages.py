@@ -1,15 +1,15 @@
 """Messages between the trainer and an engine's process.
 
-The engine gets Start, StartUpdate, CallWorkers, FinishUpdate, VerifyWeights, Sleep, Wake and Profile, and answers each
-with a Done before the next is sent. Submit and Abort can be sent at any time and have no answer of their own. The
-engine sends Done, Refused, Finished and Progress, and a final WorkerDied if it can't go on. The leader of a
-multi-node engine gets FindPort before Start; its followers get only Start.
+The engine gets Start, StartUpdate, CallWorkers and CallEngine, and answers each with a Done before the next is sent.
+Submit and Abort can be sent at any time and have no answer of their own. The engine sends Done, Refused, Finished and
+Progress, and a final WorkerDied if it can't go on. The leader of a multi-node engine gets FindPort before Start; its
+followers get only Start.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -106,36 +106,11 @@ class CallWorkers:
 
 
 @dataclass(frozen=True)
-class FinishUpdate:
-    """Serve the new weights, whose checksums are the learner's. Responses in progress continue with them, after their
-    tokens so far have been recomputed."""
+class CallEngine:
+    """Call a method of `vllm_engine.Engine`, between two steps of generation."""
 
-    update: int
-    version: int
-
-
-@dataclass(frozen=True)
-class VerifyWeights:
-    """Compare the weights with those that the workers remembered after a sync. If they differ, serve nothing."""
-
-
-@dataclass(frozen=True)
-class Sleep:
-    """Free the GPU memory, while nothing is being generated; the weights are lost."""
-
-
-@dataclass(frozen=True)
-class Wake:
-    """Take the GPU memory again; with `for_weights`, only the part that holds the weights."""
-
-    for_weights: bool = False
-
-
-@dataclass(frozen=True)
-class Profile:
-    """Start recording a trace of the engine, or write it."""
-
-    on: bool
+    method: Literal["finish_update", "verify_weights", "sleep", "wake", "profile"]
+    arguments: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -159,7 +134,6 @@ class Done:
     """The last command was carried out, or failed with this error."""
 
     error: WeightTransferError | None = None
-    seconds: float = 0.0  # how long the command took
     results: list[Any] = field(default_factory=list)  # of CallWorkers, one for each worker
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import check_node_count, has_gpus
-from megarl.rollout.engines.messages import CallWorkers, FinishUpdate, Profile, Start, StartUpdate, VerifyWeights, Wake
+from megarl.rollout.engines.messages import CallEngine, CallWorkers, Start, StartUpdate
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.replica import RolloutError, State
 from megarl.rollout.engines.supervisor import Receivers, Supervisor
@@ -83,13 +83,13 @@ class RolloutPool:
         number, every = next(self._updates), self.config.rollout.verify_every
         patience = 0 if self.config.rollout.weight_update == "in_flight" else self.config.schedule.partial_rollouts
         try:
-            self._command(receivers, Wake(for_weights=True), "wake")
+            self._command(receivers, CallEngine("wake", {"for_weights": True}), "wake")
             self._command(receivers, StartUpdate(number, patience), "pause")
             yield PausedEngines(self.supervisor, self.background, receivers)
             if every and number % every == 0:
                 self._command(receivers, CallWorkers("remember"), "verify")
                 self._to_verify |= receivers
-            self._command(receivers, FinishUpdate(number, version), "finish")
+            self._command(receivers, CallEngine("finish_update", {"update": number, "version": version}), "finish")
         except BaseException:
             self.version = None
             self.supervisor.mark_stale(receivers)
@@ -102,7 +102,7 @@ class RolloutPool:
         before they are replaced or discarded."""
         engines, self._to_verify = self._to_verify, {}
         if engines:
-            self._command(engines, VerifyWeights(), "verify")
+            self._command(engines, CallEngine("verify_weights"), "verify")
 
     def sleep(self, briefly: bool = False) -> None:
         """Free the engines' GPU memory and discard their weights; they serve again after a weight sync and `wake`.
@@ -118,7 +118,7 @@ class RolloutPool:
 
     def profile(self, on: bool) -> None:
         """Have every engine start recording a trace, or write it."""
-        self.background.run(self.supervisor.command(self.supervisor.receivers(), Profile(on)))
+        self.background.run(self.supervisor.command(self.supervisor.receivers(), CallEngine("profile", {"on": on})))
 
     def start(self, coroutine: Any) -> Future[Any]:
         """Start a coroutine that generates, in the background. It waits while a failed sync is repeated. Raises

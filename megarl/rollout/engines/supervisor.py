@@ -13,7 +13,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.rollout.engines.engine import EngineLauncher, SingleNodeLauncher, start_waves
-from megarl.rollout.engines.messages import Done, Sleep, Start, Wake
+from megarl.rollout.engines.messages import CallEngine, Done, Start
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.replica import EngineReplica, RolloutError, State
@@ -110,10 +110,10 @@ class Supervisor:
                     one.postpone_restart()
             await asyncio.sleep(POLL_SECONDS)
         self.mark_stale(self.receivers())
-        await self.command(self.receivers(), Sleep())
+        await self.command(self.receivers(), CallEngine("sleep"))
 
     async def wake(self) -> None:
-        await self.command(self.receivers(), Wake())
+        await self.command(self.receivers(), CallEngine("wake"))
         self._may_restart.set()
         self.router.refuses = False
 

@@ -99,20 +99,9 @@ class Engine:
         return results
 
     def finish_update(self, update: int, version: int) -> None:
+        """Serve the new weights, whose checksums are the learner's. Responses in progress continue with them."""
         if not (self.update and self.update.update == update and self._received):
             raise WeightTransferError(f"it has not received the weights of sync {update}")
-        self._switch_to(version)
-
-    def settle(self) -> None:
-        """Finish the batch that vLLM's async scheduling runs ahead, before weights or caches change under it.
-
-        Responses in progress are never interrupted under async scheduling, so that batch has finished ones only.
-        """
-        while self._core.batch_queue and not self._running:
-            self.llm.llm_engine.step()
-
-    def _switch_to(self, version: int) -> None:
-        """Serve the weights that have just arrived."""
         self._interruptions.update(request.request_id for request in self._core.scheduler.running)
         # Recompute running responses; else their next tokens would come from keys and values of the old weights.
         self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
@@ -123,14 +112,23 @@ class Engine:
                 changes[-1] = (tokens, version)
         self.version, self.update = version, None
 
+    def settle(self) -> None:
+        """Finish the batch that vLLM's async scheduling runs ahead, before weights or caches change under it.
+
+        Responses in progress are never interrupted under async scheduling, so that batch has finished ones only.
+        """
+        while self._core.batch_queue and not self._running:
+            self.llm.llm_engine.step()
+
     def verify_weights(self) -> None:
-        """Raise DamagedWeights if the weights have changed since the workers remembered them."""
+        """Raise DamagedWeights if the weights have changed since the workers remembered them; then serve nothing."""
         damaged = [f"{name} (worker {i})" for i, names in enumerate(self.call_workers("damaged")) for name in names]
         if damaged:
             self.version = None
             raise DamagedWeights(f"weights have changed since they were synced: {listed(damaged)}")
 
     def sleep(self) -> None:
+        """Free the GPU memory, while nothing is being generated; the weights are lost."""
         if self._running or self._waiting:
             raise RuntimeError("it can't sleep: responses are being generated")
         if "weights" not in self._asleep:
@@ -140,12 +138,14 @@ class Engine:
             self.llm.sleep(level=2)
             self._asleep = {"weights", "kv_cache"}
 
-    def wake(self, for_weights: bool) -> None:
+    def wake(self, for_weights: bool = False) -> None:
+        """Take the GPU memory again; with `for_weights`, only the part that holds the weights."""
         if wanted := self._asleep & ({"weights"} if for_weights else self._asleep):
             self.llm.wake_up(tags=sorted(wanted))
             self._asleep -= wanted
 
     def profile(self, on: bool) -> None:
+        """Start recording a trace of the engine, or write it."""
         if on:
             self.llm.start_profile()
         else:

@@ -20,19 +20,15 @@ from pydantic import ValidationError
 
 from megarl.rollout.engines.messages import (
     Abort,
+    CallEngine,
     CallWorkers,
     Done,
     FindPort,
     Finished,
-    FinishUpdate,
-    Profile,
     Progress,
-    Sleep,
     Start,
     StartUpdate,
     Submit,
-    VerifyWeights,
-    Wake,
 )
 from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
@@ -96,16 +92,8 @@ class Worker:
                     self._carry_out(engine.start_update)
             case CallWorkers(method, arguments):
                 self._carry_out(lambda: engine.call_workers(method, arguments))
-            case FinishUpdate(update, version):
-                self._carry_out(lambda: engine.finish_update(update, version))
-            case VerifyWeights():
-                self._carry_out(engine.verify_weights)
-            case Sleep():
-                self._carry_out(engine.sleep)
-            case Profile(on):
-                self._carry_out(lambda: engine.profile(on))
-            case Wake(for_weights):
-                self._carry_out(lambda: engine.wake(for_weights))
+            case CallEngine(method, named):
+                self._carry_out(lambda: getattr(engine, method)(**named))
 
     def _start(self, start: Start) -> None:
         if start.address:
@@ -119,14 +107,14 @@ class Worker:
 
         Raises any error but that of refused or damaged weights: after it, vLLM may not work any more.
         """
-        began, failure, results = time.monotonic(), None, None
+        failure, results = None, None
         try:
             results = command()
         except WeightTransferError as error:  # the trainer decides
             failure = type(error)(told(error))
         except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
             raise RuntimeError(told(error)) from error
-        self._send(Done(failure, time.monotonic() - began, results or []))
+        self._send(Done(failure, results or []))
         give_back(SPARE_BYTES)
 
     def _send(self, message: Any) -> None:

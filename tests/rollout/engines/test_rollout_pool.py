@@ -14,18 +14,7 @@ from megarl.config import parse_config
 from megarl.config.sections import ScheduleConfig
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.engine import engine_environment, start_waves
-from megarl.rollout.engines.messages import (
-    CallWorkers,
-    Done,
-    Finished,
-    FinishUpdate,
-    Request,
-    Response,
-    Sampling,
-    Sleep,
-    Submit,
-    VerifyWeights,
-)
+from megarl.rollout.engines.messages import CallEngine, CallWorkers, Done, Finished, Request, Response, Sampling, Submit
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.replica import State
@@ -165,7 +154,7 @@ class Obedient(Confused):
 )
 def test_the_weights_of_every_so_many_syncs_are_verified_before_they_are_replaced(tmp_path, every, expected):
     engine, seen = Obedient(), []
-    words = {repr(VerifyWeights()): "verify", repr(CallWorkers("remember")): "remember"}
+    words = {repr(CallEngine("verify_weights")): "verify", repr(CallWorkers("remember")): "remember"}
     with RolloutPool(config_of(verify_every=every), tmp_path, Manifest({}, {}), nodes=engine) as pool:
         pool.wait_ready()
         for version in range(len(expected)):
@@ -210,7 +199,7 @@ class Answering(Obedient):
                     np.ones(1, np.int32), np.zeros(1, np.float32), "stop", np.array([self.version], np.int32)
                 )
                 self._said.put_nowait(Finished([(number, one) for number, _ in requests], 0.0))
-            case FinishUpdate(version=version):
+            case CallEngine("finish_update", {"version": version}):
                 self.version = version
                 self._said.put_nowait(Done(error=WeightTransferError("lost")) if Answering.refuse else Done())
             case _:
@@ -282,4 +271,4 @@ def test_engines_sleep_once_the_one_that_is_started_again_is_there(answering, mo
         assert not wait([sleeping], timeout=0.3).done
         pool.background.loop.call_soon_threadsafe(started.set)
         sleeping.result(timeout=60)
-    assert isinstance(slept[0].told[-1], Sleep)
+    assert slept[0].told[-1] == CallEngine("sleep")

@@ -14,7 +14,7 @@ from megarl.learner.offload import Offload
 from megarl.models.family import read_hf_config
 from megarl.models.weights import manifest
 from megarl.monitoring.logger import RunLog
-from megarl.rollout.engines.messages import Request, Sampling, Sleep, Wake
+from megarl.rollout.engines.messages import CallEngine, CallWorkers, Request, Sampling
 from megarl.rollout.engines.replica import EngineReplica, RolloutError
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import DamagedWeights
@@ -86,10 +86,13 @@ def events(pool, monkeypatch):
     seen, ask_engine, lend, take_back = [], EngineReplica.call, Offload._lend, Offload._take_back
 
     async def asking(replica, life, command):
-        if isinstance(command, Sleep | Wake):
-            seen.append("sleep" if command == Sleep() else "wake weights" if command.for_weights else "wake cache")
-        elif getattr(command, "method", None) == "receive":
-            seen.append("sync")
+        match command:
+            case CallEngine("sleep"):
+                seen.append("sleep")
+            case CallEngine("wake", arguments):
+                seen.append("wake weights" if arguments.get("for_weights") else "wake cache")
+            case CallWorkers("receive"):
+                seen.append("sync")
         return await ask_engine(replica, life, command)
 
     monkeypatch.setattr(EngineReplica, "call", asking)
