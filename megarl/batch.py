@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from itertools import pairwise
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -101,24 +100,6 @@ class Batch:
 OF_SEQUENCE = ("prompt_index", "prompt_lengths")
 
 
-class Sequences(Protocol):
-    """What a step is planned from, and what other ranks get parts of: a Batch, or the samples that become one."""
-
-    @property
-    def lengths(self) -> Tensor: ...  # i64[S]
-
-    @property
-    def response_tokens(self) -> Tensor: ...  # i64[S]
-
-    @property
-    def teaches(self) -> Tensor: ...  # bool[S], whether the sequence has a nonzero advantage
-
-    prompt_lengths: Tensor  # i64[S]
-    prompt_index: Tensor  # i64[S]
-
-    def select(self, sequences: Tensor) -> Batch | Samples: ...
-
-
 class Kept:
     """The kept samples of a step, in the order of their groups. Any selection of them can become a Batch."""
 
@@ -137,7 +118,7 @@ class Kept:
         self.lengths = self.prompt_lengths + responses
 
     @property
-    def teaches(self) -> Tensor:
+    def teaches(self) -> Tensor:  # bool[S], whether the sequence has a nonzero advantage
         return self._advantages != 0
 
     def sample(self, sequence: int) -> Sample:
@@ -164,6 +145,9 @@ class Kept:
             else None,
             routes=routes if any(rows is not None for rows in routes) else None,
         )
+
+
+Sequences = Batch | Kept  # what a step is planned from, and what other ranks get parts of
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 from statistics import median, quantiles
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from megarl.config import Config
 from megarl.data.batching import Update
@@ -21,6 +21,9 @@ from megarl.monitoring.logger import RunLog
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
 from megarl.types import Metrics
+
+if TYPE_CHECKING:
+    from megarl.learner.mesh import Mesh
 
 WINDOW = 30  # earlier steps that a metric is compared with
 ENOUGH = 15  # of them that must have the metric before anything counts as a jump
@@ -40,16 +43,6 @@ class Spike(RuntimeError):
     """A metric has jumped, and run.on_spike=stop ends the run."""
 
 
-class Ranks(Protocol):
-    """The part of the learner's mesh that alarms use."""
-
-    dp_rank: int
-
-    def broadcast(self, value: Any) -> Any: ...
-
-    def collect(self, value: Any) -> list[Any] | None: ...
-
-
 class Report(NamedTuple):
     """What one rank reports about a step."""
 
@@ -67,7 +60,7 @@ class Alarms:
     The steps before a resume are read from metrics.jsonl, so a resumed run decides like an uninterrupted one.
     """
 
-    def __init__(self, config: Config, ranks: Ranks, log: RunLog, settle: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, config: Config, ranks: Mesh, log: RunLog, settle: Callable[[], object] = lambda: None) -> None:
         """`settle` finishes pending work before an alarm ends the run. Collective."""
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -25,24 +25,16 @@ from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncG
 from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
+from megarl.rollout.weight_sync.sources import Alone
 from megarl.rollout.weight_sync.transfer import CudaIpcError, Place, Receipt, WeightTransferError, WorkerLayout, listed
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.runtime.phases import get_on
 from megarl.workers.background import Background
 
+if TYPE_CHECKING:
+    from megarl.learner.mesh import Mesh
+
 Results = dict[int, list[Any]]  # engine -> a value for each of its workers
-
-
-class Ranks(Protocol):
-    """The part of the learner's mesh that is needed here."""
-
-    rank: int
-
-    def broadcast(self, value: Any) -> Any: ...
-
-    def gather(self, value: Any) -> list[Any]: ...
-
-    def collect(self, value: Any) -> list[Any] | None: ...
 
 
 class PausedEngines:
@@ -94,7 +86,7 @@ class _Setup:
 class WeightSync:
     """One for each rank. It keeps the plan and the connections for as long as the same engine processes take part."""
 
-    def __init__(self, ranks: Ranks, manifest: Manifest, clock: Clock) -> None:
+    def __init__(self, ranks: Mesh | Alone, manifest: Manifest, clock: Clock) -> None:
         self._ranks, self._tensors, self._clock = ranks, whole_boxes(manifest), clock
         self.plan: ReshardPlan | None = None  # of the last sync, on rank 0
         self._connected: object = None  # on rank 0: what the plan was made for

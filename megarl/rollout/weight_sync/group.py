@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,14 +22,6 @@ from torch import Tensor
 from megarl.resharding.steps import Step
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
-
-
-class Group(Protocol):
-    device: torch.device  # of the buffers
-
-    def exchange(self, step: Step, outbox: Tensor, inbox: Tensor) -> None: ...
-
-    def close(self) -> None: ...
 
 
 def _arguments(step: Step, outbox: Tensor, inbox: Tensor, size: int) -> tuple[Tensor, Tensor, list[int], list[int]]:
@@ -121,6 +113,9 @@ class SyncGroup:
             self._backend.alltoall_base(*arguments, options).wait()
         finally:
             alarm.cancel()
+
+
+Group = RankGroup | SyncGroup  # `device` is that of the buffers
 
 
 @contextmanager
