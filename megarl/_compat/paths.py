@@ -45,7 +45,6 @@ MOVED |= {
     "megarl.inputs": "megarl.run.fingerprints",
     "megarl.learner.cpu.device": "megarl.learner.cpu",
     "megarl.learner.cpu.spec": "megarl.learner.modules.layers",
-    "megarl.model_checks": "megarl.preflight.model",
     "megarl.models.checkpoints": "megarl.models.storage.find_checkpoint",
     "megarl.models.files": "megarl.models.storage.hugging_face",
     "megarl.new_config": "megarl.commands.init",
