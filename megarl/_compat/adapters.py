@@ -192,7 +192,7 @@ wait_ready = property(lambda self: self.placement.wait_ready)
 def at_rest(self: Any, sync: Callable[[], None] = lambda: None) -> Iterator[None]:
     with self.offload.training_state():
         sync()
-        with self.offload.weights():
+        with self.offload.weights.lent():
             yield
 
 

@@ -328,7 +328,7 @@ class Learner:
     def hf_weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the policy's Hugging Face tensors on rank 0, nothing on other ranks; every rank must iterate."""
         self._gather_weights()
-        with self.offload.weights_back():
+        with self.offload.weights.back():
             yield from self._stream.tensors()
 
     @contextmanager
@@ -336,7 +336,7 @@ class Learner:
         """Provide this rank's shards of the policy, on its device, for a weight sync."""
         self._gather_weights()
         self._shards.forget()
-        with self.offload.weights_back():
+        with self.offload.weights.back():
             yield self._shards
             self._shards.forget()
 

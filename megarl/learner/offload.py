@@ -90,12 +90,13 @@ class LearnerOffload:
 
     def __init__(self, what: str, policy: Trainable, critic: Trainable | None, reference: Stage | None) -> None:
         self._what, self._policy, self._critic, self._reference = what, policy, critic, reference
-        self._state, self._weights = Offload(), Offload()
+        self._state = Offload()
+        self.weights = Offload()  # the policy's, which may be lent too within `training_state`
 
     @property
     def size(self) -> int:
         """The bytes of this rank's GPU that were last offloaded."""
-        return self._state.size + self._weights.size
+        return self._state.size + self.weights.size
 
     def training_state(self) -> AbstractContextManager[None]:
         """Offload all but the policy's weights, which a weight sync still reads. Collective."""
@@ -106,19 +107,12 @@ class LearnerOffload:
         if self._what != "none":
             keep = [tensor for trainable in trainables for tensor in trainable.optimizer_state]
             if self._what == "all":
-                self._weights = Offload(self._policy.weights)
+                self.weights = Offload(self._policy.weights)
                 keep += self._critic.weights if self._critic else []
                 if self._reference is not None and self._reference is not self._policy.module:
                     keep += self._reference.parameters()
             self._state = Offload(keep, [tensor for trainable in trainables for tensor in trainable.gradients])
         return self._state.lent()
-
-    def weights(self) -> AbstractContextManager[None]:
-        """Within `training_state`, offload the policy's weights too."""
-        return self._weights.lent()
-
-    def weights_back(self) -> AbstractContextManager[None]:
-        return self._weights.back()
 
 
 def _copy(pieces: Iterable[Tensor], to: Iterable[Tensor]) -> None:

@@ -118,7 +118,7 @@ class ColocatedPlacement(Placement):
         with learner.offload.training_state():  # 1. The optimizer state leaves the GPU.
             with self._log.phase("weight_sync"):
                 self.sync(learner.shards, version)  # 2. Engines wake their weight memory, and the sync fills it.
-            with learner.offload.weights():  # 3. The learner's weights leave, and engines wake their KV cache.
+            with learner.offload.weights.lent():  # 3. The learner's weights leave, and engines wake their KV cache.
                 self.wake()
                 yield
                 self.sleep()  # 4. Engines sleep, which discards their weights; then the learner's memory returns.

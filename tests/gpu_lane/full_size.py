@@ -181,7 +181,7 @@ def _step(config):
     counts.gemm_flop, counts.micro_batches = state.flop, len(share.micro_batches)
     with learner.offload.training_state():
         _sync(config, learner, counts)
-        with learner.offload.weights():
+        with learner.offload.weights.lent():
             counts.resting, counts.pinned = native.allocated() / GIB, native.pinned_peak() / GIB
     counts.communicators = len({call.group for calls in trace for call in calls if call.nccl})
     return counts

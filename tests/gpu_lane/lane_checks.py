@@ -152,7 +152,7 @@ def check_rest(learner):
     """At rest with offload=all, nothing of a weight's size stays on the GPU; then the learner is as it was."""
     batch = the_batch(learner)
     before = score(learner, batch)[0]
-    with learner.offload.training_state(), learner.offload.weights():
+    with learner.offload.training_state(), learner.offload.weights.lent():
         modules = [module for trainable in learner.trainables.values() for module in trainable.module.modules()]
         assert not any(getattr(module, "_fp8_workspaces", None) for module in modules), "rest: FP8 weights are kept"
         if learner.config.learner.offload == "all":
@@ -174,7 +174,7 @@ def check_resume(learner, scratch):
         learn(one, batch.select(torch.tensor([2])), 1)  # other replicas have nothing to learn from
         if one is restored:
             score(one, batch)  # a forward pass gathers the weights by itself
-        with one.offload.training_state(), one.offload.weights(), one.shards() as shards:
+        with one.offload.training_state(), one.offload.weights.lent(), one.shards() as shards:
             synced.append({name: shards.read(name, box).cpu() for name, box in shards.boxes.items()})
     different = [name for name, tensor in synced[0].items() if not torch.equal(tensor, synced[1][name])]
     assert not different, f"resume: the next step gives another {different[0]}"

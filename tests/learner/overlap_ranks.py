@@ -27,7 +27,7 @@ def train(model: str, options: dict, mesh: Mesh, out: Path) -> dict:
     learner, batch = Learner(config, recipe, read_hf_config(model), mesh), make_batch(recipe).select(torch.arange(8))
     learn(learner, batch)
     learn(learner, batch)  # its forward pass waits for the gather
-    with learner.offload.training_state(), learner.offload.weights(), learner.shards() as shards:
+    with learner.offload.training_state(), learner.offload.weights.lent(), learner.shards() as shards:
         found = {name: shards.read(name, box).clone() for name, box in shards.boxes.items()}
     learn(learner, batch)
     learner.renew_reference()

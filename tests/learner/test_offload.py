@@ -59,9 +59,9 @@ def test_a_learner_that_lends_its_memory_goes_on_as_one_that_does_not(mesh, qwen
         before = held(ours)
         with (
             ours.offload.training_state(),
-            ours.offload.weights(),
+            ours.offload.weights.lent(),
             other.offload.training_state(),
-            other.offload.weights(),
+            other.offload.weights.lent(),
         ):
             assert {kind for kind, size in held(ours).items() if size} == stay
             assert held(other) == before and min(before.values()) > 0

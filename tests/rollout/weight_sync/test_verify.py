@@ -140,7 +140,7 @@ def test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned
     after_sync(lambda: ask(pool, "damage", name))
     with pytest.raises(DamagedWeights, match=rf"rollout engine 0: .* since they were synced: {name} \(worker 0\)"):
         source.rollout(learner, 1)
-    for offload in (learner.offload._weights, learner.offload._state):  # an error leaves the learner offloaded
+    for offload in (learner.offload.weights, learner.offload._state):  # an error leaves the learner offloaded
         offload._take_back()
 
 
