@@ -33,8 +33,11 @@ REACH_SECONDS = 10.0
 Resources = dict[str, float]
 
 
-class _AgentActor(NodeAgent):
-    """It lives in the process that Ray starts for it, until its placement group is removed."""
+class _AgentActor:
+    """Holds an agent until its placement group is removed. As a subclass, Ray would make it an async actor."""
+
+    def __init__(self, invitation: Invitation, node: int) -> None:
+        self._agent = NodeAgent(invitation, node)
 
     def address(self) -> str:
         """Return the node's address in the cluster. Ray raises the error here if the agent could not be started."""

@@ -182,3 +182,12 @@ def test_a_cluster_that_is_not_there_is_refused_in_one_line(qwen2, tmp_path):
 def samples_of(run: Path) -> list[tuple[str, int, str]]:
     samples = [sample for file in sorted((run / "samples").glob("*.jsonl")) for sample in rows_of(file)]
     return [(sample["prompt_id"], sample["sample"], sample["response"]) for sample in samples]
+
+
+def test_the_agents_actor_is_synchronous():
+    """Ray runs a class with any coroutine method, even an inherited or private one, on an event loop of its own."""
+    from ray._private.async_compat import has_async_methods
+
+    from megarl.rollout.engines.ray import _AgentActor
+
+    assert not has_async_methods(_AgentActor)
