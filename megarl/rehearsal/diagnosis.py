@@ -25,13 +25,14 @@ from megarl.rehearsal.plan import Hardware, PhasePlan
 from megarl.run.launcher import RunFailed
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
+from megarl.runtime.processes import had_oom_kill
 from megarl.types import UserError
 
 Memory = Literal["GPU", "host"]
 Changes = dict[str, Any]  # section.key -> value
-# What torch, CUDA's libraries, NCCL, vLLM's allocator and `describe_exit` say. An engine's error arrives as text.
+# What torch, CUDA's libraries, NCCL and vLLM's allocator say. An engine's error arrives as text.
 SIGNS: dict[Memory, str] = {
-    "host": r"DefaultCPUAllocator|Cannot allocate memory|\bMemoryError|probably out of memory",
+    "host": r"DefaultCPUAllocator|Cannot allocate memory|\bMemoryError",
     "GPU": r"(?i)out.?of.?memory|ALLOC_FAILED",
 }
 MARGIN = 0.1  # an OOM doesn't tell how much was missing: a layout must free this share of what was in use
@@ -72,7 +73,7 @@ def launch_explained(config: Config) -> Iterator[None]:
     except RunFailed as error:
         file = Path(config.run.dir) / PHASE
         phase = file.is_file() and file.read_text() or "start"
-        if error.was_killed and exhausted(error.failure):
+        if error.was_killed and had_oom_kill():
             raise out_of_memory(config, phase, "host", PhaseUsage(host=memory_limit() / GIB), error.failure) from None
         raise RehearsalFailed(error.failure + f" in phase {phase}" * error.was_killed) from None
 

@@ -19,8 +19,10 @@ from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
 from megarl.rehearsal.report import conclusions, phase_table
 from megarl.rehearsal.sampler import WorstCaseSampler
+from megarl.rollout.engines.replica import RolloutError
 from megarl.run.stopping import Reason, Stop
 from megarl.runtime import phases
+from megarl.runtime.processes import had_oom_kill
 from megarl.train import Trainer, run_steps
 from megarl.types import Metrics, Rollout
 
@@ -41,7 +43,8 @@ def rehearse(config: Config, problems: Splits) -> None:
                 run_steps(job, trainer, resume=False)
         except Exception as error:
             words, phase = f"{type(error).__name__}: {error}", meter.failed or meter.current
-            if not (memory := exhausted(words)):
+            engine_killed = isinstance(error, RehearsalFailed | RolloutError) and had_oom_kill()
+            if not (memory := exhausted(words) or ("host" if engine_killed else None)):
                 raise
             raise out_of_memory(config, phase, memory, meter.usage[phase], words) from error
         if of_ranks := job.mesh.collect(dict(meter.usage)):

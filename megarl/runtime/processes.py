@@ -116,9 +116,14 @@ def describe_exit(code: int) -> str:
     return f"was killed by {name}{why_killed(code)}"
 
 
+def had_oom_kill() -> bool:
+    """Return whether the kernel has killed a process for lack of memory since this one started."""
+    return memory_kills() > _KILLS_BEFORE
+
+
 def why_killed(code: int) -> str:
     """Return a hint for the return code of SIGKILL, if the kernel has killed processes for lack of memory."""
-    if code != -signal.SIGKILL or memory_kills() <= _KILLS_BEFORE:
+    if code != -signal.SIGKILL or not had_oom_kill():
         return ""
     return (
         f", probably out of memory (of {memory_limit() / 2**30:.1f} GiB): lower learner.micro_batch_tokens, "

@@ -3,6 +3,7 @@
 import json
 import os
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -12,13 +13,14 @@ from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.search import refusal_of
-from megarl.rehearsal import meter
+from megarl.rehearsal import meter, trainer
 from megarl.rehearsal.diagnosis import PHASE, RehearsalFailed, exhausted, nearest_layout
 from megarl.rehearsal.folder import rehearsal_folder
 from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
 from megarl.rehearsal.report import phase_table, projected_bytes, projected_seconds
 from megarl.run.launcher import RunFailed
+from megarl.runtime.cgroups import memory_kills
 from megarl.types import UserError
 
 NODE = Hardware(8, 8, host_gib=2000, gpus_per_node=8, gpu_gib=79.1, data_sheet=GPUS["h100"])
@@ -72,13 +74,24 @@ def test_another_rank_that_fails_removes_the_folder_of_its_own_job_only(port, st
         assert any(tmp_path.iterdir()) == stays
 
 
-def test_the_launcher_speaks_for_a_rank_that_the_kernel_has_killed(tmp_path, qwen2):
+def test_the_launcher_speaks_for_a_rank_that_the_kernel_has_killed(tmp_path, qwen2, monkeypatch):
+    monkeypatch.setattr("megarl.runtime.processes._KILLS_BEFORE", -1)
     config = quickstart(f"run.dir={tmp_path}/run", f"model.path={qwen2}")
     words = "out of host memory in phase checkpoint, .*\nrank 1 was killed"
     with pytest.raises(RehearsalFailed, match=words), rehearsal_folder(config) as moved:
         os.mkdir(moved.run.dir)
         (tmp_path / moved.run.dir / PHASE).write_text("checkpoint")
-        raise RunFailed("rank 1 was killed by SIGKILL, probably out of memory", "; logs", was_killed=True)
+        raise RunFailed("rank 1 was killed", "; logs", was_killed=True)
+
+
+@pytest.mark.parametrize(("oom_kills", "words"), [(0, "^engine 0 died$"), (1, "^out of host memory in phase start")])
+def test_a_dead_engine_is_an_oom_if_the_kernel_has_counted_one(oom_kills, words, tmp_path, qwen2, monkeypatch):
+    monkeypatch.setattr("megarl.runtime.processes._KILLS_BEFORE", memory_kills() - oom_kills)
+    monkeypatch.setattr(trainer, "Job", lambda *_, **__: MagicMock(mesh=MagicMock(device=torch.device("cpu"))))
+    monkeypatch.setattr(trainer, "_NoStop", MagicMock())
+    monkeypatch.setattr(trainer, "RehearsalTrainer", MagicMock(side_effect=RehearsalFailed("engine 0 died")))
+    with pytest.raises(RehearsalFailed, match=words):
+        trainer.rehearse(quickstart(f"run.dir={tmp_path}/run", f"model.path={qwen2}"), {})
 
 
 def test_a_phase_has_its_own_peak_and_time_without_those_of_phases_within_it(monkeypatch):
@@ -138,7 +151,6 @@ def test_the_disk_holds_the_checkpoints_that_are_kept_and_all_exports_and_sample
         ("RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling cublasCreate", "GPU"),
         ("RuntimeError: DefaultCPUAllocator: can't allocate memory", "host"),
         ("MemoryError: ", "host"),
-        ("RehearsalFailed: rollout engine 0: its process was killed by SIGKILL, probably out of memory (of", "host"),
         ("RuntimeError: CUDA error: an illegal memory access was encountered", None),
     ],
 )
