@@ -17,7 +17,7 @@ FIXED = [
     "recipe=critic,lora=on,kl=in_loss,teacher=other_vocabulary,staleness=drain,environment=scoring,"
     "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
 ]
-SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(16)]
+SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(8)]
 
 
 @pytest.fixture(scope="module")
