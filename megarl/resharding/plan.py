@@ -62,9 +62,9 @@ def make_plan(
     """Plan a sync of these whole tensors, in rounds in which no endpoint sends or receives more than `limit` bytes
     (unless a single row is larger). Raises CoverageError.
 
-    An engine gets its layers in order, and all of its workers complete a tensor in the same round: a worker then
-    stages one layer at a time, and quantisation can all-reduce over the engine. Each engine starts at another layer,
-    so that all pipeline stages send at once.
+    An engine gets one layer after another, and all of its workers complete a tensor in the same round: a worker
+    then stages one layer at a time, and quantisation can all-reduce over the engine. Each engine starts at another
+    layer, so that all pipeline stages send at once.
     """
     holders = _holders(tensors, ranks)
     router, known = _Router(nodes, limit), list[tuple[object, list[list[_Unit]]]]()
@@ -113,7 +113,7 @@ def _tiles(whole: Box, boxes: frozenset[Box]) -> bool:
 
 
 def _layers(tensors: Shards, holders: _Holders, workers: Sequence[Worker], room: int) -> list[list[_Unit]]:
-    """Return the units of each layer of an engine."""
+    """Return the units of each layer of an engine, by pipeline stage: a stage's virtual stages follow each other."""
     layers: dict[str, list[_Unit]] = defaultdict(list)
     for name, whole in tensors.items():
         wanted = [(i, worker.shards[name]) for i, worker in enumerate(workers) if name in worker.shards]
@@ -126,7 +126,7 @@ def _layers(tensors: Shards, holders: _Holders, workers: Sequence[Worker], room:
             if (common := box & held).numel
         ]
         layers[".".join(name.split(".")[:3])] += ((name, part) for part in _cut(pieces, workers, name, room))
-    return list(layers.values())
+    return sorted(layers.values(), key=lambda units: min(piece.holders[0] for _, pieces in units for piece in pieces))
 
 
 def _layer_at(layers: list[list[_Unit]], share: float) -> int:
