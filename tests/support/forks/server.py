@@ -35,6 +35,7 @@ IMPORTS = {  # besides their main modules, what such processes import as they go
         "megarl.rollout.engines.worker",
         "vllm.entrypoints.launchers.cli_args",
         "vllm.v1.worker.cpu_worker",
+        "vllm.model_executor.layers.quantization.online.base",
         "vllm.model_executor.models.qwen2",
     ),
 }
