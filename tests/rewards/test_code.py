@@ -1,7 +1,9 @@
 """The code reward and its sandbox. Every program here ends by itself, and takes little, even if nothing contains it."""
 
+import contextlib
 import json
 import os
+import resource
 import socket
 import tempfile
 from pathlib import Path
@@ -216,3 +218,14 @@ def test_tests_may_be_in_any_column_or_be_the_ground_truth():
 )
 def test_the_program_is_the_last_python_block_of_the_answer(response):
     assert program_in(response).rstrip() == "a = 1"
+
+
+@sandboxed
+def test_the_sandbox_works_with_many_open_files(failure):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.ExitStack() as held:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))
+        held.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        while held.enter_context(open("/dev/null")).fileno() < 1024:
+            pass
+        assert failure("def double(x): return 2 * x") is None

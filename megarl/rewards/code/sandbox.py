@@ -12,7 +12,6 @@ import json
 import math
 import os
 import secrets
-import select
 import shutil
 import signal
 import socket
@@ -21,6 +20,7 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import IO, Any
 
@@ -162,8 +162,8 @@ class Sandbox:
             finally:
                 process.kill()
                 code = process.wait()
-                select.select([alive], [], [], START_SECONDS)
-            said = ours.recv(1 << 16) if select.select([ours], [], [], 0)[0] else b""
+                wait([alive], START_SECONDS)
+            said = ours.recv(1 << 16) if wait([ours], 0) else b""
             last = (_read(errors, 1 << 12).strip().splitlines() or [f"exit code {code}"])[-1][:200]
             if not said.startswith(b"started\n"):
                 raise NotStarted(failure or last)
@@ -177,7 +177,7 @@ class Sandbox:
 
     def _watch(self, process: subprocess.Popen[bytes], harness: socket.socket, alive: int) -> str | None:
         """Wait for the end, or return the limit that all processes together exceed. Waiting for a core is free."""
-        if not select.select([harness.fileno(), alive], [], [], START_SECONDS)[0]:
+        if not wait([harness, alive], START_SECONDS):  # select() fails on descriptors from 1024 up
             return f"no start within {START_SECONDS:g} s"
         began, root, waited = time.monotonic(), psutil.Process(process.pid), 0.0
         while True:
