@@ -38,6 +38,7 @@ FLOOR = 3e-7  # absolute: a few roundings of a log-prob in float32
 OF_LOGPROBS = 3e-5  # nats
 OF_CHANGE = 3e-4  # of a tensor, relative to the norm of its change
 ULP = 2**-23  # of a tensor, relative to its norm: what storing it in float32 costs in each step
+OF_FP8 = 1.3  # times transformers' mean error under the same quantization, for an engine's
 MOST = {torch.float32: 0.05, torch.bfloat16: 0.5}  # the share of a gradient or a change that may pass as rounding
 
 
@@ -78,7 +79,8 @@ class Comparison:
                 self._counts(stage.metrics[step], trace)
             if is_done:
                 continue
-            self._engine(stage.config.rollout, trace)
+            is_quantized = any(expected.of_fp8 is not None for expected in trace.engine)
+            (self._quantized_engine if is_quantized else self._engine)(stage.config.rollout, trace)
             for name, estimate in trace.metrics.items():
                 self._metric(name, stage.metrics[step].get(name, math.nan), estimate)
             name = f"step_{step + 1:06d}"
@@ -128,6 +130,14 @@ class Comparison:
             self._differs(f"{line} ({allowed:.3g} allowed)", before=True)
         elif allowed > OF_LOGPROBS and self._dtype == torch.float32:
             self._check_rounding(line)
+
+    def _quantized_engine(self, rollout, exact: Trace) -> None:
+        """By the mean: the largest error of so much rounding is noise."""
+        error = float(torch.cat([expected.errors(rollout, 0) for expected in exact.engine]).mean())
+        theirs = float(torch.cat([expected.of_fp8 for expected in exact.engine]).mean())
+        self._note("engine", error / (OF_FP8 * theirs))
+        if not error <= OF_FP8 * theirs:
+            self._differs(f"the engine's log-probs are off by {error:.3g}, transformers' in FP8 by {theirs:.3g}")
 
     def _exports(self, folder: Path) -> None:
         initial, settings = network_in(self._run.model).weights, self._run.config.learner.lora

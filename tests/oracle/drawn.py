@@ -20,6 +20,7 @@ class Drawn:
     correct: bool
     valid: bool  # whether it has a verdict
     truncated: bool
+    routes: list | None = None  # [tokens read, layers, experts a token]: the engine's, if the policy is to follow them
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from oracle.drawn import Drawn
+from oracle.fp8 import InFp8
 from oracle.network import Network, Weights
 from oracle.report import Inconsistent
 
@@ -23,6 +24,7 @@ class Expected:
     recorded: Tensor  # f64[N]
     logprobs: Tensor  # f64[N, vocabulary], at the temperature, before truncation
     gaps: list[Tensor]  # of the choices of experts
+    of_fp8: Tensor | None = None  # f64[N]: transformers' errors in nats, if it is quantized as the engine is
 
     def errors(self, rollout, slack: float) -> Tensor:
         """f64[N], in nats. The boundary of top-k or top-p may lie wherever errors of `slack` nats can put it."""
@@ -62,6 +64,13 @@ def expected(network: Network, config, versions: dict[int, Weights], step: int, 
         places = [(s, i) for s in responses for i, own in enumerate(s.own) if own]
         chosen = torch.tensor([s.versions[i] == version for s, i in places])
         places = [(s, i) for s, i in places if s.versions[i] == version]
+        temperature, of_fp8 = 1.0 if is_greedy else config.rollout.temperature, None
+        logprobs = run.logprobs(versions[version], temperature)[chosen].double()
+        if config.rollout.quantization != "none" or config.rollout.kv_cache_dtype == "fp8":
+            with InFp8(versions[version], config.rollout.quantization, config.rollout.kv_cache_dtype == "fp8"):
+                rounded = network(versions[version], responses, run.routes)
+            errors = rounded.logprobs(versions[version], temperature)[chosen] - logprobs
+            of_fp8 = (logprobs.exp() * errors.abs()).sum(1)  # over all tokens that might have been sampled
         found.append(
             Expected(
                 version,
@@ -69,8 +78,9 @@ def expected(network: Network, config, versions: dict[int, Weights], step: int, 
                 [f"token {i} of {s.name}" for s, i in places],
                 run.targets[chosen],
                 torch.tensor([s.logprobs[i] for s, i in places], dtype=torch.float64),
-                run.logprobs(versions[version], 1.0 if is_greedy else config.rollout.temperature)[chosen].double(),
+                logprobs,
                 run.gaps,
+                of_fp8,
             )
         )
     return found

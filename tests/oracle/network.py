@@ -41,18 +41,21 @@ class Network:
         self.config = self.decoder.config
         self.decoder.embed_tokens.padding_idx = None  # a sampled padding token has a gradient like any other
         self._routers: list[Tensor] = []
-        for module in self.decoder.modules():
-            if type(module).__name__.endswith("Router"):
-                module.register_forward_hook(self._note_router)
+        self._mixtures = [i for i, layer in enumerate(self.decoder.layers) if any(map(is_router, layer.modules()))]
+        self._experts = 0
+        for router in filter(is_router, self.decoder.modules()):
+            router.register_forward_hook(self._note_router)
+            self._experts = len(router.weight)
 
     def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
-        """`routes`: those of another pass over the same responses, to follow."""
+        """`routes`: those of another pass over the same responses, to follow; None: the responses' own, if any."""
         width = max(len(s.context) for s in responses) - 1
         inputs = torch.tensor([(s.context[:-1] + [0] * width)[:width] for s in responses])
         is_real = torch.arange(width) < torch.tensor([[len(s.context) - 1] for s in responses])
         predicts = [([False] * (len(s.context) - len(s.own) - 1) + s.own + [False] * width)[:width] for s in responses]
         self._routers = []
-        with Intercepted(weights[EMBEDDING].dtype, routes) as seen:
+        engines = self._engines_routes(responses, width)
+        with Intercepted(weights[EMBEDDING].dtype, routes, engines, self._experts) as seen:
             own = {name: weight for name, weight in weights.items() if name in self.weights and name != HEAD}
             hidden = torch.func.functional_call(self.decoder, own, (inputs,), {"use_cache": False}).last_hidden_state
         real = is_real.flatten()
@@ -65,6 +68,16 @@ class Network:
             *is_real.nonzero().T,
         )
 
+    def _engines_routes(self, responses: list[Drawn], width: int) -> list[Tensor]:
+        """For each layer with experts i64[responses * width, k]; -1 where the engine has chosen none."""
+        known = {row: torch.tensor(s.routes)[:width] for row, s in enumerate(responses) if s.routes}
+        if not known:
+            return []
+        routes = torch.full((len(responses), width, *next(iter(known.values())).shape[1:]), -1)
+        for row, chosen in known.items():
+            routes[row, : len(chosen)] = chosen
+        return [routes[:, :, layer].flatten(0, 1) for layer in self._mixtures]
+
     def _note_router(self, router, _, output) -> None:
         logits = output[0] if output[0].dtype == torch.float64 else output[0].to(torch.float32)
         scores = logits.sigmoid() if hasattr(router, "e_score_correction_bias") else logits.softmax(-1)
@@ -75,9 +88,10 @@ class Intercepted(TorchFunctionMode):
     """Records or dictates what torch.topk chooses, with which every family routes. In float64, it also keeps
     transformers from computing norms, softmaxes and routers in float32."""
 
-    def __init__(self, dtype: torch.dtype, given: list[Tensor] | None) -> None:
+    def __init__(self, dtype: torch.dtype, given: list[Tensor] | None, engines: list[Tensor], experts: int) -> None:
         super().__init__()
-        self._is_exact, self._given = dtype == torch.float64, given
+        self._is_exact, self._given, self._engines = dtype == torch.float64, given, engines
+        self._experts, self._layer = experts, 0
         self.routes: list[Tensor] = []
         self.gaps: list[Tensor] = []
 
@@ -94,11 +108,20 @@ class Intercepted(TorchFunctionMode):
     def _topk(self, scores: Tensor, k: int, dim: int = -1, sorted: bool = True) -> tuple[Tensor, Tensor]:
         if self._given:
             chosen = self._given[len(self.routes)]
+        elif self._engines:  # a layer's earlier choices, of groups, then decide nothing
+            chosen = scores.topk(k, dim).indices
+            if scores.dim() == 2 and scores.size(1) == self._experts:
+                given, self._layer = self._engines[self._layer], self._layer + 1
+                chosen = torch.where(given >= 0, given, chosen)
         else:
             chosen = scores.topk(k, dim).indices
             self.gaps += [gap_after(scores, k)] if k < scores.size(dim) else []
         self.routes.append(chosen)
         return scores.gather(dim, chosen), chosen
+
+
+def is_router(module: torch.nn.Module) -> bool:
+    return type(module).__name__.endswith("Router")
 
 
 def gap_after(scores: Tensor, k: int) -> Tensor:

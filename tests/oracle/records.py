@@ -87,6 +87,7 @@ class Run:
             correct=row["status"] == "correct",
             valid=row["status"] not in NO_VERDICT,
             truncated=row["finish_reason"] == "length",
+            routes=response.get("routes"),
         )
 
     def _journal(self, step: int) -> dict[int, dict]:
@@ -108,7 +109,7 @@ def responses_in(file: Path):
         header, offset = json.loads(line), 0
         for name, (dtype, shape) in header["arrays"].items():
             array = np.frombuffer(arrays, dtype, int(np.prod(shape)), offset)
-            header["fields"][name], offset = array.tolist(), offset + array.nbytes
+            header["fields"][name], offset = array.reshape(shape).tolist(), offset + array.nbytes
         yield header["seed"], header["fields"]
 
 

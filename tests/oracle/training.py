@@ -227,13 +227,14 @@ class Stage:
 
     def _values(self, batch: MiniBatch) -> tuple[Tensor, Pass]:
         weights = self.critic.weights()
-        run = self._run(weights, batch)
+        run = self._run(weights, replace(batch, drawn=[replace(s, routes=None) for s in batch.drawn]))
         return (run.hidden.to(weights[VALUE_HEAD].dtype) @ weights[VALUE_HEAD]).double(), run
 
     def _reference_logprobs(self, batch: MiniBatch) -> list[float]:
         """A teacher reads its last row in place of a token that it lacks."""
         last = len(self.reference[EMBEDDING]) - 1
-        run = self.teacher(self.reference, [replace(s, context=[min(i, last) for i in s.context]) for s in batch.drawn])
+        read = [replace(s, context=[min(i, last) for i in s.context], routes=None) for s in batch.drawn]
+        run = self.teacher(self.reference, read)
         self.trace.margins[EXPERTS] += run.gaps
         logprobs, _ = self._scores(replace(run, targets=run.targets.clamp(max=last)), self.reference)
         return logprobs.masked_fill(run.targets > last, LACKING).tolist()
