@@ -1,14 +1,18 @@
-"""An emulated H100 for a CPU build of torch: megarl's GPU branch, Megatron and Transformer Engine's Python layer run
-unchanged on it. docs/emulation.md says what it can and can't tell.
+"""An emulated H100 for a CPU build of torch: megarl's GPU branch, Megatron, Transformer Engine's Python layer and
+vLLM's GPU worker run unchanged on it. docs/emulation.md says what it can and can't tell.
 
-    device.cpp, device.py   the `cuda` device: a counting allocator, and ATen's kernels
-    runtime.py              torch.cuda
+    native/, device.py      the `cuda` devices: a counting allocator, and the check of happens-before
+    aten.py                 ATen's kernels
+    streams.py, runtime.py  torch.cuda
+    sharing.py              CUDA IPC, and the memory of other processes
     nccl.py, replay.py      NCCL's process groups; the check that all ranks' collectives match
     te/                     Transformer Engine's compiled kernels
     fla.py                  flash-linear-attention's kernels
     triton_kernels.py       megarl's own kernels
+    engine/                 vLLM's CUDA platform and compiled kernels
 
-`python -m emulated_gpu` runs any program on it. In Python, call `install` before megarl.learner is imported.
+`python -m emulated_gpu` runs any program on it, as do `node`'s variables. In Python,
+call `install` before megarl.learner is imported.
 """
 
 import os
@@ -19,6 +23,9 @@ from pathlib import Path
 import torch
 
 SITE = Path(sys.prefix, "emulated-gpu")  # holds requirements-emulated.lock, and the compiled device
+VARIABLES = {"TRITON_INTERPRET": "1", "GLOO_SOCKET_IFNAME": "lo"}
+# vLLM's own bindings of NCCL give way to torch's. Nothing that was compiled for the emulation is kept.
+VARIABLES |= {"VLLM_DISABLE_PYNCCL": "1", "VLLM_ALLREDUCE_USE_SYMM_MEM": "0", "VLLM_DISABLE_COMPILE_CACHE": "1"}
 
 
 def missing() -> str | None:
@@ -30,23 +37,43 @@ def missing() -> str | None:
     return None if shutil.which("c++") else "the emulated GPU needs a C++ compiler (c++)"
 
 
+def node(gpus: int, folder: Path) -> dict[str, str]:
+    """Return the environment variables with which a command, its ranks and its engines run on so many emulated GPUs.
+
+    `folder`: an empty one, through which they see each other's memory.
+    """
+    tests = Path(__file__).parents[1]
+    path = [tests / "support/emulated_gpus", tests, *filter(None, [os.environ.get("PYTHONPATH")])]
+    own = {"EMULATED_GPUS": str(gpus), "EMULATED_NODE": str(folder), "PYTHONPATH": os.pathsep.join(map(str, path))}
+    return VARIABLES | own
+
+
 def install(values: bool = True, alone: bool = False) -> None:
     """Give this process the emulated GPU.
 
     values: compute everything; false: shapes only, for models of full size.
     alone: this process is the only real one of WORLD_SIZE ranks, and its collectives move nothing.
     """
-    if reason := missing():
-        raise RuntimeError(reason)
-    os.environ |= {"TRITON_INTERPRET": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    sys.path.append(str(SITE))
-    import torch._dynamo  # noqa: F401  must see the real torch.cuda
+    os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
+    install_cuda(values, alone)
+    from emulated_gpu import fla, te, triton_kernels
 
-    from emulated_gpu import device, fla, nccl, runtime, te, triton_kernels
-
-    device.install(values)
-    runtime.install()
-    nccl.install(alone)
     te.install()
     fla.install()
     triton_kernels.install()
+
+
+def install_cuda(values: bool = True, alone: bool = False) -> None:
+    """Give torch its CUDA devices and NCCL, without the kernels of other libraries."""
+    if reason := missing():
+        raise RuntimeError(reason)
+    os.environ |= VARIABLES
+    sys.path.append(str(SITE))
+    import torch._dynamo  # noqa: F401  must see the real torch.cuda
+
+    from emulated_gpu import aten, device, nccl, runtime, sharing, streams
+
+    device.install(values)
+    for part in (aten, streams, runtime, sharing):
+        part.install()
+    nccl.install(alone)

@@ -1,33 +1,27 @@
-"""ATen's kernels for the emulated device. Its tensors are ordinary torch.Tensors on cuda:0; the CPU computes them.
+"""The emulated device: its state, and what every kernel does. Its tensors are ordinary torch.Tensors on `cuda`.
 
 Without `state.values`, kernels on large floating-point tensors only allocate their results, which read as zeros.
 Integers (positions, routes, split sizes) are computed, unless `state.integers` is off too.
 """
 
+import ctypes
 import hashlib
 import os
 import subprocess
 import sys
-import warnings
 from collections import Counter
 from dataclasses import dataclass, field
-from functools import partial
+from functools import wraps
 from pathlib import Path
 
 import torch
 
 from emulated_gpu import SITE
 
-aten, native = torch.ops.aten, torch.ops.emulated_gpu
-GPU = torch.device("cuda", 0)
+native = torch.ops.emulated_gpu
+GPU = torch.device("cuda")  # the current device
 LARGE = 1024  # elements
-CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
-VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "set_", "is_set_to", "view_as_real", "view_as_complex"}
-SYNCS = {"_local_scalar_dense", "nonzero", "masked_select", "equal", "_unique2", "unique_dim", "bincount"}
-INDEXED = {"index", "_index_put_impl_"}  # their indices may be on the CPU
-GEMMS = {"mm", "bmm", "addmm", "addmm_", "baddbmm", "_grouped_mm"}
-CUDA_ONLY = {"mm.dtype", "mm.dtype_out", "addmm.dtype", "addmm.dtype_out", "_grouped_mm"}
-CALLERS = ("megarl", "megatron", "transformer_engine.")
+CALLERS = ("megarl", "megatron", "transformer_engine.", "vllm", "__main__")
 
 
 @dataclass
@@ -38,9 +32,14 @@ class State:
     integers: bool = True  # false: without `values`, large integer tensors aren't computed either
     alone: bool = False  # no other rank is real; may be set until the first process group is made
     skew: float = 1.0  # shapes only: the first experts get this many times their share of the tokens
+    rounds_fp8: bool = True  # false: Transformer Engine's casts scale and clamp, but keep float32
+    own: int | None = None  # the index that the process has chosen with set_device
+    graph: list | None = None  # the launches of the CUDA graph that is being captured
+    error: str | None = None  # found where nothing could be raised; as in CUDA, all later launches fail
     flop: int = 0  # of GEMMs and attention
     kernels: Counter = field(default_factory=Counter)  # name -> launches
     syncs: Counter = field(default_factory=Counter)  # "module:line reason" -> times that the host waited for the device
+    roundings: set = field(default_factory=set)  # "module:function" whose casts or GEMMs have rounded to 16 bits
 
     def reset(self):
         self.flop, self.kernels, self.syncs = 0, Counter(), Counter()
@@ -48,8 +47,6 @@ class State:
 
 
 state = State()
-_library = torch.library.Library("aten", "IMPL")
-_meta_results = {}  # (kernel, shapes of its arguments) -> what `_call` returns for meta tensors
 
 
 def tensors(x):
@@ -84,128 +81,103 @@ def is_skipped(t):
     return not state.values and t.numel() > LARGE and is_payload(t)
 
 
-def call_site():
-    """Return the nearest calling line of megarl, Megatron or Transformer Engine."""
+def caller():
+    """Return the nearest calling frame of megarl, of a library that it builds on, or of a script."""
     frame = sys._getframe()
-    while frame and not frame.f_globals.get("__name__", "").startswith(CALLERS):
+    while frame.f_back and not frame.f_globals.get("__name__", "").startswith(CALLERS):
         frame = frame.f_back
-    return f"{frame.f_globals['__name__']}:{frame.f_lineno}" if frame else "?"
+    return frame
 
 
-def sync(reason):
+def call_site():
+    frame = caller()
+    return f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"
+
+
+def count_sync(reason):
+    """Note that the host waits for the device."""
+    if state.error or state.graph is not None:
+        raise RuntimeError(state.error or f"CUDA error: {reason} is not permitted when the stream is capturing")
     state.syncs[f"{call_site()} {reason}"] += 1
 
 
-def launch(name, given, scalars=False):
-    """Count a kernel, and refuse tensors that a GPU couldn't read. `scalars`: it accepts CPU scalars."""
+def sync(reason, index):
+    """Have the host wait for the current stream of a device."""
+    count_sync(reason)
+    torch._C._accelerator_getStream(index).synchronize()
+
+
+def device_of(name, given, scalars=False):
+    """Count a kernel, refuse tensors that a GPU couldn't read, and return the index of their device.
+
+    `scalars`: it accepts CPU scalars.
+    """
+    if state.error:
+        raise RuntimeError(state.error)
     state.kernels[name] += 1
-    for t in tensors(given):
-        if not t.is_cuda and not (scalars and t.dim() == 0):
-            raise RuntimeError(f"{name}: expected all tensors on cuda:0, found {list(t.shape)} on {t.device}")
+    index = next((t.get_device() for t in given if t.is_cuda), None)
+    index = torch._C._accelerator_getDeviceIndex() if index is None else index
+    for t in given:
+        if t.get_device() != index and not (scalars and t.is_cpu and t.dim() == 0):
+            raise RuntimeError(f"{name}: expected all tensors on cuda:{index}, found {list(t.shape)} on {t.device}")
         if t.numel() and not t.untyped_storage().nbytes():
             raise RuntimeError(f"{name}: illegal memory access, the storage of {list(t.shape)} was freed")
+    if state.own not in (None, index):  # CUDA allows that, at the cost of a context on another process's GPU
+        raise RuntimeError(f"{name} at {call_site()} runs on cuda:{index}, but this process has cuda:{state.own}")
+    return index
 
 
-def _kernel(op, name, *args, **kwargs):
-    """Stand in for the CUDA kernel of any ATen op."""
-    given = tensors([args, *kwargs.values()])
-    launch(name, [args[0], args[2:]] if name in INDEXED else given, scalars=True)
-    if waits := _waits(name, args, kwargs):
-        sync(name)
-    if name in GEMMS:
-        left, right = args[1:3] if "add" in name else args[:2]
-        state.flop += 2 * left.numel() * right.size(-1)
-    if op._overloadname.startswith("dtype") and name in ("mm", "addmm"):
-        op = partial(_in_output_dtype, getattr(torch, name))
-    elif op._overloadname == "Tensor" and len(given) == 1 and len(args) > 1:  # a number that torch had wrapped
-        op = op.overloadpacket
-    if not state.values and not waits and (allocated := _shapes_only(op, name, args, kwargs, given)) is not None:
-        return allocated
-    on_host = mapped(lambda t: host(t) if t.numel() else _like(t, "cpu"), (args, kwargs), "cpu")
-    results, places = _call(op, *on_host)
-
-    def to_device(t):
-        out = _resized(given[places[id(t)]], t.shape) if id(t) in places else _like(t)
-        if out.data_ptr() != t.data_ptr() and not is_skipped(t):
-            host(out).copy_(t)
-        return out
-
-    return mapped(to_device, results)
+def access(name, index, reads, writes):
+    """Put a kernel on the current stream of a device. Raises if it races with an earlier one."""
+    if state.values:
+        with torch._C.DisableTorchFunction():
+            native.launch(f"{name} at {call_site()}", index, reads, writes)
 
 
-def _waits(name, args, kwargs):
-    """Whether CUDA's kernel makes the host wait: its result has a shape or a value that the host needs."""
-    if name in INDEXED:
-        by_mask_or_host = any(t.dtype is torch.bool or t.is_cpu for t in tensors(args[1]))
-        return by_mask_or_host and (name == "index" or args[2].numel() > 1)  # x[mask] = number is a masked_fill
-    return name in SYNCS or (name == "repeat_interleave" and kwargs.get("output_size") is None)
+def launch(name, reads, writes=()):
+    """Check a kernel from outside of ATen, which runs on the current device wherever its tensors are."""
+    reads, writes = tensors(reads), tensors(writes)
+    index = device_of(name, reads + writes)
+    if index != (current := torch._C._accelerator_getDeviceIndex()):
+        raise RuntimeError(f"{name}: illegal memory access, launched on cuda:{current} for tensors on cuda:{index}")
+    access(name, index, reads, writes)
 
 
-def _in_output_dtype(gemm, *args, **kwargs):
-    """A GEMM with `out_dtype`, its last argument, which only CUDA has."""
-    return gemm(*(t.to(args[-1]) for t in args[:-1]), **kwargs)
+def capture(kernel, args, kwargs, results=None):
+    """Add a launch to the CUDA graph that is being captured, if any. It keeps the memory, but not the tensors."""
+    if state.graph is not None:
+        frozen = mapped(lambda t: t.detach() if t.is_cuda or t.is_pinned() else t.clone(), (args, kwargs, results))
+        state.graph.append((kernel, *frozen))
 
 
-def _shapes_only(op, name, args, kwargs, given):
-    """Allocate the results of an op without computing them; None if they must be computed."""
-    key = name, repr(mapped(lambda t: (t.shape, t.stride(), t.dtype), (args, kwargs)))
-    if key not in _meta_results:
-        _meta_results[key] = _call(op, *mapped(partial(_like, device="meta"), (args, kwargs), "meta"))
-    results, places = _meta_results[key]
-    made = tensors(results)
-    routes = name == "topk" or (name == "sort" and args[0].dtype is torch.bool)  # the latter orders tokens by expert
-    if not routes and not (all(map(is_payload, made)) and any(map(is_skipped, made + given))):
-        return None
-    out = mapped(lambda t: _resized(given[places[id(t)]], t.shape) if id(t) in places else _like(t), results)
-    if name == "topk":  # routers choose the experts round-robin
-        experts = torch.arange(out[1].numel()) % int(args[0].size(-1) / state.skew)
-        host(out[1]).copy_(experts.view(out[1].shape))
-    return out
+def capturable(kernel):
+    """Let CUDA graphs capture a function, which must launch no other such."""
+
+    @wraps(kernel)
+    def launched(*args, **kwargs):
+        results = kernel(*args, **kwargs)
+        capture(kernel, args, kwargs, results)
+        return results
+
+    return launched
 
 
-def _call(op, args, kwargs):
-    """Return an op's results and, for those that are its arguments, their places among these."""
-    results = op(*args, **kwargs)
-    made = {id(t) for t in tensors(results)}
-    return results, {id(t): i for i, t in enumerate(tensors([args, *kwargs.values()])) if id(t) in made}
-
-
-def _like(t, device=GPU):
-    return torch.empty_strided(t.shape, t.stride(), dtype=t.dtype, device=device)
-
-
-def _resized(t, size, memory_format=None):
-    if t.shape == tuple(size):
-        return t
-    needed = (t.storage_offset() + torch.Size(size).numel()) * t.itemsize
-    if needed > t.untyped_storage().nbytes():
-        content = host(t).clone()
-        t.untyped_storage().resize_(needed)
-        host(t).copy_(content)
-    return aten.resize_.default.redispatch(CPU_KEYS, t, size)
-
-
-def _copy(to, source, non_blocking=False):
-    source = torch.as_tensor(source)
-    launch("copy_", [t for t in (to, source) if t.is_cuda])
-    if to.device != source.device and to.numel() and not (non_blocking and (source if to.is_cuda else to).is_pinned()):
-        sync("copy to the device" if to.is_cuda else "copy to the host")
-    if not is_skipped(to) or (to.is_cpu and not non_blocking):
-        host(to).copy_(host(source))
-    else:
-        source.expand(to.shape)  # raises if the shapes don't fit
-    return to
+@ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+def _on_host_access(conflict):
+    if not state.error:
+        state.error = f"race: the host at {call_site()} uses pinned memory that {conflict.decode()}"
+        print(state.error, file=sys.stderr, flush=True)
 
 
 def _compiled():
-    """Return device.cpp as a library, compiled at its first use (10 s)."""
-    source, root = Path(__file__).with_suffix(".cpp"), Path(torch.__file__).parent
-    digest = hashlib.sha256(source.read_bytes() + torch.__version__.encode()).hexdigest()[:12]
-    library = SITE / f"device-{digest}.so"
+    """Return the folder `native` as a library, compiled at its first use (15 s)."""
+    folder, root = Path(__file__).with_name("native"), Path(torch.__file__).parent
+    sources = b"".join(file.read_bytes() for file in sorted(folder.iterdir()))
+    library = SITE / f"device-{hashlib.sha256(sources + torch.__version__.encode()).hexdigest()[:12]}.so"
     if not library.exists():
         flags = ["-std=c++20", "-O1", "-shared", "-fPIC", f"-I{root}/include", f"-L{root}/lib", "-lc10", "-ltorch_cpu"]
         unfinished = library.with_suffix(f".{os.getpid()}")
-        subprocess.run(["c++", source, "-o", unfinished, *flags], check=True)
+        subprocess.run(["c++", folder / "device.cpp", "-o", unfinished, *flags], check=True)
         unfinished.rename(library)
     return library
 
@@ -214,19 +186,8 @@ def install(values):
     state.values = values
     torch.ops.load_library(_compiled())
     native.poison(values)
+    native.report_host_access_to(ctypes.cast(_on_host_access, ctypes.c_void_p).value)
     if limit := os.environ.get("EMULATED_GPU_LIMIT"):  # bytes that a process may allocate; the GPU's size stays
         native.limit(int(limit))
-    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
-    own = {"copy_": _copy, "resize_": _resized}
-    with warnings.catch_warnings(action="ignore"):
-        for qualified in torch._C._dispatch_get_all_op_names():
-            space, _, full = qualified.partition("::")
-            name, _, overload = full.partition(".")
-            if space != "aten" or has_kernel(qualified, "CUDA"):
-                continue
-            if has_kernel(qualified, "CPU") or full in CUDA_ONLY or full in own:
-                op = getattr(getattr(aten, name), overload or "default")
-                generic = partial(op.redispatch, CPU_KEYS) if name in VIEWS else partial(_kernel, op, name)
-                _library.impl(full, own.get(full, generic), "CUDA")
     resize = torch.UntypedStorage.resize_
     torch.UntypedStorage.resize_ = lambda self, size: (native.reallocate if self.is_cuda else resize)(self, size)

@@ -23,5 +23,6 @@ def _rank(rank, ranks, port, function, args):
     end_with_parent()
     place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
     os.environ |= {name: str(value) for name, value in place.items()}
+    os.environ.setdefault("EMULATED_GPUS", str(ranks))
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     function(*args)

@@ -1,51 +1,47 @@
-"""torch.cuda for the emulated device, and the parts of torch that would call into CUDA's libraries."""
+"""The rest of torch.cuda for the emulated device, and the parts of torch that would call into CUDA's libraries."""
 
-import contextlib
-import os
 from types import SimpleNamespace
 
 import torch
 import torch.cuda.nccl
 import torch.nn.functional as F
 
-from emulated_gpu.device import GPU, native, sync
+from emulated_gpu.device import native, state
+from emulated_gpu.sharing import gpu_of, held_by_others
+from emulated_gpu.streams import index_of
 
 NAME = "NVIDIA H100_emulated"  # every report of the device says so, and megarl finds no data sheet to compute MFU by
 TOTAL_BYTES = int(79.1 * 2**30)
+MOST_DEVICES = 16
 CONSTANTS = {
-    "is_available": True,
     "is_initialized": True,
     "is_bf16_supported": True,
-    "is_current_stream_capturing": False,
-    "device_count": int(os.environ.get("EMULATED_GPUS", 1)),  # every process computes on its own cuda:0
-    "current_device": 0,
-    "_exchange_device": 0,
-    "_maybe_exchange_device": 0,
     "_lazy_init": None,
-    "set_device": None,
     "empty_cache": None,
+    "current_blas_handle": None,
 }
+PROPERTIES = {"name": NAME, "major": 9, "minor": 0, "total_memory": TOTAL_BYTES, "multi_processor_count": 132}
+PROPERTIES |= {"is_integrated": False, "shared_memory_per_block_optin": 232448}
 
 
-class Stream:
-    """A stream or an event. All work is done at once, so races between streams can't show."""
-
-    cuda_stream, device = 0, GPU
-
-    def __init__(self, *args, **kwargs): ...
-
-    wait = wait_stream = wait_event = record = __init__
-
-    def record_event(self, *args):
-        return self
-
-    def synchronize(self):
-        sync("synchronize")
+def _properties(device=None):
+    return SimpleNamespace(**PROPERTIES, uuid=f"emulated-{gpu_of(index_of(device))}")
 
 
-def _properties(*_):
-    uuid = f"emulated-{os.environ.get('RANK', 0)}"
-    return SimpleNamespace(name=NAME, major=9, minor=0, total_memory=TOTAL_BYTES, multi_processor_count=132, uuid=uuid)
+def _allocated(device=None):
+    return native.allocated() * (index_of(device) == (state.own or 0))
+
+
+def _peak(device=None):
+    return native.peak() * (index_of(device) == (state.own or 0))
+
+
+def _free_and_total(device=None):
+    return TOTAL_BYTES - _allocated(device) - held_by_others(index_of(device)), TOTAL_BYTES
+
+
+def _statistics(device=None):
+    return {"allocated_bytes.all.peak": _peak(device), "allocated_bytes.all.current": _allocated(device)}
 
 
 def _attention(query, key, value, attn_mask=None, is_causal=False, scale=None, enable_gqa=False):
@@ -55,26 +51,25 @@ def _attention(query, key, value, attn_mask=None, is_causal=False, scale=None, e
 
 
 def install():
-    torch.Tensor.record_stream = lambda *_: None
     torch.compile = lambda function=None, **_: function or (lambda found: found)
     F.scaled_dot_product_attention = _attention
     torch.backends.cudnn.version = lambda: 91900
     torch.autograd.set_multithreading_enabled(False)
 
-    cuda = torch.cuda
+    cuda, accelerator = torch.cuda, torch.accelerator
     for name, result in CONSTANTS.items():
         setattr(cuda, name, lambda *_, result=result, **__: result)
     cuda.get_device_properties = _properties
     cuda._lazy_call = lambda function, **_: function()
     for name in ("_lazy_init", "_lazy_call", "current_device", "device_count"):
         setattr(cuda.random, name, getattr(cuda, name))
-    cuda.default_generators = (torch.Generator(),)
+    cuda.default_generators = tuple(torch.Generator() for _ in range(MOST_DEVICES))
     cuda.nccl.version = lambda: (2, 29, 7)
-    cuda.Stream = cuda.Event = cuda.current_stream = cuda.default_stream = Stream
-    cuda.stream = lambda *_: contextlib.nullcontext()
-    cuda.synchronize = lambda *_: sync("synchronize")
     cuda.nvtx.range_push = cuda.nvtx.range_pop = lambda *_: None
-    cuda.memory_allocated = cuda.memory_reserved = lambda *_: native.allocated()
-    cuda.max_memory_allocated = cuda.max_memory_reserved = lambda *_: native.peak()
-    cuda.reset_peak_memory_stats = lambda *_: native.reset_peaks()
-    cuda.mem_get_info = lambda *_: (TOTAL_BYTES - native.allocated(), TOTAL_BYTES)
+    for module in (cuda, accelerator):
+        module.memory_allocated = module.memory_reserved = _allocated
+        module.max_memory_allocated = module.max_memory_reserved = _peak
+        module.reset_peak_memory_stats = lambda *_: native.reset_peaks()
+        module.memory_stats = _statistics
+    cuda.mem_get_info = accelerator.get_memory_info = _free_and_total
+    accelerator.empty_cache = accelerator.empty_host_cache = lambda: None

@@ -8,7 +8,9 @@ from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
 
-from emulated_gpu.device import host, launch, mapped, state, tensors
+import torch
+
+from emulated_gpu.device import access, host, launch, mapped, state, tensors
 
 NAMES = ("logit_stats", "merge_stats", "logit_grad", "policy_epilogue")
 
@@ -42,6 +44,7 @@ def interpreted():
 
 def _filled(launcher, reference, *args):
     results = launcher(*args)
+    access(launcher.__name__, torch.cuda.current_device(), [], tensors(results))
     if state.values and not Kernel.interpreted:
         computed = reference(*(mapped(host, x) if tensors(x) else x for x in args))
         for out, value in zip(tensors(results), tensors(computed), strict=True):

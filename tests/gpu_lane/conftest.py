@@ -40,8 +40,9 @@ def emulated() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def lane(emulated, mesh, tmp_path_factory):
     """lane(case, bug=None) -> the answer of lane_server.py."""
+    from fp8_reference import errors_of_transformers
     from lane_cases import Case
-    from lane_gradients import make_learner, measure
+    from lane_gradients import make_learner, measure, the_batch
 
     folder = tmp_path_factory.mktemp("lane")
 
@@ -53,6 +54,9 @@ def lane(emulated, mesh, tmp_path_factory):
             config = case.reference.config(folder, "fp32")
             config = config.model_copy(update={"learner": config.learner.model_copy(update={"share_prompts": False})})
             torch.save(measure(make_learner(config, mesh)), file)
+        if case.fp8 and not (file := folder / f"{case.model} {case.fp8}.json").exists():
+            batch = the_batch(Case(f"{case.model} 1").config(folder))
+            file.write_text(json.dumps(errors_of_transformers(folder / case.model, batch, case.fp8)))
         print(json.dumps([text, bug]), file=server.stdin, flush=True)
         answer = server.stdout.readline()
         assert answer, "the lane's server has ended"

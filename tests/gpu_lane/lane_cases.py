@@ -18,9 +18,10 @@ class Tolerance(NamedTuple):
     vector: float  # the gradient of each norm, bias or router: few sums over all tokens, whose terms cancel
 
 
-# bf16 keeps 8 bits, and its errors grow to about 2% over these layers. E4M3 keeps 4 bits, and E5M2 (tensorwise
-# gradients) 3. MoE models follow the reference's routes, so they get no more room than dense ones.
-TOLERANCES = {"bf16": Tolerance(0.004, 0.07, 0.025, 0.07), "fp8": Tolerance(0.03, 0.4, 0.18, 0.45)}
+# bf16 keeps 8 bits, and its errors grow to about 2% over these layers. MoE models follow the reference's routes, so
+# they get no more room than dense ones. Nor does FP8, as long as its casts don't round.
+BF16 = Tolerance(0.004, 0.07, 0.025, 0.07)
+OF_TRANSFORMERS = 1.5  # when they do, errors may be this many times those of transformers under the same rounding
 SHORT = {
     "tp": "tensor_model_parallel_size",
     "pp": "pipeline_model_parallel_size",
@@ -74,6 +75,9 @@ LAYOUTS = [  # each in bf16 and in both FP8 recipes
     "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
     "qwen3_5_text 2 cp=2 recompute=full",
+    "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
+    "gemma3_text 2 tp=2 recompute=full",
+    "gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective",
 ]
 BF16_ONLY = [
     "qwen3 2 tp=2 packing=false",
@@ -94,9 +98,8 @@ BF16_ONLY = [
     "qwen3_5_moe_text 2 tp=2 overlap",
     "qwen3_5_moe_text 2 pp=2 precision_aware_optimizer=true",
     "qwen3_5_moe_text 2 ep=2 optimizer_cpu_offload=true per_rank",
-    "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
     "deepseek_v3 2 pp=2",
-    "deepseek_v3 2 cp=2",
+    "deepseek_v3 2 cp=2 critic",
     "moonlight 2 ep=2 overlap per_rank",
     "moonlight 2 tp=2 lora recompute=full",
     "glm4_moe 4 pp=2 ep=2 overlap",
@@ -110,10 +113,7 @@ BF16_ONLY = [
     "gemma3 2 pp=2",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
-FULL += ["deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective tensorwise", "deepseek_v3 1 blockwise"]
-FULL += ["moonlight 1 tensorwise"]
-FULL += ["gemma3_text 2 tp=2 recompute=full", "gemma3_text 2 tp=2 recompute=full blockwise"]
-FULL += [f"gpt_oss 2 tp=2 ep=2 etp=1 recompute=selective{recipe}" for recipe in ("", " tensorwise", " blockwise")]
+FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
 
 
 @dataclass(frozen=True)
@@ -131,6 +131,11 @@ class Case:
     @property
     def words(self) -> list[str]:
         return self.text.split()[2:]
+
+    @property
+    def fp8(self) -> str | None:
+        """Its learner.fp8_recipe."""
+        return next((word for word in self.words if word in ("tensorwise", "blockwise")), None)
 
     @property
     def reference(self) -> "Case":

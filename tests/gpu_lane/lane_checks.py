@@ -1,7 +1,6 @@
 """What every case of the lane checks, on each of its ranks of the emulated GPU."""
 
 import json
-import re
 import signal
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -11,7 +10,9 @@ from dealing import learn, score
 from emulated_gpu import apex, nccl, triton_kernels
 from emulated_gpu.device import state
 from emulated_gpu.replay import first_fault
-from lane_cases import TOLERANCES, Case
+from float32_checks import check_float32
+from fp8_reference import EXPERT, median_error
+from lane_cases import BF16, OF_TRANSFORMERS, Case
 from lane_gradients import make_learner, measure, the_batch
 
 from megarl.learner import passes
@@ -19,7 +20,6 @@ from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
 
 HANG_SECONDS = 900
-EXPERT = re.compile(r"(?<=experts\.)\d+")
 
 
 def check_case(text, folder, scratch):
@@ -36,16 +36,22 @@ def check_case(text, folder, scratch):
             module.register_forward_pre_hook(refuse_unfused_attention)
     reference = torch.load(Path(folder, f"{case.reference.text}.pt"))
     with no_syncs_between_micro_batches(), triton_kernels.interpreted() if "triton" in case.words else nullcontext():
-        found = measure(learner, reference)
+        with unrounded_fp8(learner):
+            found = measure(learner, reference)
+        rounded = measure(learner, reference) if case.fp8 else None
     if mesh.rank == 0:
-        errors = check_against(reference, found, TOLERANCES[config.model.precision])
+        errors = check_against(reference, found, BF16)
+        if rounded:
+            allowed = json.loads(Path(folder, f"{case.model} {case.fp8}.json").read_text())
+            errors |= check_rounding(reference, rounded, allowed)
         if not config.learner.lora:
-            check_norm(found)
+            check_norm(rounded or found)
         Path(scratch, "errors").write_text(json.dumps(errors))
     check_fast_paths(case, learner)
     check_step(learner)
     check_rest(learner)
     check_resume(learner, Path(scratch))
+    check_float32(case, learner)
     if traces := mesh.collect(list(nccl.trace)):
         assert not (fault := first_fault(traces)), f"collectives: {fault}"
 
@@ -70,12 +76,35 @@ def no_syncs_between_micro_batches():
     assert not syncs, f"host syncs: {sorted(set(syncs))}"
 
 
+@contextmanager
+def unrounded_fp8(learner):
+    state.rounds_fp8 = False
+    yield
+    state.rounds_fp8 = True
+    for trainable in learner.trainables.values():
+        for module in trainable.module.modules():
+            getattr(module, "_fp8_workspaces", {}).clear()
+
+
+def check_rounding(reference, found, of_transformers):
+    """FP8 costs what it costs transformers: not much more, and not much less. Returns the ratios."""
+    expected = {name: gradient for name, gradient in reference["gradients"].items() if name.startswith("policy")}
+    errors = {"logprobs": relative(found["logprobs"], reference["logprobs"])}
+    errors["median"] = median_error(found["gradients"], expected)
+    ratios = {f"FP8 {kind}": (error / of_transformers[kind], "of transformers'") for kind, error in errors.items()}
+    for kind, (ratio, _) in ratios.items():
+        assert 1 / OF_TRANSFORMERS**2 < ratio < OF_TRANSFORMERS, (
+            f"rounding: the {kind} error is {ratio:.2f} times theirs"
+        )
+    return ratios
+
+
+def relative(value, expected):
+    return float((value - expected).norm() / expected.norm())
+
+
 def check_against(reference, found, tolerance):
     """Log-probs, and the gradient of each parameter, are those of the CPU in float32. Returns the largest errors."""
-
-    def relative(value, expected):
-        return float((value - expected).norm() / expected.norm())
-
     errors = {}
 
     def check(what, kind, name, error):

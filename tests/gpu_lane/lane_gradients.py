@@ -1,14 +1,17 @@
 """Log-probs and gradients of one batch, computed alike by the CPU's reference and on the emulated GPU."""
 
 import zlib
+from contextlib import contextmanager
+from dataclasses import replace
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 from dealing import collected, dealt, only_update
 from layout_ranks import make_batch, unsettle
 
-from megarl.learner.learner import Learner
-from megarl.learner.modules.routing import Routes
+from megarl.learner.learner import Learner, _value_head
+from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.optimizer_state import parts_of
 from megarl.learner.scatter import scatter
 from megarl.learner.weights import WeightStream
@@ -29,6 +32,7 @@ def make_learner(config, mesh):
             adapter.b.mul_(0.25)
     if learner.critic:
         unsettle(learner.critic.module, mesh)
+        watch_routers(learner.critic.module)  # so that `measure` can dictate its routes, too
     if config.learner.lora or learner.critic:
         for trainable in learner.trainables.values():
             trainable.optimizer.reload_model_params()
@@ -38,36 +42,42 @@ def make_learner(config, mesh):
     return learner
 
 
-def the_batch(learner):
-    return make_batch(learner.recipe).select(torch.arange(10))
+def the_batch(learner_or_config):
+    return make_batch(learner_or_config.recipe).select(torch.arange(10))
 
 
 def measure(learner, reference=None):
     """Run the backward passes. With the `reference`'s results, follow its routes, and learn from its annotations."""
-    batch, routes = the_batch(learner), None
-    deal = learner.annotate(scatter(learner, batch))
-    order = deal.plan.numbers(deal.rank).argsort()
-    annotations = ("advantages", "values", "returns") if learner.critic else ()
-    found = {name: collected(learner, deal, getattr(deal.batch, name)) for name in annotations}
-    if learner.arch.experts:
-        routes = Routes(learner.policy.module, learner.mesh, len(deal.batch.tokens))
-    if reference:  # each gradient then has only the errors of its own pass
-        for name in annotations:
-            setattr(deal.batch, name, dealt(deal, reference[name], batch.cu_seqlens))
-        if routes:
-            layers = [sum(routes.config.layers_with_experts[:layer]) for layer in routes.layers]
-            deal.batch.routes = dealt(deal, reference["routes"][:, layers], batch.cu_seqlens)
-            if deal.batch.old_logprobs is not None:  # scored on other routes, a token's ratio may be clipped
-                deal.batch.old_logprobs, _ = learner.score(deal.whole())
-    elif routes:
-        learner.score(deal.whole(), routes=routes)
-        deal.batch.routes = routes.of_tokens
-        of_sequences = deal.batch.routes.split(deal.batch.lengths.tolist())
-        found["routes"] = torch.cat([of_sequences[i] for i in order])
-    share = only_update(learner, deal)
-    if learner.critic:
-        learner.backward_critic(share)
-    found["logprobs"] = collected(learner, deal, learner.backward(share)[0])
+    batch = the_batch(learner)
+    deal, found = scatter(learner, batch), {}
+
+    def in_the_batchs_order(routes):
+        of_sequences = routes.split(deal.batch.lengths.tolist())
+        return torch.cat([of_sequences[i] for i in deal.plan.numbers(deal.rank).argsort()])
+
+    routes = dict.fromkeys(learner.trainables)  # of this rank's tokens and layers
+    for model, trainable in learner.trainables.items() if learner.arch.experts else ():
+        chosen = Routes(trainable.module, learner.mesh, len(deal.batch.tokens))
+        if reference:
+            layers = [sum(chosen.config.layers_with_experts[:layer]) for layer in chosen.layers]
+            routes[model] = dealt(deal, reference[f"{model} routes"][:, layers], batch.cu_seqlens)
+            continue
+        if model == "policy":
+            learner.score(deal.whole(), routes=chosen)
+        else:
+            learner._run(trainable.chunks, deal.whole(), _value_head, 1, routes=chosen)
+        routes[model], found[f"{model} routes"] = chosen.of_tokens, in_the_batchs_order(chosen.of_tokens)
+
+    with _following(learner, routes):
+        deal = learner.annotate(deal)
+        for name in ("advantages", "values", "returns") if learner.critic else ():
+            found[name] = collected(learner, deal, getattr(deal.batch, name))
+            if reference:  # each gradient then has only the errors of its own pass
+                setattr(deal.batch, name, dealt(deal, reference[name], batch.cu_seqlens))
+        share = only_update(learner, deal)
+        if learner.critic:
+            learner.backward_critic(share)
+        found["logprobs"] = collected(learner, deal, learner.backward(share)[0])
     learner.policy.optimizer.prepare_grads()
     found["norm"] = float(learner.policy.optimizer.get_grad_norm())
     found["gradients"] = {
@@ -76,6 +86,21 @@ def measure(learner, reference=None):
         for name, gradient in _gradients(learner, trainable).items()
     }
     return found
+
+
+@contextmanager
+def _following(learner, routes):
+    """Have every pass of the policy and of the critic over the whole batch follow the given routes."""
+    run = learner._run
+
+    def follow(chunks, share, *args, **kwargs):
+        for model, trainable in learner.trainables.items():
+            if chunks[0] is trainable.chunks[0]:
+                share = replace(share, batch=replace(share.batch, routes=routes[model]))
+        return run(chunks, share, *args, **kwargs)
+
+    with patch.object(learner, "_run", follow):
+        yield
 
 
 def _gradients(learner, trainable):

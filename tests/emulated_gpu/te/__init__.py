@@ -62,5 +62,7 @@ def install():
     sys.modules["transformer_engine"].common = common
     with patch.object(torch.version, "cuda", "13.0"):  # the answer is cached
         importlib.import_module("transformer_engine.pytorch.quantization").check_fp8_block_scaling_support()
+    in_blocks = importlib.import_module("transformer_engine.pytorch.tensor.storage.float8_blockwise_tensor_storage")
+    in_blocks.TE_DType_To_Torch = quantization.Formats()
     launchers = importlib.import_module("transformer_engine.pytorch.triton.permutation")
     vars(launchers).update({name: getattr(permutation, name) for name in permutation.__all__})

@@ -44,7 +44,7 @@ def empty(shape, dtype):
 def run(name, inputs, outputs, compute):
     """Launch a kernel and return `outputs`. `compute` gets the inputs on the host, floats as float32, and returns a
     value for each output. Inputs and outputs may be None."""
-    launch(name, [*inputs, *outputs])
+    launch(name, inputs, outputs)
     if state.values:
         given = (x.float() if x is not None and x.is_floating_point() else x for x in host(list(inputs)))
         for out, value in zip(outputs, compute(*given), strict=True):

@@ -2,6 +2,8 @@
 
 Hopper's FP8 GEMMs read both operands along the inner dimension. So a quantized tensor has up to two copies, as its
 quantizer's usage says: row-wise, of the matrix itself, and column-wise, of its transpose.
+
+Without `state.rounds_fp8` the copies hold float32, scaled but not rounded, so that any error that remains is a bug.
 """
 
 import math
@@ -11,7 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 
-from emulated_gpu.device import GPU
+from emulated_gpu.device import GPU, state
 from emulated_gpu.te.base import check, empty, run, torch_dtype
 
 __all__ = [
@@ -38,7 +40,7 @@ class Copy:
 
     def dequantized(self, data, scale_inv):
         """Return f32[rows, columns], from the host's views of data and scales."""
-        return data.view(self.dtype).float() * self.of_elements(scale_inv)
+        return (data.view(self.dtype).float() if data.dtype is torch.uint8 else data) * self.of_elements(scale_inv)
 
     def of_elements(self, scales):
         if not self.block_dims:
@@ -75,11 +77,22 @@ def _scale_shape(rows, columns, block_dims):
     return outer, math.ceil(inner / 4) * 4
 
 
+def _stored_as():
+    return torch.uint8 if state.rounds_fp8 else torch.float32
+
+
+class Formats:
+    """Transformer Engine's dtype -> the torch dtype that its Python code reads quantized data as."""
+
+    def __getitem__(self, dtype):
+        return torch_dtype(dtype) if state.rounds_fp8 else torch.float32
+
+
 def _buffers(quantizer, shape):
     """Return attribute -> (shape, dtype) of a quantized tensor's buffers; None for those that it doesn't need."""
     rows, columns = math.prod(shape[:-1]), shape[-1]
-    data = (shape, torch.uint8) if quantizer.rowwise_usage else None
-    transpose = ((columns, *shape[:-1]), torch.uint8) if quantizer.columnwise_usage else None
+    data = (shape, _stored_as()) if quantizer.rowwise_usage else None
+    transpose = ((columns, *shape[:-1]), _stored_as()) if quantizer.columnwise_usage else None
     kind = type(quantizer).__name__
     if kind == "Float8CurrentScalingQuantizer":
         return {"_data": data, "_transpose": transpose, "_scale_inv": ((1,), torch.float32)}
@@ -141,8 +154,8 @@ def _cast(matrix, amax, copy, quantizer):
         scale = torch.where(amax > 0, limit / amax, 1).clamp(max=torch.finfo(torch.float32).max)
         if quantizer.force_pow_2_scales:
             scale = scale.log2().floor().exp2()
-        data = (matrix * copy.of_elements(scale)).clamp(-limit, limit).to(copy.dtype)
-        return data.view(torch.uint8), 1 / scale
+        data = (matrix * copy.of_elements(scale)).clamp(-limit, limit)
+        return data.to(copy.dtype).view(torch.uint8) if state.rounds_fp8 else data, 1 / scale
 
     run("quantize", [matrix, amax], [copy.data, copy.scale_inv], compute)
 
@@ -168,7 +181,7 @@ def bgrad_quantize(x, quantizer):
 
 
 def fp8_transpose(x, dtype, out=None):
-    check(x.dtype is torch.uint8, "FP8 data must be bytes")
+    check(x.dtype is _stored_as(), "FP8 data must be bytes")
     out = empty((x.size(-1), *x.shape[:-1]), x.dtype) if out is None else out
     return run("transpose", [x], [out], lambda x: [x.movedim(-1, 0)])[0]
 

@@ -1,0 +1,41 @@
+"""What must be computed in float32 is. Its rounding to bf16 would pass every limit that bf16 layers need."""
+
+import torch
+from emulated_gpu.device import state
+
+# The functions of megarl that may cast float32 to bf16, or write a GEMM's result in bf16, and what they round.
+MAY_ROUND = {
+    "megarl.learner.model:_build_chunk": "new weights",
+    "megarl.learner.weights:load_hf_weights": "loaded weights",
+    "megarl.learner.families.deepseek_v3:LatentAttention._up_projection": "activations",
+    "megarl.learner.modules.delta_net:GatedNorm.forward": "activations",
+    "megarl.learner.modules.delta_net:gated_rms_norm": "activations",
+    "megarl.learner.modules.experts:GroupedExperts.forward": "activations",
+    "megarl.learner.modules.experts:GroupedProduct.forward": "activations",
+    "megarl.learner.modules.experts:GroupedProduct.backward": "a micro-batch's gradients",
+    "megarl.learner.modules.layers:RMSNorm.forward": "activations",
+    "megarl.learner.modules.layers:RotaryAttention._attend": "activations",
+    "megarl.learner.modules.layers:_rotate": "activations",
+    "megarl.learner.modules.lora:Adapter.__init__": "new weights",
+    "megarl.learner.modules.lora:Adapter.forward": "activations",
+    "megarl.learner.modules.lora:Adapter.merged": "the weights that engines get",
+    "megarl.ops.linear:_LinearLogprob.backward": "the hidden states' gradient, once it is summed",
+}
+
+
+def check_float32(case, learner):
+    rounding = {
+        name.partition(".<locals>")[0] for name in state.roundings if name.startswith("megarl")
+    } - MAY_ROUND.keys()
+    assert not rounding, f"float32: {sorted(rounding)} round to bf16; if they should, add them to MAY_ROUND"
+    assert torch.backends.cuda.matmul.fp32_precision in ("none", "ieee"), "float32: GEMMs are in TF32"
+    for trainable in learner.trainables.values():
+        exact = {"gradients": trainable.gradients}
+        if not learner.config.learner.precision_aware_optimizer:
+            exact["master weights and moments"] = trainable.optimizer_state
+        for what, tensors in exact.items():
+            assert all(tensor.dtype is torch.float32 for tensor in tensors), f"float32: {what} are not"
+        for layer in trainable.module.layers:
+            if router := getattr(layer.mlp, "router", None):
+                logits = router.gating(router.weight.detach()[:, None])
+                assert (logits.bfloat16() != logits).any(), "float32: a router's logits are rounded"

@@ -1,0 +1,44 @@
+"""The errors that FP8 causes in transformers, on the lane's model and batch."""
+
+import re
+import statistics
+from collections import defaultdict
+from contextlib import nullcontext
+
+import torch
+from oracle.drawn import Drawn
+from oracle.fp8 import InFp8
+from oracle.network import network_in
+
+EXPERT = re.compile(r"(?<=experts\.)\d+")
+
+
+def median_error(found, expected):
+    """Of the gradients of matrices, each relative to its norm. A layer's experts count as one, as in transformers."""
+    squares = defaultdict(lambda: torch.zeros(2))
+    for name, gradient in expected.items():
+        if gradient.dim() > 1 and gradient.any():
+            squares[EXPERT.sub("", name)] += torch.stack([(found[name] - gradient).norm(), gradient.norm()]) ** 2
+    return statistics.median(float(error / norm) ** 0.5 for error, norm in squares.values())
+
+
+def errors_of_transformers(model, batch, scheme):
+    """Return the relative error of its log-probs and the median one of its gradients. Both passes have one routing."""
+    network, lengths = network_in(model), batch.lengths.tolist()
+    responses = [
+        Drawn("", 0, tokens.tolist(), tokens[1:].tolist(), mask[1:].bool().tolist(), [], [], 0.0, False, True, False)
+        for tokens, mask in zip(batch.tokens.split(lengths), batch.mask.split(lengths), strict=True)
+    ]
+    weights, routes, passes = {name: w.float().requires_grad_() for name, w in network.weights.items()}, None, []
+    for mode in (nullcontext(), InFp8(weights, scheme)):
+        with mode:
+            run = network(weights, responses, routes)
+        routes, logprobs = run.routes, run.logprobs(weights, 1.0).gather(1, run.targets[:, None])[:, 0]
+        loss = logprobs @ batch.advantages[batch.mask > 0]
+        gradients = torch.autograd.grad(loss, [*weights.values()], materialize_grads=True)
+        passes.append((logprobs.detach(), dict(zip(weights, gradients, strict=True))))
+    (logprobs, gradients), (rounded, of_rounded) = passes
+    return {
+        "logprobs": float((rounded - logprobs).norm() / logprobs.norm()),
+        "median": median_error(of_rounded, gradients),
+    }
