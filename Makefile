@@ -21,7 +21,7 @@ help:
 	@echo "                  SHARDS=a,b runs some of numerics, families, rollout, faults, gpu, launchers, configs, commands"
 	@echo "                  ARGS=--record-durations writes tests/durations.json, for the order of files and for CI"
 	@echo "make test-faults  cause every fault that megarl promises to survive, with a table of the results"
-	@echo "make test-gpu-emulated   run the learner's GPU branch on an emulated H100, in all layouts"
+	@echo "make test-gpu-emulated   run the learner in all layouts, and whole jobs with GPU engines, on emulated H100s"
 	@echo "make pairs        train generated configs until every valid pair of settings has run; goes on where it stopped"
 	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"

@@ -28,6 +28,12 @@ YARN = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max
 TRAITS = {
     "deep": {"num_hidden_layers": 6},
     "wide": {"intermediate_size": 128},
+    "wide_experts": {"moe_intermediate_size": 128},
+    "wide_heads": {"head_dim": 64},  # as cuDNN's attention with sinks needs them
+    "published_heads": {"qk_nope_head_dim": 128, "v_head_dim": 128},  # of MLA, as FlashAttention needs them
+    # Triton's interpreter takes milliseconds for each token and head.
+    "few_states": {"linear_num_key_heads": 1, "linear_num_value_heads": 2, "linear_value_head_dim": 32},
+    "top_2": {"num_experts_per_tok": 2},
     "fewer_rows": {"vocab_size": 32},  # those of the tokenizer
     "more_rows": {"vocab_size": 64},
     "short": {"max_position_embeddings": SHORT},

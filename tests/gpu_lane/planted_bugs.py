@@ -2,16 +2,20 @@
 
 import importlib
 import inspect
+import os
 import textwrap
 from functools import reduce
 from typing import NamedTuple
+
+VARIABLE = "PLANTED_BUG"  # for the processes of a job, which run this file as their hook
+STALL = r"(?s)[1-9]\d* responses unfinished.*has been silent"
 
 
 class Bug(NamedTuple):
     function: str  # module:qualified name
     old: str
     new: str
-    case: str
+    case: str  # of the lane, or a job
     caught_by: str  # a regular expression
 
 
@@ -85,6 +89,102 @@ BUGS = {
     "FP8 weights stay on the GPU at rest": Bug(
         "megarl.learner.fast_paths:free_fp8_weights", ".clear()", "", "qwen2 1 blockwise", "rest: "
     ),
+    "the FP8 loss is 10% too large": Bug(
+        "megarl.learner.learner:Learner.backward",
+        "return policy_loss(self.recipe, tokens)",
+        "return policy_loss(self.recipe, tokens) * (1.1 if self.policy.module.config.fp8 else 1)",
+        "qwen2 1 tensorwise",
+        "norm: ",
+    ),
+    "logits are rounded to bf16": Bug(
+        "megarl.ops.linear:linear_logits",
+        "torch.mm(hidden, weight.t(), out_dtype=out.dtype, out=out)",
+        "out.copy_(hidden @ weight.t())",
+        "qwen2 1 tensorwise",
+        "float32: .*linear_logits",
+    ),
+    "the output layer's gradient is summed from bf16": Bug(
+        "megarl.ops.linear:_add_product",
+        "torch.addmm(total, left, right, out_dtype=total.dtype, out=total)",
+        "total.add_(left @ right)",
+        "qwen2 1 tensorwise",
+        "float32: .*_add_product",
+    ),
+    "routes are read before their download has finished": Bug(
+        "megarl.learner.modules.routing:Routes.keep",
+        "start_download(chosen.to(torch.int16))",
+        "start_download(chosen.to(torch.int16)).clone()",
+        "gpt_oss 2 tp=2 replay_routes=true",
+        "race: the host at megarl.learner.modules.routing.* copy_ at megarl.ops.transfer",
+    ),
+    "a stage's weights are read before they have arrived": Bug(
+        "megarl.learner.weights:_point_to_point",
+        "work.wait()",
+        "work.works[0].wait()",  # the data are there, but no stream has waited for them
+        "glm4_moe 2 pp=2 lora share_prompts=true",
+        "race: .* nccl recv at megarl.learner.weights",
+    ),
+    "uploads go to GPU 0": Bug(
+        "megarl.ops.transfer:upload", ".to(device, non", ".to(0, non", "mistral 2 overlap", "this process has cuda:1"
+    ),
+    "a rank hands over a buffer that it is still filling": Bug(
+        "megarl.rollout.weight_sync.sender:Sender.send",
+        "synchronize(self._device)",
+        "pass",
+        "readme",
+        "race: megarl.rollout.weight_sync.inbox.* may still write",
+    ),
+    "a worker hands back a buffer that it is still reading": Bug(
+        "megarl.rollout.weight_sync.receiver:Receiver._load",
+        "synchronize(model.device)",
+        "pass",
+        "readme",
+        "race: megarl.rollout.weight_sync.inbox.* may still read",
+    ),
+    "a worker reads weights that NCCL is still receiving": Bug(
+        "megarl.rollout.weight_sync.group:SyncGroup._all_to_all",
+        "options).wait()",
+        "options).works[0].wait()",
+        "fp8 apart",
+        "race: .* nccl alltoall",
+    ),
+    "an IPC handle keeps the rank's device index": Bug(
+        "megarl.rollout.weight_sync.inbox:_open_ipc_handle",
+        "arguments[IPC_DEVICE] = device.index",
+        "pass",
+        "readme",
+        "invalid device ordinal 1",
+    ),
+    "a rank waits for GPU 0": Bug(
+        "megarl.rollout.weight_sync.transfer:synchronize", "stream(device)", "stream(0)", "readme", "race: "
+    ),
+    "the KV cache isn't woken": Bug(  # so vLLM's scheduler stays paused
+        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["weights"]', "readme", STALL
+    ),
+    "the weights' memory isn't woken": Bug(
+        "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["kv_cache"]', "readme", "sleeping memory"
+    ),
+    "a sync moves the embedding from under the graphs": Bug(
+        "megarl.rollout.weight_sync.vllm_model:EngineModel.loading",
+        "embedding.quant_method.process_weights_after_loading(embedding)",
+        "embedding.weight.data = embedding.weight.data.clone()",
+        "readme",
+        "log-prob",
+    ),
+    "quantized weights aren't copied to where the graphs read them": Bug(
+        "megarl.rollout.weight_sync.vllm_model:EngineModel._process",
+        "layerwise._layerwise_process(",
+        "layerwise.get_layerwise_info(layer).kernel_tensors = None; layerwise._layerwise_process(",
+        "fp8 apart",
+        "log-prob",
+    ),
+    "FP8 rollout's weights are 10% too large": Bug(
+        "megarl.rollout.weight_sync.vllm_model:EngineModel._process",
+        "synchronize(self.device)",
+        "[scale.mul_(1.1) for name, scale in layer.named_parameters() if name.endswith('weight_scale')]",
+        "fp8 apart",
+        "transformers' in FP8",
+    ),
 }
 
 
@@ -105,3 +205,9 @@ def plant(name):
     edited = {}
     exec("from __future__ import annotations\n" + source, function.__globals__, edited)
     function.__code__ = inspect.unwrap(edited[function.__name__]).__code__
+
+
+if __name__ == "hook":
+    name = os.environ[VARIABLE]
+    if "vllm_model" not in BUGS[name].function or os.environ.get("MEGARL_PROCESS"):  # only engines may import vLLM
+        plant(name)

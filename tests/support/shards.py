@@ -34,7 +34,8 @@ SHARDS = {
     ),
     "gpu": Shard(
         "gpu_lane/ emulated_gpu/ planner/ ops/test_compile tools/test_gpu_check tools/test_bench_kernels",
-        "megarl/learner/ megarl/ops/ megarl/planner/ megarl/configs/ tools/gpu tools/compile_kernels.py",
+        "megarl/learner/ megarl/ops/ megarl/planner/ megarl/configs/ tools/gpu tools/compile_kernels.py "
+        "megarl/rollout/weight_sync/ megarl/rollout/engines/ megarl/rollout/placement.py",
     ),
     "launchers": Shard("launch/", "launch/ megarl/run/ megarl/runtime/ Makefile"),
     "configs": Shard("generated/ oracle/ e2e/test_oracle", "megarl/"),

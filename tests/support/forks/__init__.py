@@ -91,6 +91,8 @@ def proxied(command, environment):
     if not kind or environment.get("OMP_NUM_THREADS", "1") != "1" or any(hook.parent != SUPPORT for hook in hooks):
         return command
     read = {name: value for name, value in environment.items() if name.startswith(READ_AT_IMPORT)}
+    if "EMULATED_GPUS" in environment and read.get("CUDA_VISIBLE_DEVICES"):  # the emulation reads it at each use
+        del read["CUDA_VISIBLE_DEVICES"]
     key = [{name: read[name] for name in sorted(read.keys() - READ_LATER)}, [*map(str, hooks)]]
     key.append(str([*on_path(environment, "megarl/__init__.py"), SUPPORT.parents[1]][0]))
     socket = Path(folder, f"{kind}-{hashlib.sha1(json.dumps(key).encode()).hexdigest()[:8]}")
@@ -102,7 +104,8 @@ def kind_of(arguments, environment):
         case ["-m", "megarl.rollout.engines.worker", *_]:
             return "engine"
         case ["-m", "megarl" | "megarl.cli", command, *_] if command != "doctor":  # which tests imports
-            return "rank" if "RANK" in environment or command in WITH_MEGATRON else "command"
+            with_megatron = {"RANK", "EMULATED_GPUS"} & environment.keys() or command in WITH_MEGATRON
+            return "rank" if with_megatron else "command"
         case [program, *_] if program == str(SUPPORT / "fork_ranks.py"):
             return "rank"
     return None

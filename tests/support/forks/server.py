@@ -18,6 +18,7 @@ from pathlib import Path
 
 IDLE_SECONDS = 240  # then it gives its memory back; the next proxy starts another
 JOURNAL = "MEGARL_TEST_JOURNAL"  # names a folder for the journal's files, which a run deletes after its checkpoints
+HOOK = "MEGARL_TEST_HOOK"  # names a Python file that each fork runs first
 MODELS = ("llama", "qwen2", "qwen3", "qwen3_moe", "glm4_moe")
 SHARED = (
     "megarl.__main__",
@@ -34,7 +35,7 @@ IMPORTS = {  # besides their main modules, what such processes import as they go
     "engine": (
         "megarl.rollout.engines.worker",
         "vllm.entrypoints.launchers.cli_args",
-        "vllm.v1.worker.cpu_worker",
+        "vllm.v1.worker.gpu.model_runner" if "EMULATED_GPUS" in os.environ else "vllm.v1.worker.cpu_worker",
         "vllm.model_executor.layers.quantization.online.base",
         "vllm.model_executor.models.qwen2",
     ),
@@ -192,6 +193,8 @@ def run(arguments):
 
     if JOURNAL in os.environ:
         keep_journal(Path(os.environ[JOURNAL]))
+    if HOOK in os.environ:
+        runpy.run_path(os.environ[HOOK], run_name="hook")
     match arguments[arguments[0] == "-P" :]:
         case ["-m", module, *rest]:
             _run("megarl.__main__" if module in ("megarl", "megarl.cli") else module, rest)

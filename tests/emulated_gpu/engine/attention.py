@@ -1,0 +1,98 @@
+"""FlashAttention 3, the writes to the KV cache, and FlashInfer's prefill of gated delta nets."""
+
+import itertools
+from types import SimpleNamespace
+
+import torch
+
+from emulated_gpu.engine import module
+from emulated_gpu.engine.fp8 import to_fp8
+from emulated_gpu.engine.kernels import kernel
+
+
+def _write(cache, slots, new):
+    """Negative slots are padding."""
+    rows = (slots >= 0).nonzero()[:, 0]
+    cache[slots[rows] // cache.size(1), slots[rows] % cache.size(1)] = new[rows]
+
+
+@kernel("key_cache", "value_cache")
+def reshape_and_cache_flash(key, value, key_cache, value_cache, slots, cache_dtype, key_scale, value_scale):
+    for new, cache, scale in ((key, key_cache, key_scale), (value, value_cache, value_scale)):
+        _write(cache, slots, new if cache_dtype == "auto" else to_fp8(new, scale).view(cache.dtype))
+
+
+@kernel("cache")
+def concat_and_cache_mla(latent, rotated, cache, slots, cache_dtype, scale):
+    assert cache_dtype == "auto", "MLA with an FP8 cache has no stand-in"
+    _write(cache, slots, torch.cat([latent, rotated], -1))
+
+
+def _paged(cache, blocks, length):
+    """Return f32[length, heads, features] of one sequence. torch can't index FP8 tensors, only their bytes."""
+    places = torch.arange(length)
+    found = cache.view(torch.uint8)[blocks[places // cache.size(1)].long(), places % cache.size(1)]
+    return found.view(cache.dtype).float()
+
+
+@kernel("out")
+def attend(out, q, k, v, q_v, starts, k_starts, lengths, table, descales, scale, causal, window, sinks):
+    """One sequence at a time. `q_v`: MLA's queries for the latent, which is both values and a part of the keys."""
+    assert all(x is None or (x == 1).all() for x in descales), "FP8 scales other than 1 have no stand-in"
+    for i, (first, last) in enumerate(itertools.pairwise(starts.tolist())):
+        if first == last:
+            continue
+        if table is None:
+            keys, values = (x[k_starts[i] : k_starts[i + 1]].float() for x in (k, v))
+        else:
+            keys, values = (_paged(x, table[i], int(lengths[i])) for x in (k, v))
+        keys, values = (x.repeat_interleave(q.size(1) // x.size(1), 1) for x in (keys, values))
+        scores = torch.einsum("qhd,khd->hqk", q[first:last].float(), keys)
+        if q_v is not None:
+            scores += torch.einsum("qhd,khd->hqk", q_v[first:last].float(), values)
+        behind = torch.arange(first - last, 0)[:, None] + len(keys) - torch.arange(len(keys))
+        scores = (scores * scale).masked_fill((behind < 0) & causal | (behind > window) & (window >= 0), -torch.inf)
+        sink = torch.full((len(scores),), -torch.inf) if sinks is None else sinks.float()
+        weights = torch.cat([scores, sink[:, None, None].expand(-1, last - first, 1)], -1).softmax(-1)[..., :-1]
+        out[first:last] = torch.einsum("hqk,khd->qhd", weights, values)
+
+
+FLASH_PARAMETERS = """q k v k_new v_new q_v out starts k_starts new_starts q_lengths lengths longest_q longest_k table
+    batch_index left_padding cos sin rotary_lengths q_descale k_descale v_descale scale causal window right_window
+    softcap interleaved metadata splits pack_gqa margin sinks cp_size cp_rank cp_lengths"""
+
+
+def flash_attention_3(*args):
+    of = SimpleNamespace(**dict(zip(FLASH_PARAMETERS.split(), args, strict=True)))
+    assert not of.softcap and of.cp_size == 1, "soft caps and context parallelism have no stand-in"
+    out = of.q.new_empty(*of.q.shape[:2], of.v.size(-1)) if of.out is None else of.out
+    sequences, descales = (of.starts, of.k_starts, of.lengths, of.table), [of.q_descale, of.k_descale, of.v_descale]
+    attend(out, of.q, of.k, of.v, of.q_v, *sequences, descales, of.scale, of.causal, of.window, of.sinks)
+    return out, None, None, None
+
+
+@kernel("out", "states")
+def delta_rule(out, states, q, k, v, decay, beta, starts):
+    """Token by token. `states`: f32[sequences, heads, value features, key features]."""
+    q, k = (x.float().repeat_interleave(v.size(1) // x.size(1), 1) for x in (q, k))
+    for state, (first, last) in zip(states, itertools.pairwise(starts.tolist()), strict=True):
+        for t in range(first, last):
+            state *= decay[t, :, None, None]
+            error = v[t].float() - torch.einsum("hvk,hk->hv", state, k[t])
+            state += torch.einsum("hv,hk->hvk", error * beta[t, :, None], k[t])
+            out[t] = torch.einsum("hvk,hk->hv", state, q[t]) * k.size(-1) ** -0.5
+
+
+def chunk_gated_delta_rule(q, k, v, g, beta, initial_state, output_final_state, cu_seqlens, backend):
+    out, states = torch.empty_like(v), initial_state.clone()
+    delta_rule(out, states, q, k, v, g, beta, cu_seqlens)
+    return (out, states) if output_final_state else out
+
+
+def install():
+    ops = torch.ops
+    ops._C_cache_ops.reshape_and_cache_flash = reshape_and_cache_flash
+    ops._C_cache_ops.concat_and_cache_mla = concat_and_cache_mla
+    ops._vllm_fa3_C.fwd = flash_attention_3
+    ops._vllm_fa3_C.get_scheduler_metadata = lambda *_: torch.zeros(1, dtype=torch.int32, device="cuda")
+    module("flashinfer.gdn_prefill", chunk_gated_delta_rule=chunk_gated_delta_rule)

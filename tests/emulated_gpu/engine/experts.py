@@ -1,0 +1,98 @@
+"""The kernels of vLLM's routers and of its Triton MoE backend."""
+
+import torch
+
+from emulated_gpu.engine.fp8 import dequantized
+from emulated_gpu.engine.kernels import define, kernel
+
+
+def _choose(weights, ids, scores, bias, renormalize, factor=1.0, groups=1, top_groups=1):
+    ranked = scores.nan_to_num(0) + (0 if bias is None else bias.float())
+    if groups > 1:
+        by_group = ranked.unflatten(1, (groups, -1))
+        best = by_group.topk(2).values.sum(-1).topk(top_groups).indices
+        kept = torch.zeros(by_group.shape[:2], dtype=torch.bool).scatter_(1, best, True)
+        ranked = by_group.masked_fill(~kept[..., None], -torch.inf).flatten(1)
+    chosen = ranked.topk(ids.size(1)).indices
+    values = scores.gather(1, chosen)
+    ids.copy_(chosen)
+    weights.copy_(factor * values / (values.sum(1, keepdim=True) if renormalize else 1))
+
+
+@kernel("weights", "ids")
+def topk_softmax(weights, ids, sources, logits, renormalize, bias, padding):
+    _choose(weights, ids, logits.float().softmax(-1), bias, renormalize)
+
+
+@kernel("weights", "ids")
+def topk_sigmoid(weights, ids, sources, logits, renormalize, bias, factor, padding):
+    _choose(weights, ids, logits.float().sigmoid(), bias, renormalize, factor)
+
+
+@kernel("weights", "ids")
+def choose_in_groups(weights, ids, scores, groups, top_groups, renormalize, factor, bias, sigmoid):
+    scores = scores.float().sigmoid() if sigmoid else scores.float()
+    _choose(weights, ids, scores, bias, renormalize, factor, groups, top_groups)
+
+
+def grouped_topk(scores, groups, top_groups, count, *rest):
+    weights, ids = (scores.new_empty(len(scores), count, dtype=dtype) for dtype in (torch.float32, torch.int32))
+    choose_in_groups(weights, ids, scores, groups, top_groups, *rest)
+    return weights, ids
+
+
+@kernel("order", "block_experts", "total")
+def moe_align_block_size(ids, experts, block, order, block_experts, total, expert_map, scatter=None):
+    """Sort the (token, choice) pairs by expert, each expert's padded to whole blocks."""
+    flat = ids.flatten().long() if expert_map is None else expert_map[ids.flatten().long()]
+    order.fill_(len(flat))
+    block_experts.fill_(0 if expert_map is None else -1)
+    end = 0
+    for expert in flat[flat >= 0].unique().tolist():
+        rows = (flat == expert).nonzero()[:, 0]
+        blocks = -(-len(rows) // block)
+        order[end : end + len(rows)], block_experts[end // block : end // block + blocks] = rows, expert
+        end += blocks * block
+    total.fill_(end)
+
+
+@kernel("out")
+def moe_sum(parts, out, ids=None, expert_map=None):
+    if ids is not None and expert_map is not None:  # another worker's experts have written nothing
+        parts = parts.masked_fill((expert_map[ids.long()] < 0)[..., None], 0)
+    out.copy_(parts.float().sum(1))
+
+
+@kernel("c")
+def expert_gemm(a, b, c, a_scale, b_scale, weights, order, experts, total, weighted, top_k, config, **options):
+    """In place of a Triton kernel that the interpreter would take minutes for. `order` is None for few tokens."""
+    block, bias, pairs = options.get("block_shape"), options.get("B_bias"), len(a) * top_k
+    inputs = a.float() if a_scale is None else dequantized(a, a_scale, block and (1, block[1]))
+    out = c.view(-1, c.size(-1))
+    if order is None:
+        order = torch.arange(pairs)
+    else:
+        order, experts = order[: int(total)].long(), experts.repeat_interleave(config["BLOCK_SIZE_M"])[: int(total)]
+    for expert in experts.unique().tolist():
+        rows = order[(experts == expert) & (order < pairs)]
+        if expert < 0:
+            out[rows] = 0
+            continue
+        matrix = b[expert].float() if b_scale is None else dequantized(b[expert], b_scale[expert], block)
+        product = inputs[rows // top_k] @ matrix.T + (0 if bias is None else bias[expert].float())
+        out[rows] = (product * (weights.flatten()[rows, None] if weighted else 1)).to(out.dtype)
+
+
+@kernel("out")
+def swigluoai_and_mul(out, x, alpha=1.702, limit=7.0):
+    gate, up = x[..., ::2].float().clamp(max=limit), x[..., 1::2].float().clamp(-limit, limit)
+    out.copy_((up + 1) * gate * torch.sigmoid(alpha * gate))
+
+
+def install():
+    define(swigluoai_and_mul, "Tensor! out, Tensor x, float alpha=1.702, float limit=7.0")
+    for function in (topk_softmax, topk_sigmoid, grouped_topk, moe_align_block_size, moe_sum):
+        setattr(torch.ops._moe_C, function.__name__, function)  # Dynamo doesn't look into a MoE layer
+    from vllm.model_executor.layers.fused_moe.experts import triton_moe
+
+    triton_moe.invoke_fused_moe_triton_kernel = expert_gemm

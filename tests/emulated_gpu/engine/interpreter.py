@@ -1,0 +1,76 @@
+"""Triton's interpreter as a GPU: it follows device pointers, computes in bf16, and is captured by CUDA graphs."""
+
+import inspect
+from types import SimpleNamespace
+
+import numpy as np
+
+from emulated_gpu.device import capturable, host, launch
+
+
+def _on_the_device(interpreter):
+    """Which arguments a kernel writes is unknown, so all count as read."""
+    executor, interpret = interpreter.GridExecutor, interpreter.GridExecutor.__call__
+
+    @capturable
+    def run(self, *args, **kwargs):
+        launch(self.fn.__name__, [args, list(kwargs.values())])
+        interpret(self, *host(args), **host(kwargs))
+
+    def call(self, *args, **kwargs):
+        if callable(self.grid):  # on a GPU it gets the launcher's own tensors, and some write to them
+            named = {name: value for name, value in kwargs.items() if name in self.arg_names}
+            self.grid = self.grid(inspect.getcallargs(self.fn, *args, **named))
+        run(self, *args, **kwargs)
+
+    executor.__call__, executor._restore_args_dev = call, lambda *_: None
+    executor._init_args_hst = lambda _, args, kwargs: (args, kwargs)  # kernels follow pointers, so nothing is copied
+
+
+def _with_bf16(interpreter):
+    """By itself it computes with the bits of bf16 numbers as integers."""
+    import ml_dtypes
+    import triton.language as tl
+
+    bf16, numpy_dtype, convert = np.dtype(ml_dtypes.bfloat16), interpreter._get_np_dtype, interpreter._convert_float
+    dtypes = {}
+
+    def dtype_of(given):
+        scalar = given.scalar
+        if scalar.name not in dtypes:
+            dtypes[scalar.name] = bf16 if scalar == tl.bfloat16 else numpy_dtype(scalar)
+        return dtypes[scalar.name]
+
+    def converted(data, source, target, rounding):
+        if 8 in (source.primitive_bitwidth, target.primitive_bitwidth):
+            return convert(data, source, target, rounding)
+        return data.astype(dtype_of(target))
+
+    interpreter._get_np_dtype, interpreter._convert_float = dtype_of, converted
+    interpreter.InterpreterBuilder.get_bf16 = lambda _, x: interpreter.TensorHandle(np.array([x], bf16), tl.bfloat16)
+
+
+def _patching_once(interpreter):
+    """It would patch all of triton.language for each call, which takes longer than most kernels."""
+    import triton.language as tl
+
+    interpreter._patch_lang(SimpleNamespace(__globals__={"tl": tl, "core": tl.core}))
+    interpreter._patch_lang = lambda _: SimpleNamespace(restore=lambda: None)
+
+
+def _driver():
+    """What kernels' launchers ask of an H100's. Autotuning finds all configs equally fast."""
+    return SimpleNamespace(
+        get_current_target=lambda: SimpleNamespace(backend="cuda", arch=90, warp_size=32),
+        get_benchmarker=lambda: lambda _, quantiles: [0.0] * len(quantiles),
+        utils=SimpleNamespace(get_device_properties=lambda _: {"max_shared_mem": 232448}),
+    )
+
+
+def install():
+    from triton.runtime import driver, interpreter
+
+    driver.set_active(_driver())
+    _on_the_device(interpreter)
+    _with_bf16(interpreter)
+    _patching_once(interpreter)

@@ -1,0 +1,80 @@
+"""How stand-ins for vLLM's compiled kernels are launched. Those that vLLM also has for CPUs compute themselves."""
+
+import inspect
+from functools import partial, wraps
+
+import torch
+
+from emulated_gpu import aten
+from emulated_gpu.device import capturable, host, launch, native
+
+_library, _own = torch.library.Library("_C", "IMPL"), torch.library.Library("emulated_vllm", "DEF")
+
+
+def kernel(*written):
+    """Make a function of host tensors, which writes to the parameters named here, one kernel of the device."""
+
+    def decorate(function):
+        places = [[*inspect.signature(function).parameters].index(name) for name in written]
+
+        @capturable
+        @wraps(function)
+        def launched(*args, **kwargs):
+            launch(function.__name__, [args, list(kwargs.values())], [args[place] for place in places])
+            function(*host(args), **host(kwargs))
+
+        return launched
+
+    return decorate
+
+
+def define(function, parameters):
+    """Make a kernel one of torch.ops._C, which Dynamo can trace."""
+    name = function.__name__
+    _own.define(f"{name}({parameters}) -> ()")
+    _own.impl(name, function, "CUDA")
+    setattr(torch.ops._C, name, getattr(torch.ops.emulated_vllm, name))  # where the CPU wheel may have a placeholder
+
+
+@kernel("out")
+def rms_norm(out, x, weight, eps):
+    """vLLM's kernel for CPUs takes its input to be contiguous; that for GPUs follows its strides."""
+    torch.ops._C.rms_norm(out, x.contiguous(), weight, eps)
+
+
+@kernel("query", "key")
+def rotary_embedding(positions, query, key, head_size, *rest):
+    """Likewise: it can't follow the strides of [tokens, heads, features]."""
+    flat = [x.flatten(1).clone(memory_format=torch.contiguous_format) for x in (query, key)]
+    torch.ops._C.rotary_embedding(positions, *flat, head_size, *rest)
+    for x, rotated in zip((query, key), flat, strict=True):
+        x.copy_(rotated.view(x.shape))
+
+
+@kernel("out")
+def vocab_parallel_embedding(out, ids, weight, first, end, *_):
+    own = (ids >= first) & (ids < end)
+    out.copy_(torch.where(own[:, None], weight[(ids.long() - first) * own], 0))
+
+
+def _mapped_into_device(tensor):
+    assert tensor.is_pinned() or not tensor.numel(), "only pinned memory has a device address"
+    return native.mapped_into_device(tensor)
+
+
+def install():
+    from vllm.platforms.cpu import CpuPlatform
+
+    CpuPlatform.import_kernels()
+    own = {"rms_norm": rms_norm, "rotary_embedding": rotary_embedding}
+    for qualified in torch._C._dispatch_get_all_op_names():
+        space, _, name = qualified.partition("::")
+        if space == "_C" and torch._C._dispatch_has_kernel_for_dispatch_key(qualified, "CPU"):
+            _library.impl(
+                name, own.get(name) or partial(aten.kernel, getattr(torch.ops._C, name).default, name), "CUDA"
+            )
+
+    import vllm._custom_ops  # noqa: F401  registers fakes of the ops that it finds, so it comes before any new one
+
+    torch.ops._C.get_cuda_view_from_cpu_tensor, torch.ops._C.weak_ref_tensor = _mapped_into_device, torch.Tensor.detach
+    define(vocab_parallel_embedding, "Tensor! out, Tensor ids, Tensor weight, int a, int b, int c, int d, int e")

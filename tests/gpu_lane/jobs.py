@@ -1,0 +1,88 @@
+"""Whole jobs on emulated GPUs, with `cuda` in ranks and engines, and what each of them must do."""
+
+import contextlib
+import re
+from typing import NamedTuple
+
+import emulated_gpu
+import oracle
+from generated import inputs
+from small_runs import rows_of
+from whole_runs import megarl
+
+BASE = """model.precision=bf16 run.steps=2 run.checkpoint_every=1 run.keep_every=1 rollout.engines=auto
+    rollout.max_response_tokens=8 rollout.max_sequences=8 rollout.verify_every=1 rollout.stall_seconds=60
+    rollout.vllm.max_num_batched_tokens=64 rollout.vllm.compilation_config.cudagraph_capture_sizes=[4,8]"""
+# Graphs of whole decode steps, without Dynamo, which takes longer than all the rest of a job.
+NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_config.cudagraph_mode=FULL_DECODE_ONLY"
+FP8, REPLAY = "recipe.mismatch=token_tis rollout.quantization=fp8_per_", "rollout.routing_replay=true"
+APART = "rollout.placement=disaggregated learner.world_size=1"
+TP, EP = "rollout.tensor_parallel_size=2", "rollout.tensor_parallel_size=2 rollout.expert_parallel=true"
+STALE = "schedule.max_staleness=1 recipe.mismatch=token_tis run.steps=3"
+UNHEALTHY = "alarm|warning|Traceback|damaged|restart|repeat|pinned host memory"
+
+
+class Job(NamedTuple):
+    model: str  # a family, and traits of generated.inputs
+    gpus: int
+    settings: str
+    variables: dict[str, str] = {}  # noqa: RUF012
+    says: str = ""  # what it must report, although a healthy job doesn't
+    undecided: str = "$^"  # tensors whose gradient transformers' own rounding may hide
+
+
+QUICK = {
+    "readme": Job("qwen2", 2, "data.eval=data/test.jsonl eval.samples_per_prompt=2"),
+    "fp8 apart": Job("qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8"),
+}
+FULL = {
+    "llama": Job("llama", 2, f"{TP} learner.tensor_model_parallel_size=2 learner.offload=all"),
+    "mistral without IPC": Job(
+        "mistral", 1, f"{NO_DYNAMO} learner.offload=optimizer", {"EMULATED_NO_IPC": "1"}, "pinned host memory"
+    ),
+    "qwen3 in flight": Job("qwen3", 1, f"{NO_DYNAMO} {STALE} rollout.weight_update=in_flight"),
+    "qwen2 apart": Job("qwen2", 3, f"{NO_DYNAMO} {APART} {STALE}"),
+    "qwen2 restarted": Job(
+        "qwen2", 2, f"{NO_DYNAMO} learner.offload=all", {"MEGARL_FAILPOINT": "engine 1.1 generation 3"}, "restart"
+    ),
+    "qwen2 fp8": Job("qwen2 wide", 1, f"{FP8}block rollout.kv_cache_dtype=fp8"),
+    "qwen3_moe": Job("qwen3_moe", 2, f"{NO_DYNAMO} {EP} {FP8}tensor {REPLAY} learner.expert_model_parallel_size=2"),
+    "qwen3_moe fp8": Job("qwen3_moe wide_experts", 1, f"{NO_DYNAMO} {FP8}block {REPLAY}"),
+    "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
+    "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "gpt_oss fp8": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
+    "gemma3": Job("gemma3", 1, f"{NO_DYNAMO} learner.lora.rank=4"),
+    "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
+    "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
+    "qwen3_5_moe": Job("qwen3_5_moe_text few_states top_2", 1, f"{NO_DYNAMO} {REPLAY}"),
+}
+JOBS = QUICK | FULL
+
+
+def faults_of(job, folder, cache, **variables):
+    """Run a job in a new folder, and yield a line for each thing that is wrong with it."""
+    inputs.write_inputs(folder, {"+policy": tuple(job.model.split())}, cache)
+    (folder / "node").mkdir()
+    variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
+    arguments = f"{BASE} {job.settings}".split()
+    done = megarl("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=400)
+    said, logs = done.stdout + done.stderr, [file.read_text() for file in sorted(folder.glob("run/logs/rollout_*.log"))]
+    if done.returncode:
+        yield f"status {done.returncode}: {said[-3000:]}\n{''.join(log[-3000:] for log in logs)}"
+        return
+    if " on cuda" not in said or not logs or not all("Using V2 Model Runner" in log for log in logs):
+        yield f"ranks or engines were not on GPUs: {said}"
+    if not all("Graph capturing finished" in log for log in logs):
+        yield "an engine has captured no CUDA graph"
+    if not re.search(job.says, said):
+        yield f"it doesn't say {job.says!r}"
+    for line in said.splitlines():
+        if re.search(UNHEALTHY, line) and not (job.says and job.says in line):
+            yield f"{line}\n{''.join(log[-3000:] for log in logs)}"
+    if not all(row["optim/grad_norm"] > 0 for row in rows_of(folder / "run/metrics.jsonl") if row["step"]):
+        yield "a step has no gradient"
+    with contextlib.chdir(folder):
+        report = oracle.replay(folder / "run")
+    yield from report.differences
+    yield from (line for line in report.unchecked if not re.search(job.undecided, line))
