@@ -8,6 +8,7 @@ import os
 import runpy
 import sys
 from importlib.machinery import PathFinder
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -44,7 +45,8 @@ def shipped(request, monkeypatch):
         (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs TRL: make trl")
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
-    return importlib.import_module("trl.rewards")
+    with patch.dict(os.environ):  # or TRL would silence the logs of all later engines
+        return importlib.import_module("trl.rewards")
 
 
 def test_all_of_trls_rewards_give_the_same_values(shipped, tmp_path, monkeypatch):
