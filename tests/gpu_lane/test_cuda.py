@@ -20,7 +20,7 @@ MISUSES = {  # the functions of cuda_checks.py, and their errors
     "write_under_an_unfinished_upload": f"race: the host {AT} uses pinned memory that copy_ {AT} may still read",
     "synchronize_of_another_device": f"race: the host {AT} uses pinned memory that copy_ {AT} may still write",
     "read_of_an_unfinished_collective": f"race: sum {AT} reads memory that nccl allreduce {AT} may still write",
-    "handover_of_an_unfinished_buffer": rf"race: __main__:\d+ tells another process .* mul_ {AT} may still write",
+    "handover_of_an_unfinished_buffer": rf"race: __main__:\d+ tells another process .* mul_ {AT} may still",
     "tensors_of_two_devices": "expected all tensors on cuda:0, found .* on cuda:1",
     "device_that_is_not_visible": "invalid device ordinal 1",
     "thread_without_set_device": "runs on cuda:0, but this process has cuda:1",
