@@ -348,6 +348,7 @@ def test_help_fits_a_terminal_and_ends_with_examples(command, monkeypatch, capsy
     assert last.startswith(f"examples:\n  {' '.join(['megarl', *command])}")
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_reader_that_has_seen_enough_is_no_error():
     program = "from megarl.cli import main; main(['doctor', '--json'])"

@@ -61,6 +61,7 @@ def test_what_is_over_a_limit_is_dropped_and_the_rest_comes_in_the_same_order(tm
     assert told == [(fitting[i]["question"], fitting[i]["answer"] + "</s>") for i in order[20:40]]
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_killed_run_goes_on_to_what_an_undisturbed_one_ends_with(qwen2, tmp_path):
     rng = random.Random(0)

@@ -75,6 +75,7 @@ def test_the_shards_run_each_test_once_and_the_longest_file_first(repository):
     assert status and len(lines) == 1 and "no shard is named 'numeric'" in lines[0]
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_run_resumes_with_what_has_not_passed_until_the_tree_changes(repository):
     resume = "--shards=all", "--resume"
@@ -91,6 +92,7 @@ def test_a_run_resumes_with_what_has_not_passed_until_the_tree_changes(repositor
     assert run(repository, *resume)[::2] == (0, A + B + C)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_only_what_passes_whole_gets_a_duration(repository):
     def recorded(*arguments, **variables):

@@ -51,6 +51,7 @@ def test_what_train_would_refuse_fails_with_the_fix(capsys, tmp_path):
     assert found["config"].severity == "fails" and found["config"].message.endswith("; use at most that")
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_what_train_warns_of_is_a_finding_with_its_key_and_other_output_is_none(capsys, tmp_path, monkeypatch):
     overrides = [f"run.dir={tmp_path}/run", "learner.lora.rank=2", "optim.lr=1e-6", "rollout.temperature=0.001"]

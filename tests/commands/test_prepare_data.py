@@ -336,6 +336,7 @@ def test_a_preset_that_cannot_be_fetched_is_refused_by_its_hub_name(monkeypatch,
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_memory_grows_with_hashes_and_not_with_rows(tmp_path):
     def measured(padding):

@@ -171,6 +171,7 @@ def responses_of_step_4():
     return [re.sub("<unk>|<pad>", "", row["response"]) for row in rows_of(Path("run/samples/step_000004.jsonl"))]
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @oldest_in_ci
 def test_a_killed_run_resumes_and_repeats_the_step_after_its_checkpoint(release):

@@ -58,6 +58,7 @@ def model_that_may_call(folder):
     return folder
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_an_agent_with_the_openai_client_learns_to_call_its_tool(tmp_path):
     (tmp_path / "agent.py").write_text(AGENT)

@@ -64,6 +64,7 @@ def check_learned(folder: Path, asked: list[list[str]]) -> list[list[int]]:
     return seen
 
 
+@pytest.mark.full
 def test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample(asked, tmp_path):
     killed = train(tmp_path, failpoint="engine 0.1 generation 60,rank 0 update 6")  # which is waited for
     assert killed.returncode == 1 and "was killed by SIGKILL" in killed.stderr

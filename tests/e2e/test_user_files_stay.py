@@ -94,6 +94,7 @@ def steps_of(run):
     return [json.loads(line)["step"] for line in (run / "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.full
 def test_sft_resumed_in_a_moved_folder(user):
     user.plant("old", IN_A_RUN)
     user.run("sft", *SFT, "run.dir=old", "run.steps=1")

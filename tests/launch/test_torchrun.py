@@ -152,6 +152,7 @@ def wait_for_a_step(process: subprocess.Popen[bytes], log: Path) -> None:
     assert process.poll() is None, log.read_text()[-4000:]
 
 
+@pytest.mark.full
 def test_one_node_listens_on_loopback_only_and_saves_on_sigterm(config, tmp_path):
     run, log = tmp_path / "run", tmp_path / "log"
     settings = ["run.steps=1000000", "run.checkpoint_every=1000000"]

@@ -207,6 +207,7 @@ def peak_bytes(function) -> int:
     return peak
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_the_logits_are_never_in_memory(on_cpu, monkeypatch, capsys):
     monkeypatch.undo()  # the tiles of the CPU

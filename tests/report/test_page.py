@@ -35,6 +35,7 @@ def drawn(runs):
     return {chart["title"]: chart for section in charts(runs) for chart in section["charts"]}
 
 
+@pytest.mark.full
 @pytest.mark.processes
 @pytest.mark.needs("chromium")
 def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text_for_html(run, tmp_path):

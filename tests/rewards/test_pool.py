@@ -114,6 +114,7 @@ def test_verdicts_depend_on_neither_the_number_of_workers_nor_the_order():
         assert len(workers()) == 3
 
 
+@pytest.mark.full
 def test_verdicts_do_not_depend_on_the_load():
     batch = items([*EQUIVALENT[:2], ENDLESS, *DIFFERENT[:2], (r"\frac{", "5")])
     with RewardPool(workers=2, cpu_seconds=0.5) as pool:
@@ -167,6 +168,7 @@ def test_a_worker_killed_in_the_middle_of_a_batch_loses_no_verdict():
         assert statuses(verdicts) == ["correct", "correct", "wrong"]
 
 
+@pytest.mark.full
 def test_a_stopped_worker_is_replaced_after_the_wall_time_backstop():
     with RewardPool(wall_seconds=2.0) as pool:
         pool.grade(items(EQUIVALENT[:3]))
@@ -176,6 +178,7 @@ def test_a_stopped_worker_is_replaced_after_the_wall_time_backstop():
         assert stopped not in workers()
 
 
+@pytest.mark.full
 def test_two_of_three_workers_stopped_and_killed_in_mid_batch_lose_no_verdict():
     with RewardPool(workers=3, wall_seconds=3.0) as pool:
         pool.grade(items(EQUIVALENT[:3]))
@@ -192,6 +195,7 @@ def test_two_of_three_workers_stopped_and_killed_in_mid_batch_lose_no_verdict():
         assert not {stopped, killed} & set(workers())
 
 
+@pytest.mark.full
 def test_an_answer_that_two_workers_die_on_is_an_error_and_no_other_answer_is():
     def most_cpu_seconds():
         return max((sum(worker.cpu_times()[:2]) for worker in workers()), default=0.0)

@@ -332,6 +332,7 @@ def test_a_text_of_a_class_that_only_the_environment_knows_is_its_text(sampler, 
     assert group.samples[0].reward == 0.5 and group.samples[0].text.endswith("12;")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("name", "n"), [("busy", 16), ("held_up", 6)])
 def test_episodes_that_wait_for_the_code_of_others_are_not_silent(sampler, prompts, name, n):
     sampler.log.said.clear()

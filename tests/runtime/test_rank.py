@@ -83,6 +83,7 @@ def test_a_shell_in_an_allocation_is_not_a_task(change):
     assert srun_variables(TASK | change) == {}
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_who_types_behind_srun_pty_is_not_a_task_and_what_is_started_there_with_srun_is():
     command = [
@@ -142,6 +143,7 @@ def run(*arguments, folder, **environment):
     return subprocess.run(command, cwd=folder, env=inherited, capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_commands_that_run_alone_ignore_an_old_rank_and_speak(tmp_path):
     done = run("recipes", "nonsense", folder=tmp_path, **SHELL)
@@ -163,6 +165,7 @@ def test_what_an_old_launcher_left_without_a_rank_is_forgotten(tmp_path, left):
     assert done.stderr.startswith("megarl: error: run.stepz is not a known key") and done.stderr.count("\n") == 1
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_torchruns_ranks_say_once_what_every_one_of_them_refuses(tmp_path):
     """Whichever is first ends the others."""

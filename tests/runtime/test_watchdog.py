@@ -27,7 +27,7 @@ with phases.phase("update") as running:
 """
 
 
-@pytest.mark.parametrize("stopped", [None, 1, 0])
+@pytest.mark.parametrize("stopped", [1, *(pytest.param(rank, marks=pytest.mark.full) for rank in (None, 0))])
 def test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks(tmp_path, stopped):
     variables = os.environ | python_path() | {"WORLD_SIZE": "2", "MEGARL_FAILPOINT": f"rank {stopped} update 1 stop"}
     command = [sys.executable, "-c", RANK, str(tmp_path)]

@@ -123,6 +123,7 @@ def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study, fe
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.full
 def test_every_quantity_is_plotted_against_steps_samples_and_flops(study):
     text = write_report(read_results(study)).read_text()
     assert panels(study.folder / "plots/avg.png") == 4

@@ -107,6 +107,7 @@ def studies(rng, runs, world):
         ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", WORLDS)
 @pytest.mark.parametrize("runs", [3, 5])
 @pytest.mark.parametrize("paired", [False, True])

@@ -41,6 +41,7 @@ def test_the_answer_is_the_content_of_the_last_balanced_box(text, answer):
     assert extract_answer(text) == answer
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("piece", [r"\boxed{1} ", r"\boxed{", r"{\boxed{1}", r"\fbox{\{}}"])
 def test_extraction_takes_time_linear_in_the_text(piece):
     def seconds(copies):

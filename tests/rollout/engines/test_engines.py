@@ -344,6 +344,7 @@ def test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers
     assert ("has been silent for" in said) == (fault == "stopped")
 
 
+@pytest.mark.full
 def test_an_engine_that_is_slow_is_waited_for(pool, learner, configured):
     pool.update_weights(learner.hf_weights(), 0)
     requests = [Request(prompt, seed=i) for i, prompt in enumerate(long_prompts(4))]

@@ -8,6 +8,7 @@ import pytest
 from megarl.runtime.processes import start_child
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_an_engine_ignores_the_messages_of_a_trainer_that_is_gone(tmp_path):
     ours, theirs = socket.socketpair()

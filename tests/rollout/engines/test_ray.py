@@ -169,6 +169,7 @@ def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkey
         cluster.shutdown()
 
 
+@pytest.mark.full
 @pytest.mark.processes
 def test_a_cluster_that_is_not_there_is_refused_in_one_line(qwen2, tmp_path):
     arguments = [f"model.path={qwen2}", "data.max_prompt_tokens=16", f"run.dir={tmp_path}", "rollout.placement=ray"]

@@ -145,6 +145,7 @@ def test_an_engine_that_fails_during_a_sync_serves_nothing_and_the_other_gets_it
     assert pool.replicas[1].state is State.HEALTHY and same(responses(pool, on=1), before)
 
 
+@pytest.mark.full
 def test_an_engine_that_waits_for_another_in_an_update_is_not_taken_for_dead(pool, weights, stalls_after):
     pool.update_weights(weights(), 3)
     before = responses(pool, on=0)
@@ -184,6 +185,7 @@ def test_an_engine_that_fails_on_another_node_is_started_again_there(pool, weigh
     assert same(responses(pool, on=1), before)
 
 
+@pytest.mark.full
 def test_without_its_node_an_engine_is_given_up_and_the_others_do_its_work(pool, nodes, agent, weights, said):
     """Last: nobody brings the node back."""
     pool.update_weights(weights(), 4)
