@@ -16,7 +16,7 @@ from filelock import FileLock
 from oracle import replay
 from safetensors.torch import load_file, save_file
 from small_runs import rows_of
-from tiny_models import make_served_model
+from tiny_models import make_model
 from transformers import AutoTokenizer
 from whole_runs import train
 
@@ -66,7 +66,7 @@ CHAT = (
 UPDATES = "schedule.epochs=2 schedule.minibatch_prompts=3"
 BF16 = "model.precision=bf16 run.steps=1"
 # FAMILY_all has no choice of experts, which bf16 would make otherwise for some token.
-ALL_EXPERTS = dict.fromkeys(("glm4_moe", "gpt_oss"), {"num_experts_per_tok": 4})
+ALL_EXPERTS = dict.fromkeys(("glm4_moe", "gpt_oss", "qwen3_5_moe_text"), {"num_experts_per_tok": 4})
 ALL_EXPERTS |= dict.fromkeys(("deepseek_v3", "moonlight"), {"num_experts_per_tok": 8, "n_group": 1})
 # A run's model, other than the built-in one, and its settings.
 QUICK = {
@@ -125,8 +125,8 @@ FULL = {
         "run.steps=4",
     ),
     "bf16 ppo": ("moonlight_all", f"{BF16} recipe=ppo learner.lora.rank=4 learner.tensor_model_parallel_size=2"),
-    **{f"bf16 {family}": (family, BF16) for family in ("gemma3_text", "qwen3_5", "qwen3_5_moe_text")},
-    **{f"bf16 {family}": (f"{family}_all", BF16) for family in ("glm4_moe", "gpt_oss", "deepseek_v3")},
+    **{f"bf16 {family}": (family, BF16) for family in ("gemma3_text", "qwen3_5")},
+    **{f"bf16 {name}": (f"{name}_all", BF16) for name in ("glm4_moe", "gpt_oss", "deepseek_v3", "qwen3_5_moe_text")},
 }
 RUNS = {name.replace(" ", "_"): case for name, case in (QUICK | FULL).items()}
 KINK = None, "run.steps=1 recipe.old_policy=rollout recipe.proximal=absolute_log_ratio recipe.proximal_level=token"
@@ -149,7 +149,7 @@ def prepare(folder):
 def model_in(folder, name):
     if not (model := folder / "models" / name).exists():
         family = "llama" if name == "chat" else name.removesuffix("_all")
-        make_served_model(model, family, **ALL_EXPERTS[family] if name.endswith("_all") else {})
+        make_model(model, family, **ALL_EXPERTS[family] if name.endswith("_all") else {})
         if name == "chat":
             AutoTokenizer.from_pretrained(model, chat_template=CHAT).save_pretrained(model)
     return f"models/{name}"

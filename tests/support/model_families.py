@@ -26,7 +26,6 @@ class Family:
     hybrid: bool = False  # with gated delta nets
     wraps: str | None = None  # of a multimodal checkpoint, the row of its text model
     served_in: str = "fp32"  # the most exact precision in which vLLM's CPU build runs it
-    served_keys: dict[str, Any] = field(default_factory=dict)  # with which engine and learner agree in that precision
     finish: Callable[[Path], object] | None = None  # makes the saved folder like a published one
 
     @property
@@ -94,10 +93,7 @@ FAMILIES = {
     "deepseek_v3": Family(keys=DEEPSEEK, experts=True, latent=True, finish=with_mtp_layer),
     "moonlight": Family(keys=MOONLIGHT, model_type="deepseek_v3", experts=True, latent=True, finish=with_remote_code),
     "qwen3_5_text": Family(tied=True, keys=QWEN3_5, hybrid=True, served_in="bf16"),
-    # Served with all experts: in bf16, routes that flip would put a random model over the product's limit.
-    "qwen3_5_moe_text": Family(
-        keys=QWEN3_5_MOE, experts=True, hybrid=True, served_in="bf16", served_keys={"num_experts_per_tok": 4}
-    ),
+    "qwen3_5_moe_text": Family(keys=QWEN3_5_MOE, experts=True, hybrid=True, served_in="bf16"),
 }
 
 

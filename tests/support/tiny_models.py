@@ -27,11 +27,6 @@ def served_in(family: str) -> str:
     return FAMILIES[family].served_in
 
 
-def make_served_model(folder: Path, family: str, **changes: object) -> Path:
-    """A model on which engine and learner agree in the precision of `served_in`."""
-    return make_model(folder, family, **FAMILIES[family].served_keys | changes)
-
-
 def make_model(folder: Path, family: str, seed: int = 0, **changes: object) -> Path:
     """A random model of SHAPE, changed by the family's row; every parameter differs from its neighbours."""
     row = FAMILIES[family]
