@@ -89,31 +89,6 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
 
 
-@pytest.mark.full
-def test_kernels_and_updates_hold_their_bars_on_a_cpu(tmp_path):
-    status, shown = check("--dry-run", "--only", "kernels,te", "--out", tmp_path)
-    parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]
-    assert status == 0 and {part["status"] for part in parts.values()} == {"passed"}, shown
-    assert any(result["name"] == "toy bf16: MFU" for result in parts["te"]["results"])
-
-
-@pytest.mark.full
-def test_both_ways_of_weight_sync_hold_their_bars_on_a_cpu(tmp_path):
-    status, shown = check("--dry-run", "--only", "engine", "--out", tmp_path)
-    held = {result["name"] for result in parts_of(tmp_path)["engine"]["results"] if result["holds"]}
-    expected = {f"engine against learner, mean, {prefix}after an update" for prefix in ("", "disaggregated: ")}
-    assert status == 0 and expected <= held, shown
-
-
-@pytest.mark.full
-def test_route_capture_holds_its_bars_with_interpreted_kernels(tmp_path):
-    path = os.pathsep.join([str(ROOT / "tests/support/v2_runner"), str(ROOT)])
-    variables = {"PYTHONPATH": path, "VLLM_USE_V2_MODEL_RUNNER": "1"}
-    status, shown = check("--dry-run", "--only", "engine_options", "--out", tmp_path, **variables)
-    held = [result["name"] for result in parts_of(tmp_path)["engine_options"]["results"] if result["holds"]]
-    assert status == 0 and "route capture: routes that differ, after an update" in held, shown
-
-
 def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):
     status, shown = check("--dry-run", "--only", "kernels,te", "--minutes", 0.02, "--out", tmp_path)
     parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]

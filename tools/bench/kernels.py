@@ -99,7 +99,7 @@ def errors(entry: Entry, result: Any, exact: Exact) -> dict[str, float]:
             continue
         found[name] = _largest(actual, value)
         if actual.dtype in (torch.bfloat16, torch.float16) and name.startswith("by_"):
-            found[f"{name}/rounding"] = found[name] / _largest(value, value, actual.dtype)
+            found[f"{name}/rounding"] = found[name] / (_largest(value, value, actual.dtype) or 1.0)
     return found
 
 

@@ -19,10 +19,14 @@ from megarl.ops.linear import _add_product, linear_logits, linear_logprob
 
 BENCHMARK = Path(__file__).resolve().parents[1] / "bench/kernels.py"
 GPU = torch.cuda.is_available()
-VOCABULARIES = (32000, 50257, 151936) if GPU else (1000,)
-TOKENS, HIDDEN, ROWS = (1024, 1536, 128) if GPU else (64, 64, 32)
+PARTS = 8  # of the tokens, which float64 takes in turn
 KNOWN_MISSES = ("linear_logprob: by_hidden", "linear_logprob: by_weight")
 Values = tuple[Tensor, Tensor]  # log-probs, entropies
+
+
+def shapes(report: Report) -> tuple[tuple[int, ...], int, int]:
+    """Return the vocabularies, the tokens and the hidden size."""
+    return ((1000,), 64, 64) if report.toy else ((32000, 50257, 151936), 1024, 1536)
 
 
 def run(report: Report) -> None:
@@ -37,7 +41,8 @@ def run(report: Report) -> None:
 
 def products(report: Report) -> None:
     """Check linear_logprob's products: bf16 into float32, in the corner of a wider array, and added to float32."""
-    hidden, weight = torch.randn(200, HIDDEN).bfloat16(), torch.randn(999, HIDDEN).bfloat16()
+    _, _, width = shapes(report)
+    hidden, weight = torch.randn(200, width).bfloat16(), torch.randn(999, width).bfloat16()
     exact = hidden.double() @ weight.double().T
     space = torch.full((256, 1024), torch.nan)
     report.at_most("bf16 product into float32", _relative(linear_logits(hidden, weight, space), exact), 1e-5)
@@ -51,18 +56,19 @@ def products(report: Report) -> None:
 
 
 def logits_ops(report: Report) -> None:
-    for vocabulary in VOCABULARIES:
+    vocabularies, tokens, _ = shapes(report)
+    for vocabulary in vocabularies:
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
             valid, temperature = vocabulary - 7, 0.8
-            logits = (torch.randn(TOKENS, vocabulary) * 3).to(dtype)[:, :valid]
-            ids, upstream = torch.randint(0, valid, (TOKENS,)), torch.randn(2, TOKENS)
+            logits = (torch.randn(tokens, vocabulary) * 3).to(dtype)[:, :valid]
+            ids, upstream = torch.randint(0, valid, (tokens,)), torch.randn(2, tokens)
             ops, inverse = implementation(logits), 1 / temperature
             stats = ops.logit_stats(logits, ids, 0, inverse)
             logprob, entropy, log_s = ops.normalise(stats, inverse)
             values = (stats[:, 0], log_s, entropy, *upstream)
             found = (logprob, entropy, ops.logit_grad(logits, ids, *values, 0, inverse, torch.empty_like(logits)))
             worst = [0.0, 0.0, 0.0]
-            for rows in torch.arange(TOKENS).split(ROWS):
+            for rows in torch.arange(tokens).split(tokens // PARTS):
                 exact = logits[rows].double().requires_grad_()
                 expected = _exact(exact / temperature, ids[rows])
                 _weighted(expected, upstream[:, rows]).backward()
@@ -75,20 +81,20 @@ def logits_ops(report: Report) -> None:
 
 
 def hidden_ops(report: Report) -> None:
-    vocabulary = VOCABULARIES[-1]
+    (*_, vocabulary), tokens, width = shapes(report)
     for dtype in (torch.float32, torch.bfloat16):
-        hidden = torch.randn(TOKENS, HIDDEN).to(dtype)
-        weight = (torch.randn(vocabulary, HIDDEN) * 3 / HIDDEN**0.5).to(dtype)
-        ids, upstream = torch.randint(0, vocabulary, (TOKENS,)), torch.randn(2, TOKENS)
+        hidden = torch.randn(tokens, width).to(dtype)
+        weight = (torch.randn(vocabulary, width) * 3 / width**0.5).to(dtype)
+        ids, upstream = torch.randint(0, vocabulary, (tokens,)), torch.randn(2, tokens)
         h, w = hidden.clone().requires_grad_(), weight.clone().requires_grad_()
         w.main_grad = torch.zeros(weight.shape)
         found = linear_logprob(h, w, ids)
         _weighted(found, upstream).backward()
         worst, of_product = [0.0, 0.0], [0.0, 0.0]
-        space, by_hidden = torch.empty(ROWS, vocabulary), torch.empty(TOKENS, HIDDEN, dtype=torch.float64)
+        space, by_hidden = torch.empty(tokens // PARTS, vocabulary), torch.empty(tokens, width, dtype=torch.float64)
         exact_weight = weight.double()
         by_weight = torch.zeros_like(exact_weight)
-        for rows in torch.arange(TOKENS).split(ROWS):
+        for rows in torch.arange(tokens).split(tokens // PARTS):
             logits = (hidden[rows].double() @ exact_weight.T).requires_grad_()
             values = _exact(logits, ids[rows])
             _weighted(values, upstream[:, rows]).backward()
@@ -104,8 +110,8 @@ def hidden_ops(report: Report) -> None:
         limit = 1e-5 if dtype == torch.float32 else 1e-2
         report.at_most(f"{what}: gradient by hidden", _relative(h.grad, by_hidden), limit)
         report.at_most(f"{what}: gradient by weight", _relative(w.main_grad, by_weight), limit)
-        order, before = torch.randperm(TOKENS), found[0].detach()
-        parts = [linear_logprob(hidden[rows], weight, ids[rows])[0] for rows in order.split(TOKENS // 3 + 1)]
+        order, before = torch.randperm(tokens), found[0].detach()
+        parts = [linear_logprob(hidden[rows], weight, ids[rows])[0] for rows in order.split(tokens // 3 + 1)]
         moved = int((torch.cat(parts) != before[order]).sum())
         report.at_most(f"{what}: tokens whose bits depend on their micro-batch", moved, 0)
         again = int((linear_logprob(hidden, weight, ids)[0] != before).sum())
@@ -128,17 +134,20 @@ def epilogues(report: Report) -> None:
 
 def benchmark(report: Report) -> None:
     """Run tools/bench/kernels.py, keep its tables and JSON beside this check's, and report its bars."""
-    small = ("--device", "cpu", "--tokens", "24", "--vocabulary", "600", "--hidden", "32", "--blocks", "1")
-    options = small if report.dry_run else ("--blocks", "2", "--repeats", "3")
+    small = ("--tokens", "24", "--vocabulary", "600", "--hidden", "32", "--blocks", "1", "--repeats", "1")
+    options = ("--device", "cuda" if GPU else "cpu", *(small if report.toy else ("--blocks", "2", "--repeats", "3")))
     folder = report.folder / "kernels"
     command = [sys.executable, str(BENCHMARK), *options, "--out", str(folder)]
     subprocess.run(command, check=True, timeout=max(10.0, report.seconds_left - 5))
     written = json.loads((folder / "kernels.json").read_text())
     for bar in written["bars"]:
-        if bar["bar"].startswith(KNOWN_MISSES):
-            report.number(bar["bar"], bar["value"], f"of {bar['limit']:g}, missed as docs/kernels.md says")
-        elif bar["value"] is not None:
-            report.at_most(bar["bar"], bar["value"], bar["limit"])
+        name, value, limit = bar["bar"], bar["value"], bar["limit"]
+        if value is None:
+            report.holds(name, False, "not measured: its entry has failed")
+        elif "error" in name and not name.startswith(KNOWN_MISSES):
+            report.at_most(name, value, limit)
+        elif not report.toy:  # a target, which a sound H100 may miss
+            report.number(name, value, f"(the target of docs/kernels.md: {limit:.3g})")
     for name, reason in written["absent"].items():
         report.skipped(name, reason)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,7 @@ def compare(report: Report, precision: str, limits: tuple[float, float], multipl
 
     `limits` are for the mean difference of log-probs, in nats, and the difference of gradients relative to their norm.
     They hold for the median over the recipes. Any one may reach twice as much: a token may fall on the other side of a
-    clip.
+    threshold, such as one on its entropy.
     """
     expected = reference(report.folder, report.toy)
     for model, packing in MODELS.items():
@@ -58,7 +59,7 @@ def compare(report: Report, precision: str, limits: tuple[float, float], multipl
             found: dict[str, list[tuple[float, str]]] = {"log-prob": [], "gradient": []}
             for (of_model, name), of_cpu in expected.items():
                 if of_model == model:
-                    values = _compute(learner, critic, name, of_cpu["batch"])
+                    values = _compute(learner, critic, name, _with_same_ratios(learner, of_cpu))
                     found["log-prob"].append((_log_prob(of_cpu, values), name))
                     found["gradient"].append((_gradient(of_cpu["gradients"], values["gradients"]), name))
             for (quantity, values), limit in zip(found.items(), limits, strict=True):
@@ -66,6 +67,17 @@ def compare(report: Report, precision: str, limits: tuple[float, float], multipl
                 median = sorted(values)[len(values) // 2][0]
                 report.at_most(f"{what}: {quantity}, median of {len(values)} recipes", median, limit)
                 report.at_most(f"{what}: {quantity}, largest ({name})", worst, 2 * limit)
+
+
+def _with_same_ratios(learner: Any, of_cpu: dict[str, Any]) -> Batch:
+    """Shift the batch's log-probs by this learner's rounding error, as in a run, where it scores the old policy itself.
+
+    Otherwise FP8 moves so many tokens across a clip bound that their gradients outweigh its own error.
+    """
+    batch = of_cpu["batch"]
+    shift = (score(learner, batch) - of_cpu["logprobs"]) * batch.mask
+    names = ("old_logprobs", "ref_logprobs", "rollout_logprobs")
+    return replace(batch, **{name: getattr(batch, name) + shift for name in names})
 
 
 def _learner(folder: Path, precision: str, packing: bool) -> tuple[Any, Any]:
