@@ -82,11 +82,11 @@ $(VENV)/trl/.ready: requirements-trl.lock | env
 test-faults: env
 	@$(VENV)/bin/python tests/fault_table.py
 
-# Fails where `make test` would skip. The report is the share of megarl's GPU-only lines that these tests run.
+# Fails where `make test` would skip, and if these tests run less than 95% of megarl's GPU-only lines.
 test-gpu-emulated: env
 	@rm -rf build/lane && mkdir -p build/lane
-	@CI=true LANE_COVERAGE=$(CURDIR)/build/lane $(VENV)/bin/python -m pytest -n $(WORKERS) tests/gpu_lane $(ARGS)
-	@PYTHONPATH=tests:tests/support $(VENV)/bin/python tests/gpu_lane/gpu_coverage.py build/lane
+	@CI=true EMULATED_COVERAGE=$(CURDIR)/build/lane $(PYTEST) tests/gpu_lane $(ARGS)
+	@PYTHONPATH=tests $(VENV)/bin/python -m emulated_gpu.coverage build/lane
 
 GENERATED := PYTHONPATH=tests:tests/support $(VENV)/bin/python -m generated
 pairs: env

@@ -10,6 +10,7 @@ vLLM's GPU worker run unchanged on it. docs/emulation.md says what it can and ca
     fla.py                  flash-linear-attention's kernels
     triton_kernels.py       megarl's own kernels
     engine/                 vLLM's CUDA platform and compiled kernels
+    coverage.py             which of megarl's GPU-only lines have run
 
 `python -m emulated_gpu` runs any program on it, as do `node`'s variables. In Python,
 call `install` before megarl.learner is imported.
@@ -71,8 +72,10 @@ def install_cuda(values: bool = True, alone: bool = False) -> None:
     sys.path.append(str(SITE))
     import torch._dynamo  # noqa: F401  must see the real torch.cuda
 
-    from emulated_gpu import aten, device, nccl, runtime, sharing, streams
+    from emulated_gpu import aten, coverage, device, nccl, runtime, sharing, streams
 
+    if coverage.FOLDER in os.environ:
+        coverage.record()
     device.install(values)
     for part in (aten, streams, runtime, sharing):
         part.install()

@@ -173,7 +173,7 @@ def install(alone):
         return works
 
     c10d._new_process_group_helper, dist.batch_isend_irecv = new_group, batched
-    dist.ProcessGroupNCCL = SideGroup
+    dist.ProcessGroupNCCL, dist.is_nccl_available = SideGroup, lambda: True
     c10d.default_pg_nccl_timeout = c10d.default_pg_timeout
     c10d._get_object_coll_device = lambda group=None: "cuda" if (group or dist.group.WORLD) in _nccl_groups else "cpu"
     dist.ProcessGroup._start_coalescing = lambda group, _: _coalescing.setdefault(group, Work())

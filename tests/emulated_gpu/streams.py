@@ -1,5 +1,6 @@
 """torch.cuda's devices, streams, events and graphs, over those that native/device.cpp gives torch.accelerator."""
 
+import time
 from contextlib import contextmanager
 
 import torch
@@ -50,8 +51,21 @@ class Stream(torch.Stream):
 
 
 class Event(torch.Event):
-    def __new__(cls, *_, **__):
-        return super().__new__(cls, "cuda")
+    """Its time is the host's, when it was recorded."""
+
+    def __new__(cls, enable_timing=False, *_, **__):
+        event = super().__new__(cls, "cuda")
+        event._has_timing = enable_timing
+        return event
+
+    def record(self, stream=None):
+        self._recorded = time.monotonic()
+        super().record(stream)
+
+    def elapsed_time(self, end):
+        if not (self._has_timing and end._has_timing):
+            raise RuntimeError("both events must be created with enable_timing=True")
+        return 1000 * (end._recorded - self._recorded)
 
     def synchronize(self):
         count_sync("synchronize")

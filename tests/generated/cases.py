@@ -8,8 +8,12 @@ import covertable
 
 from generated.conflicts import CONFLICTS, RULES
 from generated.factors import FACTORS
+from generated.on_gpus import LATENT
 
 PLAIN = {factor: next(iter(levels)) for factor, levels in FACTORS.items()}
+# A case on emulated GPUs takes several times as long, so few have that level.
+ON_GPUS, SHARE_ON_GPUS, LONG = {"device": "gpu"}, 0.1, ("boundary", "long_run")
+OTHER_FACTORS = {factor: [*levels] for factor, levels in FACTORS.items() if factor not in ON_GPUS}
 
 
 @dataclass(frozen=True)
@@ -45,10 +49,11 @@ def random_case(seed):
     """A valid case. Half of the factors are plain, or most cases would have every slow level."""
     rng = random.Random(seed)
     while True:
-        levels = {factor: rng.choice([*levels]) for factor, levels in FACTORS.items()}
-        levels |= {factor: PLAIN[factor] for factor in [*FACTORS][2:-1] if rng.random() < 0.4}
+        levels = PLAIN | {factor: rng.choice(levels) for factor, levels in OTHER_FACTORS.items()}
+        levels |= {factor: PLAIN[factor] for factor in [*OTHER_FACTORS][2:-1] if rng.random() < 0.4}
         if _is_valid(levels):
-            return Case(levels, seed)
+            on_gpus = rng.random() < SHARE_ON_GPUS and _is_valid(levels | ON_GPUS)
+            return Case(levels | ON_GPUS if on_gpus else levels, seed)
 
 
 def covering_array(seed=0):
@@ -57,11 +62,13 @@ def covering_array(seed=0):
         {"operator": "not", "condition": {"operator": "and", "conditions": [*map(_is_in, rule.items())]}}
         for rule in RULES
     ]
-    factors = {factor: [*levels] for factor, levels in FACTORS.items()}
-    rows = [
-        {factor: row[factor] for factor in FACTORS}
-        for row in covertable.make(factors, constraints=constraints, salt=str(seed))
-    ]
+    rows = [PLAIN | dict(row) for row in covertable.make(OTHER_FACTORS, constraints=constraints, salt=str(seed))]
+    wanted = {(factor, level) for factor, levels in OTHER_FACTORS.items() for level in levels}
+    while wanted:
+        short = (row for row in rows if LONG in wanted or LONG not in row.items())
+        row = max((row for row in short if _is_valid(row | ON_GPUS)), key=lambda row: len(wanted & row.items()))
+        row |= ON_GPUS
+        wanted -= row.items()
     return [Case(row, 1000 * seed + number) for number, row in enumerate(rows)]
 
 
@@ -75,7 +82,7 @@ def cases_with(pairs, seed):
         row |= pair
     cases = []
     for number, row in enumerate(rows):
-        levels = PLAIN | row
+        levels = PLAIN | ({"precision": "bf16"} if ON_GPUS.items() <= row.items() else {}) | row
         while conflicts := sorted(map(sorted, pairs_of(levels) & CONFLICTS)):
             factor = rng.choice([factor for factor, _ in conflicts[0] if factor not in row])
             levels[factor] = rng.choice([*FACTORS[factor]])
@@ -84,7 +91,8 @@ def cases_with(pairs, seed):
 
 
 def _is_valid(levels):
-    return not pairs_of(levels) & CONFLICTS
+    is_latent_on_gpus = levels.get("family") in LATENT and ON_GPUS.items() <= levels.items()
+    return not pairs_of(levels) & CONFLICTS and not (is_latent_on_gpus and levels.get("precision") == "fp32")
 
 
 def _is_in(factor_and_levels):

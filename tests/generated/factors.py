@@ -7,6 +7,7 @@ A variant is settings over BASE, and may have keys that are no config's:
     +first              a first stage: settings that differ there
     +first_without      and the factors that are at their first level there
     +interrupt          (signal, phase)
+    +gpus               ranks and engines are on emulated GPUs
 
 BEST, JUDGE and PORT stand for values that the trial fills in.
 The first level of a factor is the plainest: a failing case is reduced towards it.
@@ -385,6 +386,7 @@ FACTORS = {
         for signal in ("SIGTERM", "SIGKILL")
         for phases in PHASES
     },
+    "device": {"cpu": [{}], "gpu": [{"+gpus": True}]},
 }
 
 # The reason why no factor varies a key -> such keys.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import yaml
 from model_families import FAMILIES
-from tiny_models import make_served_model
+from tiny_models import make_model
 
 from generated import user_code
 from generated.factors import BASE
@@ -33,7 +33,7 @@ TRAITS = {
     "published_heads": {"qk_nope_head_dim": 128, "v_head_dim": 128},  # of MLA, as FlashAttention needs them
     # Triton's interpreter takes milliseconds for each token and head.
     "few_states": {"linear_num_key_heads": 1, "linear_num_value_heads": 2, "linear_value_head_dim": 32},
-    "top_2": {"num_experts_per_tok": 2},
+    "two_states": {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "linear_value_head_dim": 32},  # for TP=2
     "fewer_rows": {"vocab_size": 32},  # those of the tokenizer
     "more_rows": {"vocab_size": 64},
     "short": {"max_position_embeddings": SHORT},
@@ -131,7 +131,7 @@ def model(cache, traits, seed):
         if family == "built-in":
             shutil.copytree(BUILT_IN_MODEL, made)
         else:
-            make_served_model(made, family, seed=seed, **changes)
+            make_model(made, family, seed=seed, **changes)
             tokenizer = arithmetic.tokenizer()
             tokenizer.add_tokens([arithmetic.VOCABULARY[end] for end in ENDS], special_tokens=True)
             tokenizer.save_pretrained(made)

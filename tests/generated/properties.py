@@ -19,6 +19,11 @@ class Run:
     command: str
     printed: str  # by all of its attempts
     start: int = 0  # the step of the stage before it
+    on_gpus: bool = False
+
+    @property
+    def is_reproducible(self):
+        return self.config.is_reproducible and not (self.on_gpus and self.config.rollout.engines > 1)  # they queue
 
     @property
     def steps(self):
@@ -43,6 +48,8 @@ def is_a_refusal(done, folder):
 
 
 def is_healthy(run):
+    if run.on_gpus and " on cuda" not in run.printed:
+        yield "its ranks were not on GPUs"
     yield from (line for line in run.printed.splitlines() if re.search("alarm|Traceback|damaged|restart", line))
     for row in rows_of(run.folder / "metrics.jsonl"):
         for name in ("alarms/spikes", "reward/alarm", "updates/refused", "engines/restarts"):
@@ -139,7 +146,7 @@ def sees_each_prompt_once_an_epoch(stages, sizes):
 
 def is_as_uninterrupted(resumed, whole):
     config = whole.config
-    if whole.command == "train" and not config.is_reproducible:  # the oracle checks the resumed run instead
+    if whole.command == "train" and not whole.is_reproducible:  # the oracle checks the resumed run instead
         if config.recipe.backfill != "resample" and not config.recipe.retire_at:  # else results choose prompts
             yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
         if not config.schedule.max_staleness and config.model.precision == "fp32":  # only rounding differs

@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 
-from generated import advice
+from generated import advice, on_gpus
 from generated.conflicts import rightly_refuses
 from generated.factors import BASE, FACTORS
 
@@ -68,6 +68,7 @@ class Settings:
         for factor, own in self.variants.items():
             for key, value in ({} if factor in without else own).items():
                 merged[key] = merged[key] + value if key in ("+policy", "+teacher") else value
+        merged = on_gpus.adapted(merged) if "+gpus" in merged else merged
         merged = {key: value for key, value in (merged | advised).items() if value is not advice.REMOVED}
         if merged.get("run.keep_best") == "BEST":
             sets, k = merged.get("data.eval"), (BASE | merged)["eval.samples_per_prompt"]

@@ -18,6 +18,8 @@ FIXED = [
     "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
 ]
 SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(8)]
+ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
+SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ import oracle
 from small_runs import rows_of
 from whole_runs import megarl
 
-from generated import inputs, properties
+from generated import inputs, on_gpus, properties
 from generated.cases import PLAIN
 from generated.factors import FACTORS
 from generated.settings import FIRST_STEPS, Contradiction, DeadEnd, Refused, Settings
@@ -104,16 +104,21 @@ class Trial:
 
     def _launch(self, name, settings, *flags, failpoint=""):
         command, arguments = settings.get("+command", "train"), [*self.arguments(settings), *flags]
-        line = shlex.join(["megarl", command, "base.yaml", f"run.dir={name}", *arguments])
-        self.commands.append(f"MEGARL_FAILPOINT='{failpoint}' " * bool(failpoint) + line)
         path = os.pathsep.join([str(HOOKS), *filter(None, [os.environ.get("PYTHONPATH")])])
-        where = {"folder": self.folder, "variables": {"TMPDIR": str(self._temporary), "PYTHONPATH": path}}
+        program, variables = "megarl", {"TMPDIR": str(self._temporary), "PYTHONPATH": path}
+        if "+gpus" in settings:
+            more, node = on_gpus.launch(self._config(settings), self.folder / "node")
+            arguments, variables = [*self.arguments(settings), *more, *flags], variables | node
+            program = f"PYTHONPATH={HOOKS.parents[1]} python -m emulated_gpu --gpus {node['EMULATED_GPUS']} megarl"
+        line = f"{program} {shlex.join([command, 'base.yaml', f'run.dir={name}', *arguments])}"
+        self.commands.append(f"MEGARL_FAILPOINT='{failpoint}' " * bool(failpoint) + line)
+        where = {"folder": self.folder, "variables": variables, "seconds": 1500 if "+gpus" in settings else 300}
         return megarl(command, "base.yaml", name, *arguments, failpoint=failpoint, **where)
 
     def _record(self, name, config, settings, *attempts):
         printed = "".join(done.stdout + done.stderr for done in attempts)
-        start = FIRST_STEPS * ("run.init_from" in settings)
-        return properties.Run(self.folder / name, config, settings.get("+command", "train"), printed, start)
+        start, command = FIRST_STEPS * ("run.init_from" in settings), settings.get("+command", "train")
+        return properties.Run(self.folder / name, config, command, printed, start, "+gpus" in settings)
 
     def _check(self, name, violations):
         if CHECKS.index(name) > CHECKS.index(self.until):
@@ -163,7 +168,7 @@ class Trial:
         resumed = self._record("resumed", whole.config, settings, ended, done)
         self._check_run(first, resumed, self._temporary if ended.returncode != 1 else None, "resume")
         yield from properties.is_as_uninterrupted(resumed, whole)
-        if not whole.config.is_reproducible and whole.config.model.precision == "fp32":
+        if not whole.is_reproducible and whole.config.model.precision == "fp32":
             yield from self._replay(resumed)
 
     def _failpoint(self, whole, phase):

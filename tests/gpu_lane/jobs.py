@@ -2,23 +2,25 @@
 
 import contextlib
 import re
+from collections.abc import Callable
 from typing import NamedTuple
 
 import emulated_gpu
 import oracle
+from clusters import on_ray, on_two_nodes
 from generated import inputs
+from generated.on_gpus import NO_DYNAMO, SMALL_GRAPHS
 from small_runs import rows_of
 from whole_runs import megarl
 
-BASE = """model.precision=bf16 run.steps=2 run.checkpoint_every=1 run.keep_every=1 rollout.engines=auto
+BASE = f"""model.precision=bf16 run.steps=2 run.checkpoint_every=1 run.keep_every=1 rollout.engines=auto
     rollout.max_response_tokens=8 rollout.max_sequences=8 rollout.verify_every=1 rollout.stall_seconds=60
-    rollout.vllm.max_num_batched_tokens=64 rollout.vllm.compilation_config.cudagraph_capture_sizes=[4,8]"""
-# Graphs of whole decode steps, without Dynamo, which takes longer than all the rest of a job.
-NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_config.cudagraph_mode=FULL_DECODE_ONLY"
+    {SMALL_GRAPHS}"""
 FP8, REPLAY = "recipe.mismatch=token_tis rollout.quantization=fp8_per_", "rollout.routing_replay=true"
 APART = "rollout.placement=disaggregated learner.world_size=1"
 TP, EP = "rollout.tensor_parallel_size=2", "rollout.tensor_parallel_size=2 rollout.expert_parallel=true"
 STALE = "schedule.max_staleness=1 recipe.mismatch=token_tis run.steps=3"
+EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 UNHEALTHY = "alarm|warning|Traceback|damaged|restart|repeat|pinned host memory"
 
 
@@ -29,6 +31,7 @@ class Job(NamedTuple):
     variables: dict[str, str] = {}  # noqa: RUF012
     says: str = ""  # what it must report, although a healthy job doesn't
     undecided: str = "$^"  # tensors whose gradient transformers' own rounding may hide
+    launch: Callable = megarl
 
 
 QUICK = {
@@ -36,7 +39,9 @@ QUICK = {
     "fp8 apart": Job("qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8"),
 }
 FULL = {
-    "llama": Job("llama", 2, f"{TP} learner.tensor_model_parallel_size=2 learner.offload=all"),
+    "llama": Job("llama", 2, f"{TP} learner.tensor_model_parallel_size=2 learner.offload=all", EXPANDABLE),
+    "llama on two nodes": Job("llama", 2, f"{NO_DYNAMO} {TP} rollout.nodes_per_engine=2", launch=on_two_nodes),
+    "qwen2 on Ray": Job("qwen2", 2, f"{NO_DYNAMO} rollout.placement=ray rollout.engines=1", launch=on_ray),
     "mistral without IPC": Job(
         "mistral", 1, f"{NO_DYNAMO} learner.offload=optimizer", {"EMULATED_NO_IPC": "1"}, "pinned host memory"
     ),
@@ -55,7 +60,7 @@ FULL = {
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
-    "qwen3_5_moe": Job("qwen3_5_moe_text few_states top_2", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
 }
 JOBS = QUICK | FULL
 
@@ -66,8 +71,8 @@ def faults_of(job, folder, cache, **variables):
     (folder / "node").mkdir()
     variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
     arguments = f"{BASE} {job.settings}".split()
-    done = megarl("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=400)
-    said, logs = done.stdout + done.stderr, [file.read_text() for file in sorted(folder.glob("run/logs/rollout_*.log"))]
+    done = job.launch("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=400)
+    said, logs = done.stdout + done.stderr, [file.read_text() for file in sorted(folder.glob("run/logs/rollout_?.log"))]
     if done.returncode:
         yield f"status {done.returncode}: {said[-3000:]}\n{''.join(log[-3000:] for log in logs)}"
         return

@@ -1,7 +1,6 @@
 """Imports everything once, then forks the ranks of each case: python lane_server.py FOLDER.
 
 Reads one request a line, [case, planted bug or null], and answers with {"errors": ...} or {"failure": traceback}.
-With LANE_COVERAGE=FOLDER the ranks record there which lines of megarl they run.
 """
 
 import json
@@ -17,17 +16,9 @@ def run_rank(text, bug, folder, scratch):
     from lane_checks import check_case
     from planted_bugs import plant
 
-    recorder = None
     if bug:
         plant(bug)
-    elif data := os.environ.get("LANE_COVERAGE"):
-        import coverage
-
-        recorder = coverage.Coverage(f"{data}/.coverage", data_suffix=True, source_pkgs=["megarl"])
-        recorder.start()
     check_case(text, folder, scratch)
-    if recorder:
-        recorder.save()
 
 
 def main():

@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import emulated_gpu
 import pytest
+import whole_runs
+from generated.on_gpus import NO_DYNAMO, SMALL_GRAPHS
 from tiny_models import make_model
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
@@ -44,6 +47,16 @@ def wide(tmp_path_factory):
 
 def advice(said):
     return said.partition(ADVICE)[2].partition("\n")[0]
+
+
+def test_an_engine_on_the_gpu_counts_in_its_memory_until_it_sleeps(emulated, tmp_path):
+    (tmp_path / "node").mkdir()
+    arguments = f"{SETTINGS} {FEW_TOKENS} {SMALL_GRAPHS} {NO_DYNAMO} rollout.max_sequences=4".split()[1:]
+    variables = emulated_gpu.node(1, tmp_path / "node") | {"EMULATED_CACHE_MIB": "512"}
+    done = whole_runs.megarl("rehearse", "quickstart", tmp_path / "run", *arguments, variables=variables)
+    assert done.returncode == 0 and done.stdout.endswith("The rehearsal passed.\n"), done.stdout + done.stderr
+    gib = dict(re.findall(r"^  (rollout|update) +([\d.]+)", done.stdout, re.MULTILINE))
+    assert float(gib["update"]) < 0.5 <= float(gib["rollout"]), done.stdout
 
 
 def test_a_long_batch(megarl):

@@ -12,17 +12,10 @@ WARMUPS = ("minimax_m3_msa_warmup", "qwen_vl_triton_warmup", "qwen_triton_warmup
 CACHE_MIB = "EMULATED_CACHE_MIB"  # the largest KV cache: the host's memory backs it
 
 
-class Generator(torch.Generator):
-    """Random kernels are the CPU's."""
-
-    def __new__(cls, device="cpu"):
-        return super().__new__(cls)
-
-
 def install(dynamo):
     from triton.backends import backends
 
-    torch.Generator, torch.distributed.is_backend_available = Generator, lambda _: True
+    torch.distributed.is_backend_available = lambda _: True
     backends["cpu"] = SimpleNamespace(driver=SimpleNamespace(is_active=lambda: False), compiler=None)
     for name in EXTENSIONS:
         module(f"vllm.{name}")

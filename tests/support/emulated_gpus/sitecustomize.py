@@ -18,7 +18,7 @@ def install():
 
         emulated_gpu.engine.install()
     else:
-        emulated_gpu.install()
+        emulated_gpu.install(values="EMULATED_SHAPES_ONLY" not in os.environ)
 
 
 runpy.run_path(SUPPORT / "without_torchvision/sitecustomize.py")

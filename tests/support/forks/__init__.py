@@ -22,9 +22,10 @@ from pathlib import Path
 
 FOLDER = "MEGARL_TEST_FORKS"  # of the servers' sockets; they end with it, or with the process in its file `owner`
 SUPPORT = Path(__file__).parents[1]
+TOOLS = SUPPORT.parents[1] / "tools"
 PROXY = [sys.executable, "-I", "-S", str(SUPPORT / "forks/proxy.py")]
 READ_AT_IMPORT = ("PYTHON", "LD_", "MKL_", "ATEN_", "ONEDNN_", "DNNL_", "TORCH_", "TRITON_", "VLLM_", "HF_", "XDG_")
-READ_AT_IMPORT += ("HOME", "LANG", "LC_", "CUDA_VISIBLE_DEVICES")
+READ_AT_IMPORT += ("HOME", "LANG", "LC_", "CUDA_VISIBLE_DEVICES", "EMULATED_SHAPES_ONLY", "EMULATED_GPU_LIMIT")
 READ_LATER = ("PYTHONPATH", "PYTHONSAFEPATH", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
 WITH_MEGATRON = ("convert", "diff")  # commands that import it in their own process
 
@@ -107,6 +108,10 @@ def kind_of(arguments, environment):
             with_megatron = {"RANK", "EMULATED_GPUS"} & environment.keys() or command in WITH_MEGATRON
             return "rank" if with_megatron else "command"
         case [program, *_] if program == str(SUPPORT / "fork_ranks.py"):
+            return "rank"
+        case [program, *_] if "EMULATED_GPUS" in environment and program.startswith(str(TOOLS)):
+            return "rank"
+        case ["-m", "gpu.layouts", *_] if "EMULATED_GPUS" in environment:
             return "rank"
     return None
 

@@ -205,6 +205,7 @@ def run(arguments):
         case [program, *rest]:
             gc.enable()
             sys.argv = [program, *rest]
+            sys.path.insert(0, str(Path(program).parent))
             runpy.run_path(program, run_name="__main__")
 
 

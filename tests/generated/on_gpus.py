@@ -1,0 +1,29 @@
+"""What a generated config needs to run on emulated GPUs."""
+
+import emulated_gpu
+from model_families import FAMILIES, families_with
+
+SMALL_GRAPHS = "rollout.vllm.max_num_batched_tokens=64 rollout.vllm.compilation_config.cudagraph_capture_sizes=[4,8]"
+# Graphs of whole decode steps, without Dynamo, which takes longer than all the rest of a job.
+NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_config.cudagraph_mode=FULL_DECODE_ONLY"
+LATENT = ("deepseek_v3", "moonlight")  # vLLM's MLA kernels for GPUs have no fp32
+TRAITS = {"gpt_oss": ("wide_heads",)} | dict.fromkeys(LATENT, ("published_heads",))
+TRAITS |= dict.fromkeys(families_with(hybrid=True), ("two_states",))
+
+
+def adapted(settings):
+    """The settings with models that GPU kernels take, and with the engine's routes, on which the oracle replays."""
+    policy = settings["+policy"][0]
+    teacher = next((name for name in settings["+teacher"] if name in FAMILIES), policy)
+    traits = {"+policy": TRAITS.get(policy, ()), "+teacher": TRAITS.get(teacher, ())}
+    routes = {"rollout.routing_replay": True} if policy in families_with(experts=True) else {}
+    return routes | settings | {key: settings[key] + more for key, more in traits.items()}
+
+
+def launch(config, folder):
+    """Return more arguments, and the variables of a node that has just the GPUs that the config needs."""
+    ranks, rollout = config.learner.world_size or config.learner.fewest_ranks, config.rollout
+    apart = rollout.placement == "disaggregated"
+    gpus = ranks + rollout.engines * rollout.gpus_per_node if apart else max(ranks, rollout.gpus_per_node)
+    folder.mkdir(exist_ok=True)
+    return f"learner.world_size={ranks} {SMALL_GRAPHS} {NO_DYNAMO}".split(), emulated_gpu.node(gpus, folder)

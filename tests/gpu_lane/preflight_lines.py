@@ -1,0 +1,33 @@
+"""Print what preflight says on emulated GPUs, as JSON: python -m emulated_gpu preflight_lines.py SETTINGS ...
+
+Each argument is overrides of the quick start; those in capitals are environment variables.
+"""
+
+import json
+import os
+import sys
+from unittest.mock import patch
+
+from megarl.config import load_config
+from megarl.preflight import check_gpu_memory, check_machine, check_model, check_state_blocks
+from megarl.runtime.terminal import findings_of
+from megarl.types import UserError
+
+
+def check(overrides):
+    config = load_config("quickstart", overrides)
+    check_machine(config, generates=True)
+    check_model(config, "train", weights=True)
+    check_gpu_memory(config, "train")
+    check_state_blocks(config)
+
+
+def said(words):
+    with patch.dict(os.environ, [word.split("=") for word in words if word[0].isupper()]):
+        try:
+            return "\n".join(map(str, findings_of(lambda: check([word for word in words if word[0].islower()]))))
+        except UserError as error:
+            return f"refused: {error}"
+
+
+print(json.dumps([said(settings.split()) for settings in sys.argv[1:]]))

@@ -1,0 +1,71 @@
+"""tools/gpu_check.py on emulated GPUs, so that its first user with real ones meets no bug of the check itself."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import emulated_gpu
+import pytest
+
+pytestmark = [pytest.mark.processes, pytest.mark.full]
+PROGRAM = Path(__file__).parents[2] / "tools/gpu_check.py"
+PARTS = {  # -> a result that it must have
+    "doctor": "token losses",
+    "nccl": "2 ranks: all-to-all is right",
+    "layouts": "EP=2, MoE fp8 blockwise: gradient",
+    "resume": "MoE bf16, dp_reshardable: next update",
+    "fusions": "MoE bf16, moe_grouped_gemm on against off: gradient",
+    "train": "2 ranks: the engine sleeps during updates",
+    "engine": "engine against learner, mean, disaggregated: after an update",
+    "quickstart": "bf16: the engine sleeps during updates",
+    "learner": "bf16 padded: gradient, median of 4 recipes",
+    "fp8": "fp8 padded: gradient, median of 4 recipes",
+    "te": "attention of gpt-oss: unfused calls",
+    "kernels": "linear_logprob: log-prob error",
+    "packing": "bf16, packed against unpacked: gradient",
+    "engine_options": "EP=2: engine against learner, after an update",
+}
+TOO_LARGE = {  # for a CPU to compute, at their real shapes
+    "mfu": "30B-A3B, 4 layers fp8 blockwise: peak memory",
+    "te": "1.5B bf16: peak memory",
+    "fp8": "1.5B fp8: peak memory",
+    "kernels": "linear_logprob: bytes beyond the gradient of the weight",
+}
+
+
+@pytest.fixture(scope="module")
+def check(emulated, tmp_path_factory):
+    """check(part, ...) -> its results by name. It must have ended by itself, without an exception."""
+
+    def run(part, *arguments, **variables):
+        node = emulated_gpu.node(2, tmp_path_factory.mktemp("node")) | {"EMULATED_CACHE_MIB": "512"}
+        command = [sys.executable, PROGRAM, "--only", part, "--minutes", "30", "--out", out, *arguments]
+        variables |= os.environ | node | {"HF_HUB_OFFLINE": "1"}
+        done = subprocess.run(command, env=variables, capture_output=True, text=True)
+        assert "For a bug report" in done.stdout, done.stdout + done.stderr
+        outcome = json.loads((out / "gpu_check.json").read_text())["parts"][part]
+        tracebacks = [result["traceback"] for result in outcome["results"] if "traceback" in result]
+        assert outcome["status"] in ("passed", "failed") and not tracebacks, "\n".join(tracebacks + outcome["logs"])
+        return {result["name"]: result for result in outcome["results"]}
+
+    out = tmp_path_factory.mktemp("check")
+    yield run
+    shutil.rmtree(out)  # 9 GB of models
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_a_part_holds_its_bars(check, part):
+    results = check(part, *["--toy"] * (part != "nccl"))
+    assert results[PARTS[part]]["holds"] and not [one for one in results.values() if one["holds"] is False]
+
+
+@pytest.mark.parametrize("part", TOO_LARGE)
+def test_a_part_runs_at_its_real_shapes_within_its_memory(check, part):
+    """Without values, errors mean nothing."""
+    results = check(part, EMULATED_SHAPES_ONLY="1")
+    assert results[TOO_LARGE[part]]["value"] > 0
+    assert all(one["value"] < 70 for name, one in results.items() if "peak memory" in name)
+    assert not [name for name, one in results.items() if str(one.get("value")).startswith("not measured")]
