@@ -20,7 +20,7 @@ from pathlib import Path
 FOLDER, LEAST = "EMULATED_COVERAGE", 0.95
 PACKAGE = Path(__file__).parents[2] / "megarl"
 LEFT_OUT = ("learner/cpu.py", "planner/", "config/")  # they speak of GPUs, and run on every machine
-ON_GPU = re.compile(r"cuda|on_gpu|\bnccl\b|_pinned|self\._gpu\b|self\._awake is not None")
+ON_GPU = re.compile(r"cuda(?! is None)|on_gpu|\bnccl\b|_pinned|self\._gpu\b|self\._awake is not None")
 IN_LEARNER = re.compile(r"transformer_engine|fp8|'rope'|precision_aware|cpu_offload|overlap_|gather_is_due|int16")
 ON_CPU = re.compile(
     r"is_cpu|== 'cpu'|not \(?[\w.]*(is_cuda|transformer_engine|config\.fp8|is_available|on_gpu|_needed)"

@@ -15,7 +15,7 @@ import torch
 from emulated_gpu.device import call_site, native
 
 NODE = "EMULATED_NODE"  # names a folder in which processes tell each other how much memory they hold
-NO_IPC = "EMULATED_NO_IPC"  # CUDA IPC fails, as in some containers
+NO_IPC = "EMULATED_NO_IPC"  # `export` or `open`: this side of CUDA IPC fails, as in some containers
 _exported = {}  # address -> the file that backs it
 _published = {}  # file -> its mapping, which the allocator writes to
 _write = os.write
@@ -66,8 +66,7 @@ def _set_allocator(settings):
 
 
 def _export(storage):
-    if os.environ.get(NO_IPC):
-        raise RuntimeError("CUDA error: invalid argument")
+    _check_error(os.environ.get(NO_IPC) == "export")
     if not _allocator().was_plain:  # containers forbid the call with which expandable segments are shared
         raise RuntimeError("pidfd_getfd: Operation not permitted")
     size, index = storage.nbytes(), storage.device.index
@@ -82,6 +81,7 @@ def _export(storage):
 
 
 def _open(index, handle, size, *_):
+    _check_error(os.environ.get(NO_IPC) == "open")
     gpu, path = handle.decode().split()
     storage = torch.empty(0, device=torch.device("cuda", index)).untyped_storage()
     if int(gpu) != gpu_of(index):

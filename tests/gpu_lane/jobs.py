@@ -43,7 +43,11 @@ FULL = {
     "llama on two nodes": Job("llama", 2, f"{NO_DYNAMO} {TP} rollout.nodes_per_engine=2", launch=on_two_nodes),
     "qwen2 on Ray": Job("qwen2", 2, f"{NO_DYNAMO} rollout.placement=ray rollout.engines=1", launch=on_ray),
     "mistral without IPC": Job(
-        "mistral", 1, f"{NO_DYNAMO} learner.offload=optimizer", {"EMULATED_NO_IPC": "1"}, "pinned host memory"
+        "mistral",
+        1,
+        f"{NO_DYNAMO} learner.offload=optimizer run.profile_steps=[2,2]",
+        {"EMULATED_NO_IPC": "export"},
+        "pinned host memory",
     ),
     "qwen3 in flight": Job("qwen3", 1, f"{NO_DYNAMO} {STALE} rollout.weight_update=in_flight"),
     "qwen2 apart": Job("qwen2", 3, f"{NO_DYNAMO} {APART} {STALE}"),
@@ -56,7 +60,7 @@ FULL = {
     "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
     "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "gpt_oss fp8": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
-    "gemma3": Job("gemma3", 1, f"{NO_DYNAMO} learner.lora.rank=4"),
+    "gemma3": Job("gemma3", 1, f"{NO_DYNAMO} learner.lora.rank=4", {"EMULATED_NO_IPC": "open"}, "pinned host memory"),
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),

@@ -1,11 +1,13 @@
-"""What megarl refuses or warns of only where there are GPUs."""
+"""What megarl's commands refuse, warn of or do otherwise before they start, where there are GPUs."""
 
 import json
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+import emulated_gpu
 import pytest
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
@@ -22,8 +24,13 @@ CASES = [  # on a node of two GPUs: family, settings, what is said
     ("qwen2", f"{FP8}block rollout.vllm.quantization_config.ignore=[re:.*down_proj]", "^$"),
     ("qwen2", "learner.micro_batch_tokens=100000000 schedule.prompts_per_step=4000", "an update may take"),
     ("qwen2", "rollout.gpu_memory_utilization=0.96", "engines may fail to wake"),
+    ("qwen2", "learner.attention_backend=flash", "refused: .*needs flash-attn"),
+    ("qwen2", "NVTE_FUSED_ATTN=0", "refused: NVTE_FUSED_ATTN=0 contradicts"),
+    ("gpt_oss", "model.precision=fp8", "refused: .*needs Transformer Engine's layers"),
+    ("deepseek_v3", "learner.packing=false", "refused: .*not supported with MLA"),
     ("deepseek_v3", "model.precision=fp32", "refused: .*MLA kernels for GPUs"),
     ("qwen3_5_text", "rollout.max_sequences=10000000", "refused: .*a block of recurrent state"),
+    ("qwen3_5_text", "rollout.max_sequences=20000 rollout.gpu_memory_utilization=0.04", "engines may fail to start"),
 ]
 
 
@@ -39,3 +46,12 @@ def said(emulated, tiny_model):
 @pytest.mark.parametrize("case", CASES, ids=lambda case: " ".join(case[:2]))
 def test_preflight_says_what_will_not_work_on_these_gpus(said, case):
     assert re.search(case[2], said[case]), said[case]
+
+
+def test_convert_leaves_the_gpus_alone(emulated, qwen2, tmp_path):
+    """A model may be larger than one of them."""
+    (node := tmp_path / "node").mkdir()
+    command = [sys.executable, "-m", "megarl", "convert", "to-megatron", qwen2, tmp_path / "out"]
+    done = subprocess.run(command, env=os.environ | emulated_gpu.node(1, node), capture_output=True, text=True)
+    assert done.returncode == 0 and any((tmp_path / "out").rglob("*.distcp")), done.stdout + done.stderr
+    assert not any(node.iterdir()), "a process has chosen a GPU"

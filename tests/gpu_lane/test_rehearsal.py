@@ -3,6 +3,7 @@
 Each limit lies between the peaks of the first step and of the failing phase, in MiB.
 """
 
+import re
 import subprocess
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""FlashAttention 3, the writes to the KV cache, and FlashInfer's prefill of gated delta nets."""
+"""FlashAttention 3, Triton attention, the writes to the KV cache, and FlashInfer's prefill of gated delta nets."""
 
 import itertools
 from types import SimpleNamespace
@@ -71,6 +71,13 @@ def flash_attention_3(*args):
     return out, None, None, None
 
 
+def triton_attention(q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale, causal, window_size, **rest):
+    """What vLLM uses in fp32; Triton's interpreter would take a second for each token."""
+    assert not rest["softcap"] and rest["alibi_slopes"] is None and k.dtype == q.dtype, "these have no stand-in"
+    sequences = (cu_seqlens_q, None, seqused_k, block_table)
+    attend(out, q, k, v, None, *sequences, [], softmax_scale, causal, window_size[0], rest["sinks"])
+
+
 @kernel("out", "states")
 def delta_rule(out, states, q, k, v, decay, beta, starts):
     """Token by token. `states`: f32[sequences, heads, value features, key features]."""
@@ -90,6 +97,10 @@ def chunk_gated_delta_rule(q, k, v, g, beta, initial_state, output_final_state, 
 
 
 def install():
+    from vllm.v1.attention.backends import triton_attn
+
+    triton_attn.unified_attention = triton_attention
+    triton_attn.triton_reshape_and_cache_flash = reshape_and_cache_flash
     ops = torch.ops
     ops._C_cache_ops.reshape_and_cache_flash = reshape_and_cache_flash
     ops._C_cache_ops.concat_and_cache_mla = concat_and_cache_mla

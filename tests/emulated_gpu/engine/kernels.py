@@ -78,3 +78,7 @@ def install():
 
     torch.ops._C.get_cuda_view_from_cpu_tensor, torch.ops._C.weak_ref_tensor = _mapped_into_device, torch.Tensor.detach
     define(vocab_parallel_embedding, "Tensor! out, Tensor ids, Tensor weight, int a, int b, int c, int d, int e")
+
+    from vllm.v1.sample.ops import topk_topp_sampler as sampler
+
+    sampler.apply_top_k_top_p_triton = sampler.apply_top_k_top_p_pytorch  # the interpreter takes seconds for a row
