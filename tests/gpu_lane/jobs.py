@@ -7,9 +7,11 @@ from typing import NamedTuple
 
 import emulated_gpu
 import oracle
+import torch
 from clusters import on_ray, on_two_nodes
 from generated import inputs
 from generated.on_gpus import NO_DYNAMO, SMALL_GRAPHS
+from safetensors.torch import load_file
 from small_runs import rows_of
 from whole_runs import megarl
 
@@ -21,6 +23,7 @@ APART = "rollout.placement=disaggregated learner.world_size=1"
 TP, EP = "rollout.tensor_parallel_size=2", "rollout.tensor_parallel_size=2 rollout.expert_parallel=true"
 STALE = "schedule.max_staleness=1 recipe.mismatch=token_tis run.steps=3"
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
+FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
 UNHEALTHY = "alarm|warning|Traceback|damaged|restart|repeat|pinned host memory"
 
 
@@ -36,7 +39,9 @@ class Job(NamedTuple):
 
 QUICK = {
     "readme": Job("qwen2", 2, "data.eval=data/test.jsonl eval.samples_per_prompt=2"),
-    "fp8 apart": Job("qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8"),
+    "fp8 apart": Job(
+        "qwen3_moe", 2, f"{NO_DYNAMO} {APART} {FP8}channel {REPLAY} schedule.samples_per_prompt=8", FP8_WEIGHTS
+    ),
 }
 FULL = {
     "llama": Job("llama", 2, f"{TP} learner.tensor_model_parallel_size=2 learner.offload=all", EXPANDABLE),
@@ -91,7 +96,24 @@ def faults_of(job, folder, cache, **variables):
             yield f"{line}\n{''.join(log[-3000:] for log in logs)}"
     if not all(row["optim/grad_norm"] > 0 for row in rows_of(folder / "run/metrics.jsonl") if row["step"]):
         yield "a step has no gradient"
+    if FP8_WEIGHTS.keys() <= variables.keys():
+        yield from wrongly_scaled(sorted(folder.glob("node/fp8*.pt")), folder / "models/policy")
     with contextlib.chdir(folder):
         report = oracle.replay(folder / "run")
     yield from report.differences
     yield from (line for line in report.unchecked if not re.search(job.undecided, line))
+
+
+def wrongly_scaled(files, model):
+    """Yield a line for each FP8 weight of an engine that is larger or smaller than the model's rows that it resembles.
+
+    Rounding has no bias, and a step changes a weight by far less than the limit. Log-probs would hide one matrix's.
+    """
+    weights = [weight.float() for weight in load_file(model / "model.safetensors").values() if weight.dim() == 2]
+    if not files:
+        yield "no GEMM had FP8 weights"
+    for served in map(torch.load, files):
+        rows = torch.cat([weight for weight in weights if weight.size(1) == served.size(1)])
+        nearest = rows[(served @ torch.nn.functional.normalize(rows).T).argmax(1)]
+        if not abs((scale := float((served * nearest).sum() / nearest.square().sum())) - 1) < 0.02:
+            yield f"an FP8 weight of {list(served.shape)} is {scale:.3f} times the model's"

@@ -183,7 +183,14 @@ BUGS = {
         "synchronize(self.device)",
         "[scale.mul_(1.1) for name, scale in layer.named_parameters() if name.endswith('weight_scale')]",
         "fp8 apart",
-        "transformers' in FP8",
+        r"is 1\.\d+ times the model's",
+    ),
+    "FP8 rollout's last down projections are 10% too small": Bug(
+        "megarl.rollout.weight_sync.vllm_model:EngineModel._process",
+        "synchronize(self.device)",
+        "[s.mul_(0.9) for of, s in layer.named_parameters() if of.endswith('w2_weight_scale') and '.3.' in name]",
+        "fp8 apart",
+        r"is 0\.\d+ times the model's",
     ),
 }
 

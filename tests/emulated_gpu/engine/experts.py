@@ -2,7 +2,7 @@
 
 import torch
 
-from emulated_gpu.engine.fp8 import dequantized
+from emulated_gpu.engine.fp8 import dequantized, keep
 from emulated_gpu.engine.kernels import define, kernel
 
 
@@ -69,6 +69,9 @@ def expert_gemm(a, b, c, a_scale, b_scale, weights, order, experts, total, weigh
     block, bias, pairs = options.get("block_shape"), options.get("B_bias"), len(a) * top_k
     inputs = a.float() if a_scale is None else dequantized(a, a_scale, block and (1, block[1]))
     out = c.view(-1, c.size(-1))
+    matrices = [w.float() if b_scale is None else dequantized(w, b_scale[i], block) for i, w in enumerate(b)]
+    if b_scale is not None:
+        keep(b, torch.cat(matrices))
     if order is None:
         order = torch.arange(pairs)
     else:
@@ -78,8 +81,7 @@ def expert_gemm(a, b, c, a_scale, b_scale, weights, order, experts, total, weigh
         if expert < 0:
             out[rows] = 0
             continue
-        matrix = b[expert].float() if b_scale is None else dequantized(b[expert], b_scale[expert], block)
-        product = inputs[rows // top_k] @ matrix.T + (0 if bias is None else bias[expert].float())
+        product = inputs[rows // top_k] @ matrices[expert].T + (0 if bias is None else bias[expert].float())
         out[rows] = (product * (weights.flatten()[rows, None] if weighted else 1)).to(out.dtype)
 
 

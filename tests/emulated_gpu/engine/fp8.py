@@ -1,11 +1,16 @@
 """vLLM's casts to FP8, and CUTLASS's scaled GEMM."""
 
+import os
+from pathlib import Path
+
 import torch
 
 from emulated_gpu.engine.kernels import define, kernel
+from emulated_gpu.sharing import NODE
 
 LARGEST = torch.finfo(torch.float8_e4m3fn).max
 BLOCK = 128
+KEEP_WEIGHTS = "EMULATED_KEEP_FP8_WEIGHTS"  # in the node's folder, dequantized, as each GEMM has last used them
 
 
 def to_fp8(x, scale):
@@ -17,6 +22,14 @@ def dequantized(x, scale, block=None):
     for axis, size in enumerate(block or ()):
         scale = scale.repeat_interleave(size, axis).narrow(axis, 0, x.size(axis))
     return x.float() * scale
+
+
+def keep(stored, matrix):
+    """`matrix`: f32[outputs, inputs], the values of the FP8 weight `stored`."""
+    if KEEP_WEIGHTS in os.environ:
+        file = Path(os.environ[NODE], f"fp8 {os.getpid()} {stored.data_ptr()}.pt")
+        torch.save(matrix, unfinished := file.with_suffix(".partial"))
+        unfinished.rename(file)
 
 
 def _in_groups(out, scale, x, size, smallest):
@@ -54,10 +67,12 @@ def silu_and_mul_per_block_quant(out, x, scale, size, *_):
 @kernel("out")
 def cutlass_scaled_mm(out, a, b, a_scale, b_scale, bias):
     """a [m, k] and b [k, n] have one scale, one for each row of a and column of b, or one for each block."""
+    stored = b
     if a_scale.numel() in (1, len(a)) and b_scale.numel() in (1, b.size(1)):
         a, b = dequantized(a, a_scale.reshape(-1, 1)), dequantized(b, b_scale.reshape(1, -1))
     else:
         a, b = dequantized(a, a_scale, (1, BLOCK)), dequantized(b, b_scale, (BLOCK, BLOCK))
+    keep(stored, b.T)
     out.copy_(a @ b + (0 if bias is None else bias.float()))
 
 
