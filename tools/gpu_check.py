@@ -70,7 +70,7 @@ def check(options: argparse.Namespace) -> int:
         raise UserError(f"--ranks {options.ranks} is more than this node's {len(gpus)} GPUs; use at most that")
     job = Job()
     try:
-        options.out.mkdir(parents=True, exist_ok=True)
+        options.files.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(f"--out {options.out} can't be created ({error.strerror})") from None
     job.check_alike(options.out, options.ranks, options.only)
@@ -101,7 +101,7 @@ def begun(options: argparse.Namespace, facts: dict[str, Any]) -> dict[str, Any]:
         before = json.loads((options.out / "gpu_check.json").read_text())
         if all(before.get(key) == document[key] for key in ("dry_run", "toy", "machine", "versions", "variables")):
             return document | {"parts": before["parts"]}
-    for stale in options.out.glob("reference*.pt"):
+    for stale in options.files.glob("reference*.pt"):
         stale.unlink()
     return document
 
@@ -126,14 +126,15 @@ def arguments() -> argparse.Namespace:
         parser.error(f"--ranks {options.ranks}: use 1 or more")
     options.only = sorted(dict.fromkeys(options.only), key=lambda name: name not in ON_EVERY_NODE)
     options.toy, options.out = options.toy or options.dry_run, options.out.resolve()
+    options.files = options.out / "gpu_check_files"  # which parts overwrite and delete: --out may hold others
     return options
 
 
 def run_part(options: argparse.Namespace) -> int:
     """Run one part, or one rank of it, in this process."""
     os.chdir(ROOT)
-    file = file_of(options.out, options.part, int(os.environ.get("RANK", 0)), ".jsonl")
-    report = Report(file, options.out, options.dry_run, options.seconds, options.toy, options.ranks)
+    file = file_of(options.files, options.part, int(os.environ.get("RANK", 0)), ".jsonl")
+    report = Report(file, options.files, options.dry_run, options.seconds, options.toy, options.ranks)
     importlib.import_module(f"gpu.{options.part}").run(report)
     distributed = sys.modules.get("torch.distributed")
     if distributed and distributed.is_initialized():
@@ -153,7 +154,7 @@ def run(name: str, limit: float, job: Job, options: argparse.Namespace) -> dict[
     threads = {"OMP_NUM_THREADS": str(max(cores() // len(places), 1))} if len(places) > 1 else {}
     environments = [threads | environment(options.dry_run) | place for place in places]
     began = time.monotonic()
-    own = supervise(job if everywhere else None, name, command, environments, options.out, limit, show)
+    own = supervise(job if everywhere else None, name, command, environments, options.files, limit, show)
     outcomes = job.gather(f"{name}/outcome", own, limit) if everywhere else [own]
     found = [result for outcome in outcomes for result in outcome["results"]]
     faults = [outcome for outcome in outcomes if "fault" in outcome]

@@ -10,24 +10,28 @@ from pathlib import Path
 import emulated_gpu
 import pytest
 
+from megarl.algorithms import RECIPES
+
 pytestmark = [pytest.mark.processes, pytest.mark.full]
 PROGRAM = Path(__file__).parents[2] / "tools/gpu_check.py"
 PARTS = {  # -> a result that it must have
     "doctor": "token losses",
     "nccl": "2 ranks: all-to-all is right",
-    "layouts": "EP=2, MoE fp8 blockwise: gradient",
+    "layouts": "TP=2 PP=2 EP=2, MoE bf16: gradient",
     "resume": "MoE bf16, dp_reshardable: next update",
     "fusions": "MoE bf16, moe_grouped_gemm on against off: gradient",
     "train": "2 ranks: the engine sleeps during updates",
     "engine": "engine against learner, mean, disaggregated: after an update",
     "quickstart": "bf16: the engine sleeps during updates",
-    "learner": "bf16 padded: gradient, median of 4 recipes",
+    "learner": f"bf16 padded: gradient, median of {len(RECIPES)} recipes",
     "fp8": "fp8 padded: gradient, median of 4 recipes",
     "te": "attention of gpt-oss: unfused calls",
     "kernels": "linear_logprob: log-prob error",
     "packing": "bf16, packed against unpacked: gradient",
     "engine_options": "EP=2: engine against learner, after an update",
 }
+TOY = ("train", "engine", "quickstart", "fp8", "te", "kernels")
+GPUS = {"layouts": 8, "resume": 4}  # with fewer than these, they leave layouts out
 TOO_LARGE = {  # for a CPU to compute, at their real shapes
     "mfu": "30B-A3B, 4 layers fp8 blockwise: peak memory",
     "te": "1.5B bf16: peak memory",
@@ -41,7 +45,7 @@ def check(emulated, tmp_path_factory):
     """check(part, ...) -> its results by name. It must have ended by itself, without an exception."""
 
     def run(part, *arguments, **variables):
-        node = emulated_gpu.node(2, tmp_path_factory.mktemp("node")) | {"EMULATED_CACHE_MIB": "512"}
+        node = emulated_gpu.node(GPUS.get(part, 2), tmp_path_factory.mktemp("node")) | {"EMULATED_CACHE_MIB": "512"}
         command = [sys.executable, PROGRAM, "--only", part, "--minutes", "30", "--out", out, *arguments]
         variables |= os.environ | node | {"HF_HUB_OFFLINE": "1"}
         done = subprocess.run(command, env=variables, capture_output=True, text=True)
@@ -58,7 +62,7 @@ def check(emulated, tmp_path_factory):
 
 @pytest.mark.parametrize("part", PARTS)
 def test_a_part_holds_its_bars(check, part):
-    results = check(part, *["--toy"] * (part != "nccl"))
+    results = check(part, *["--toy"] * (part in TOY))
     assert results[PARTS[part]]["holds"] and not [one for one in results.values() if one["holds"] is False]
 
 

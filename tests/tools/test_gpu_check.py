@@ -94,7 +94,7 @@ def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):
     parts = json.loads((tmp_path / "gpu_check.json").read_text())["parts"]
     assert status == 1 and list(parts) == ["kernels", "te"], shown
     assert all(part["status"].startswith("stopped after 1 s") for part in parts.values())
-    assert all((tmp_path / f"{name}.log").exists() for name in parts)
+    assert all((tmp_path / f"gpu_check_files/{name}.log").exists() for name in parts)
 
 
 def test_a_rank_that_dies_ends_its_part_and_its_log_is_in_the_one_file(tmp_path):
@@ -105,9 +105,13 @@ def test_a_rank_that_dies_ends_its_part_and_its_log_is_in_the_one_file(tmp_path)
 
 
 @pytest.mark.full
-def test_two_nodes_make_one_job_and_one_file(tmp_path):
+def test_two_nodes_make_one_job_and_one_file_and_leave_other_files_alone(tmp_path):
+    (tmp_path / "checkpoints").mkdir()
+    for file in (own := [tmp_path / name for name in ("checkpoints/mine", "reference.pt", "nccl.log")]):
+        file.write_text("the user's")
     ends = on_two_nodes([tmp_path] * 2, "--only", "nccl,resume")
     assert [status for status, _ in ends] == [0, 0], ends
+    assert all(file.read_text() == "the user's" for file in own)
     assert json.loads((tmp_path / "gpu_check.json").read_text())["machine"]["nodes"] == 2
     held = [result["name"] for part in parts_of(tmp_path).values() for result in part["results"] if result["holds"]]
     assert {"2 ranks: all-reduce is right", "dense bf16, dp_reshardable: next update"} <= set(held)
