@@ -33,7 +33,7 @@ Changes = dict[str, Any]  # section.key -> value
 # What torch, CUDA's libraries, NCCL and vLLM's allocator say. An engine's error arrives as text.
 SIGNS: dict[Memory, str] = {
     "host": r"DefaultCPUAllocator|Cannot allocate memory|\bMemoryError",
-    "GPU": r"(?i)out.?of.?memory|ALLOC_FAILED",
+    "GPU": r"(?i)cuda.{0,40}out.?of.?memory|OutOfMemoryError|ALLOC_FAILED",
 }
 MARGIN = 0.1  # an OOM doesn't tell how much was missing: a layout must free this share of what was in use
 MOST_CHANGES = 3

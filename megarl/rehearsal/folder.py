@@ -56,7 +56,7 @@ def rehearsal_folder(config: Config, keep: bool = False) -> Iterator[Config]:
 
 @contextmanager
 def _owned(folder: Path, run_dir: str, keep: bool) -> Iterator[None]:
-    """Create and lock the folder, without what an earlier rehearsal has left there."""
+    """Create and lock the folder, without what a killed rehearsal has left there."""
     if os.path.lexists(folder) and _marker(folder) is None:
         raise UserError(f"run.dir={run_dir}: {folder} is in the way of a rehearsal; move it, or name another run.dir")
     made = [path for path in folder.parents if not os.path.lexists(path)]
@@ -73,7 +73,9 @@ def _owned(folder: Path, run_dir: str, keep: bool) -> Iterator[None]:
         try:
             yield
         finally:
-            if not keep:
+            if keep:  # it is the user's from now on
+                (folder / MARKER).unlink(missing_ok=True)
+            else:
                 _remove(folder)
                 for path in made:
                     with suppress(OSError):

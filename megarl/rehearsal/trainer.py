@@ -55,12 +55,12 @@ def rehearse(config: Config, problems: Splits) -> None:
 
 
 def worst_case(config: Config) -> Config:
-    """Return the config of two steps in which happens all that the run ever does, and nothing is published."""
+    """Return the config of a few steps in which happens all that the run ever does, and nothing is published."""
     run = config.run
     saves_early = run.keep_best or any(0 < every < run.steps for every in (run.checkpoint_every, run.keep_every))
     changes = {
         "run": {
-            "steps": STEPS,
+            "steps": max(STEPS, config.schedule.max_staleness + 1),  # so many batches are in flight
             "checkpoint_every": int(bool(saves_early)),  # then the second step overlaps the writing
             "export": run.export or run.export_every > 0,
             "on_spike": "warn",

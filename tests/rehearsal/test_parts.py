@@ -15,12 +15,13 @@ from megarl.planner.flops import GPUS
 from megarl.planner.search import refusal_of
 from megarl.rehearsal import meter, trainer
 from megarl.rehearsal.diagnosis import PHASE, RehearsalFailed, exhausted, nearest_layout
-from megarl.rehearsal.folder import rehearsal_folder
+from megarl.rehearsal.folder import MARKER, rehearsal_folder
 from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
 from megarl.rehearsal.report import phase_table, projected_bytes, projected_seconds
 from megarl.run.launcher import RunFailed
 from megarl.runtime.cgroups import memory_kills
+from megarl.runtime.processes import describe_exit
 from megarl.types import UserError
 
 NODE = Hardware(8, 8, host_gib=2000, gpus_per_node=8, gpu_gib=79.1, data_sheet=GPUS["h100"])
@@ -49,16 +50,21 @@ def test_the_folder_lies_beside_the_run_and_goes_with_the_parents_made_for_it(tm
     assert not any(tmp_path.iterdir())
 
 
-def test_what_a_rehearsal_has_left_is_replaced_but_a_users_folder_is_not(tmp_path):
+def test_what_a_killed_rehearsal_has_left_is_replaced_but_a_kept_folder_is_not(tmp_path):
+    (tmp_path / "kept.rehearsal/run/checkpoints").mkdir(parents=True)
+    (tmp_path / "kept.rehearsal" / MARKER).write_text("another job")
     with rehearsal_folder(config := quickstart(f"run.dir={tmp_path}/kept"), keep=True) as moved:
-        os.makedirs(f"{moved.run.dir}/checkpoints")
-    assert os.path.isdir(moved.run.dir)
-    with rehearsal_folder(config) as moved:
         assert not os.path.exists(moved.run.dir)
-    (own := tmp_path / "kept.rehearsal/run").mkdir(parents=True)
+        (own := tmp_path / "kept.rehearsal/run/hf").mkdir(parents=True)
     with pytest.raises(UserError, match="is in the way of a rehearsal"), rehearsal_folder(config):
         pass
-    assert sorted(tmp_path.rglob("*")) == [own.parent, own]
+    assert own.is_dir()
+
+
+@pytest.mark.parametrize(("staleness", "steps"), [(0, 2), (1, 2), (3, 4)])
+def test_it_has_as_many_batches_in_flight_as_the_run(staleness, steps):
+    config = quickstart(f"schedule.max_staleness={staleness}", "recipe.old_policy=rollout")
+    assert trainer.worst_case(config).run.steps == steps
 
 
 @pytest.mark.parametrize(("port", "stays"), [("1", False), ("2", True)])
@@ -84,12 +90,15 @@ def test_the_launcher_speaks_for_a_rank_that_the_kernel_has_killed(tmp_path, qwe
         raise RunFailed("rank 1 was killed", "; logs", was_killed=True)
 
 
-@pytest.mark.parametrize(("oom_kills", "words"), [(0, "^engine 0 died$"), (1, "^out of host memory in phase start")])
+@pytest.mark.parametrize(
+    ("oom_kills", "words"), [(0, "^engine 0 was killed by SIGKILL$"), (1, "^out of host memory in phase start")]
+)
 def test_a_dead_engine_is_an_oom_if_the_kernel_has_counted_one(oom_kills, words, tmp_path, qwen2, monkeypatch):
     monkeypatch.setattr("megarl.runtime.processes._KILLS_BEFORE", memory_kills() - oom_kills)
     monkeypatch.setattr(trainer, "Job", lambda *_, **__: MagicMock(mesh=MagicMock(device=torch.device("cpu"))))
     monkeypatch.setattr(trainer, "_NoStop", MagicMock())
-    monkeypatch.setattr(trainer, "RehearsalTrainer", MagicMock(side_effect=RehearsalFailed("engine 0 died")))
+    died = RehearsalFailed(f"engine 0 {describe_exit(-9)}")
+    monkeypatch.setattr(trainer, "RehearsalTrainer", MagicMock(side_effect=died))
     with pytest.raises(RehearsalFailed, match=words):
         trainer.rehearse(quickstart(f"run.dir={tmp_path}/run", f"model.path={qwen2}"), {})
 
