@@ -65,7 +65,9 @@ FULL = {
     "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
     "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "gpt_oss fp8": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
-    "gemma3": Job("gemma3", 1, f"{NO_DYNAMO} learner.lora.rank=4", {"EMULATED_NO_IPC": "open"}, "pinned host memory"),
+    "gemma3": Job(
+        "gemma3", 2, f"{NO_DYNAMO} {TP} learner.lora.rank=4", {"EMULATED_NO_IPC": "open"}, "pinned host memory"
+    ),
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
@@ -93,7 +95,7 @@ def faults_of(job, folder, cache, **variables):
         yield f"it doesn't say {job.says!r}"
     for line in said.splitlines():
         if re.search(UNHEALTHY, line) and not (job.says and job.says in line):
-            yield f"{line}\n{''.join(log[-3000:] for log in logs)}"
+            yield f"{said[said.index(line) :][:3000]}\n{''.join(log[-3000:] for log in logs)}"
     if not all(row["optim/grad_norm"] > 0 for row in rows_of(folder / "run/metrics.jsonl") if row["step"]):
         yield "a step has no gradient"
     if FP8_WEIGHTS.keys() <= variables.keys():

@@ -17,7 +17,7 @@ import torch
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
-from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, listed
+from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
 from megarl.runtime.imports import hidden, importing
 from megarl.runtime.phases import phase
 from megarl.runtime.processes import SCRATCH
@@ -93,8 +93,8 @@ class Engine:
         """Return each worker's result of a step of the weight sync. Raises WeightTransferError if one fails."""
         results: list[Any] = self.llm.collective_rpc("call_sync", args=(method, arguments))
         for worker, result in enumerate(results):
-            if isinstance(result, WeightTransferError):
-                raise result.prefixed(f"worker {worker}:")
+            if isinstance(result, SyncFailure):
+                raise result.error.prefixed(f"worker {worker}:")
         self._received |= method == "receive"
         return results
 

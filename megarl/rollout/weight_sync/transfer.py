@@ -36,6 +36,13 @@ class DamagedWeights(WeightTransferError):
     """An engine's weights have changed since they were synced."""
 
 
+@dataclass(frozen=True)
+class SyncFailure:
+    """How a worker returns its error. vLLM's executor for several workers would raise a bare one as a RuntimeError."""
+
+    error: WeightTransferError
+
+
 class Place(NamedTuple):
     """Where a process keeps its weights."""
 

@@ -11,7 +11,7 @@ from vllm.config import set_current_vllm_config
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
-from megarl.rollout.weight_sync.transfer import Place, Receipt, WeightTransferError, WorkerLayout
+from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
 from megarl.rollout.weight_sync.vllm_model import EngineModel
 from megarl.runtime.distributed.rank import end_with_parent
@@ -52,7 +52,7 @@ class Extension:
             self._disconnect_sync()
             if not isinstance(error, WeightTransferError):
                 raise
-            return error.prefixed()
+            return SyncFailure(error.prefixed())
 
     def sync_describe(self) -> WorkerLayout:
         return WorkerLayout(Place.of(self.device), self._sync_model.shards, self._sync_model.dtypes)
