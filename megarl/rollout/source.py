@@ -80,7 +80,8 @@ class RolloutSource:
             return self._wait("evaluate", RolloutController.request_evaluation, learner.shards)
 
     def profile(self, on: bool) -> None:
-        self._on_rank_0(lambda c: c.pool.profile(on))
+        if not self._closed:  # as after a stop during a rollout
+            self._on_rank_0(lambda c: c.pool.profile(on))
 
     def _wait(self, phase: str, request: Callable[[RolloutController], SamplingTask], weights: Weights) -> Any:
         """Return the result of a request; None if the wait is given up. `weights` are for restarted engines."""

@@ -149,6 +149,15 @@ def test_a_run_that_gets_sigterm_saves_at_once_and_resumes_to_the_uninterrupted_
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
 
 
+@pytest.mark.full
+def test_sigterm_in_a_profiled_rollout_is_an_ordinary_stop(tmp_path):
+    arguments = command(tmp_path, "run.steps=3", "data.eval=null", "run.profile_steps=[2,2]", *ONE_RANK)
+    variables = os.environ | {"MEGARL_FAILPOINT": "rank 0 rollout 2 term"}
+    done = subprocess.run(arguments, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 130 and "stopped by SIGTERM after step 1" in done.stdout, done.stdout + done.stderr
+    assert (tmp_path / "profile/rank_0.json.gz").exists()
+
+
 def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends(tmp_path):
     tmp_path.mkdir(exist_ok=True)
     (tmp_path / "STOP").touch()
