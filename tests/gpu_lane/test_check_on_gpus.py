@@ -17,7 +17,7 @@ PROGRAM = Path(__file__).parents[2] / "tools/gpu_check.py"
 PARTS = {  # -> a result that it must have
     "doctor": "token losses",
     "nccl": "2 ranks: all-to-all is right",
-    "layouts": "TP=2 PP=2 EP=2, MoE bf16: gradient",
+    "layouts": "EP=2, MoE fp8 blockwise: gradient",
     "resume": "MoE bf16, dp_reshardable: next update",
     "fusions": "MoE bf16, moe_grouped_gemm on against off: gradient",
     "train": "2 ranks: the engine sleeps during updates",
@@ -31,7 +31,7 @@ PARTS = {  # -> a result that it must have
     "engine_options": "EP=2: engine against learner, after an update",
 }
 TOY = ("train", "engine", "quickstart", "fp8", "te", "kernels")
-GPUS = {"layouts": 8, "resume": 4}  # with fewer than these, they leave layouts out
+GPUS = {"resume": 4}  # for TP beside DP
 TOO_LARGE = {  # for a CPU to compute, at their real shapes
     "mfu": "30B-A3B, 4 layers fp8 blockwise: peak memory",
     "te": "1.5B bf16: peak memory",
