@@ -25,7 +25,7 @@ class Untrustworthy(RuntimeError):
 
 
 class RewardStatus(StrEnum):
-    """The verifier's conclusion. The last three say nothing about the answer, so such samples leave the loss."""
+    """The verifier's conclusion. The last three say nothing about the answer, so such samples are masked out."""
 
     CORRECT = "correct"
     WRONG = "wrong"

@@ -124,11 +124,11 @@ MISTAKES = {
         "eos_token_id=4 of generation_config.json is '1', an ordinary token",
         "set it to 1 (<eos>)",
     ),
-    "quantised model": (
+    "quantized model": (
         lambda folder: edit_model_config(folder, quantization_config={"quant_method": "gptq"}),
         [],
-        "is quantised with gptq",
-        "use the unquantised model",
+        "is quantized with gptq",
+        "use the unquantized model",
     ),
     "remote code": (
         lambda folder: edit_model_config(folder, auto_map={"AutoModelForCausalLM": "modeling.Mine"}),

@@ -40,7 +40,7 @@ def credit(
         correct: bool[S], which samples count as correct in filters, pairs and sample_filter. Default: reward 1.
         valid: bool[S], False for samples without a verdict. They are always removed and take no part in any
             statistics. Default: all valid.
-        masked: bool[S], True for samples that leave the loss (overlong=mask) but not the statistics of their group.
+        masked: bool[S], True for samples that are masked out (overlong=mask) but count in their group's statistics.
             Default: none.
         lengths: i64[S], tokens of each response; needed by statistics over tokens and by overlong=soft.
         used: i64[S], tokens that count towards the response limit, including an environment's. Default: `lengths`.

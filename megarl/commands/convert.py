@@ -1,4 +1,4 @@
-"""Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, or dequantise it."""
+"""Convert a model between a Hugging Face folder and a Megatron distributed checkpoint, or dequantize it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ examples:
 """
 DEQUANTIZE = """\
 It reads FP8 with scales per block, tensor or channel (quant_method fp8 or compressed-tensors), and gpt-oss's MXFP4.
-Memory holds one output file of up to 5 GB and one tensor. Tensors that aren't quantised are copied unchanged.
+Memory holds one output file of up to 5 GB and one tensor. Tensors that aren't quantized are copied unchanged.
 
 example:
   megarl convert dequantize openai/gpt-oss-20b models/gpt-oss-20b-bf16

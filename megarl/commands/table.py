@@ -285,7 +285,7 @@ COMMANDS = {
         ("megarl init quickstart", "megarl init models/qwen3-4b problems.jsonl --out mine.yaml"),
     ),
     "prepare-data": Command("deduplicate, decontaminate and split training data", "megarl.commands.prepare_data"),
-    "convert": Command("convert to or from a Megatron checkpoint, or dequantise a model", "megarl.commands.convert"),
+    "convert": Command("convert to or from a Megatron checkpoint, or dequantize a model", "megarl.commands.convert"),
     "diff": Command(
         "locate a log-prob mismatch between engine, learner and transformers, down to the layer", "megarl.commands.diff"
     ),

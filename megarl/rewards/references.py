@@ -50,9 +50,9 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
             first = (never or list(found))[0]
             checked = f"{len(rows)} distinct" if size == len(others) else f"{size} sampled"
             message = (
-                f"{rows[first]} (data.{split}): reward.name={reward} can't match the reference {first[:60]!r} "
-                f"({found[first]}), nor {len(found) - 1} more of {checked} references of its source; correct these "
-                "rows, or extract their answers with data.answer_pattern"
+                f"{rows[first]} (data.{split}): reward.name={reward} can't match the ground truth {first[:60]!r} "
+                f"({found[first]}), nor {len(found) - 1} more of {checked} ground truths of its source; correct "
+                "these rows, or extract their answers with data.answer_pattern"
             )
             if len(never) / size * len(others) > len(rows) / 2:
                 raise UserError(message)

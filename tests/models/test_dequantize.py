@@ -1,4 +1,4 @@
-"""`megarl convert dequantize` against float64 references and other libraries' dequantisers."""
+"""`megarl convert dequantize` against float64 references and other libraries' dequantizers."""
 
 import json
 import shlex
@@ -84,7 +84,7 @@ def write(folder, source, settings, tensors):
 
 
 def in_fp8(source, format="blocks"):
-    """Return the tensors to store, and the exact values of the quantised ones."""
+    """Return the tensors to store, and the exact values of the quantized ones."""
     _, block, suffix, stored = FORMATS[format]
     torch.manual_seed(0)
     tensors, exact = load_file(source / SINGLE), {}
@@ -190,14 +190,14 @@ def test_memory_holds_one_file_and_one_tensor(qwen3_moe, tmp_path, monkeypatch):
         assert_rounded(found[name], exact[name])
 
 
-def test_training_on_a_quantised_folder_names_a_command_that_works(qwen2, tmp_path, monkeypatch, capsys):
+def test_training_on_a_quantized_folder_names_a_command_that_works(qwen2, tmp_path, monkeypatch, capsys):
     from megarl.commands.convert import main
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)  # else the command replaces this process
     source = write(tmp_path / "my fp8", qwen2, BLOCKS, in_fp8(qwen2)[0])
     before = contents(source)
-    with pytest.raises(UserError, match=r"my fp8 is quantised \(FP8\); run `megarl convert dequantize ") as raised:
+    with pytest.raises(UserError, match=r"my fp8 is quantized \(FP8\); run `megarl convert dequantize ") as raised:
         read_hf_config(source)
     arguments = shlex.split(str(raised.value).split("`")[1])[2:]
     main(arguments)
@@ -228,7 +228,7 @@ def test_training_on_a_quantised_folder_names_a_command_that_works(qwen2, tmp_pa
 def test_other_formats_are_refused_by_name(settings, named, qwen2, tmp_path):
     source = write(tmp_path / "source", qwen2, settings, load_file(qwen2 / SINGLE))
     for use in (read_hf_config, lambda folder: dequantize(folder, tmp_path / "out")):
-        with pytest.raises(UserError, match=f"source is quantised with {named}.*, which is not supported"):
+        with pytest.raises(UserError, match=f"source is quantized with {named}.*, which is not supported"):
             use(source)
 
 
@@ -240,7 +240,7 @@ DAMAGE = {
     f"don't fit its quantization_config: {SCALE}": lambda t: t.update({WEIGHT: t[WEIGHT].bfloat16()}),
     f"don't fit its quantization_config: {WEIGHT}, ": lambda t: t.update({WEIGHT: t[WEIGHT].view(torch.int8)}),
     f"quantization_config: {WEIGHT}_zero_point": lambda t: t.update({f"{WEIGHT}_zero_point": torch.ones(1)}),
-    f"{WEIGHT} dequantises to NaN or Inf": lambda t: t[WEIGHT].view(torch.uint8)[95, 3].fill_(127),
+    f"{WEIGHT} dequantizes to NaN or Inf": lambda t: t[WEIGHT].view(torch.uint8)[95, 3].fill_(127),
 }
 
 
@@ -254,7 +254,7 @@ def test_a_damaged_checkpoint_is_refused_and_leaves_nothing(message, qwen2, tmp_
 
 
 def test_nothing_is_written_for_a_plain_model_or_onto_a_full_disk(qwen2, tmp_path, monkeypatch):
-    with pytest.raises(UserError, match="qwen2 is not quantised"):
+    with pytest.raises(UserError, match="qwen2 is not quantized"):
         dequantize(qwen2, tmp_path / "out")
     with pytest.raises(UserError, match="holds no FP8 tensor; remove quantization_config"):
         dequantize(write(tmp_path / "plain", qwen2, BLOCKS, load_file(qwen2 / SINGLE)), tmp_path / "out")

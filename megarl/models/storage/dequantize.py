@@ -34,7 +34,7 @@ Plan = dict[str, tuple[int, Callable[[], Tensor]]]  # name of a tensor to write 
 def dequantize(source: Path, out: Path) -> str:
     """Write `source` to the new or empty folder `out`, and return a line that says what was written.
 
-    Tensors that aren't quantised stay as they are. Raises UserError, or NotWritten if the system refuses the output.
+    Tensors that aren't quantized stay as they are. Raises UserError, or NotWritten if the system refuses the output.
     """
     check_new_folder(out)
     if not (source / "config.json").is_file():
@@ -42,7 +42,7 @@ def dequantize(source: Path, out: Path) -> str:
     refuse_broken_links(source)
     try:
         if (quantization := quantization_of(source)) is None:
-            raise UserError(f"{source} is not quantised: its config.json has no quantization_config; use it as it is")
+            raise UserError(f"{source} is not quantized: its config.json has no quantization_config; use it as it is")
         plan, converted = _plan(source, quantization)
         size = sum(size for size, _ in plan.values())
         with new_folder(out) as new:
@@ -62,7 +62,7 @@ def dequantize(source: Path, out: Path) -> str:
 
 
 def _plan(source: Path, quantization: Quantization) -> tuple[Plan, int]:
-    """Return what to write, layer by layer, and how many tensors are dequantised. Checks all names and shapes."""
+    """Return what to write, layer by layer, and how many tensors are dequantized. Checks all names and shapes."""
     left = {stored.name: stored for stored in stored_tensors(source).values()}
     try:
         plan = dict(_mxfp4(left) if quantization.name == "MXFP4" else _fp8(left, quantization.blocks))
@@ -146,7 +146,7 @@ def from_mxfp4(packed: Tensor, scale: Tensor) -> Tensor:
 def _checked(name: str, compute: Callable[..., Tensor], weight: Stored, scale: Stored, **more: Block) -> Tensor:
     result = compute(weight.read(), scale.read(), **more)
     if not all(extreme.isfinite() for extreme in result.aminmax()):
-        raise UserError(f"{name} dequantises to NaN or Inf; {weight.file} or {scale.file} is damaged, fetch it again")
+        raise UserError(f"{name} dequantizes to NaN or Inf; {weight.file} or {scale.file} is damaged, fetch it again")
     return result
 
 

@@ -81,7 +81,7 @@ class HuggingFaceFiles:
             if stored.get_dtype() not in _DTYPES:
                 raise UserError(
                     f"model.path={folder}: {name} is stored as {stored.get_dtype()}, expected one of "
-                    f"{', '.join(_DTYPES)}; quantised weights are not supported"
+                    f"{', '.join(_DTYPES)}; quantized weights are not supported"
                 )
         if arch.tied_embeddings and {HEAD, EMBEDDING} <= present and has_own_head(Path(folder)):
             raise UserError(f"model.path={folder}: {HEAD} differs from {EMBEDDING}, but the architecture ties them")

@@ -1,4 +1,4 @@
-"""Recognise a quantised checkpoint by its config.json: the formats that can be dequantised, and those that can't."""
+"""Recognise a quantized checkpoint by its config.json: the formats that can be dequantized, and those that can't."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Quantization:
 
 
 def quantization_of(folder: Path) -> Quantization | None:
-    """Return how a folder is quantised, or None if it isn't. Raises UserError for any other format, by its name."""
+    """Return how a folder is quantized, or None if it isn't. Raises UserError for any other format, by its name."""
     keys = read_json(folder / "config.json")
     levels = [level for level in (keys, keys.get("text_config")) if isinstance(level, dict)]
     settings = next((level[key] for level in levels for key in KEYS if level.get(key) is not None), None)
@@ -39,19 +39,19 @@ def quantization_of(folder: Path) -> Quantization | None:
         found = f"quantization_config={json.dumps(settings)[:80]}"
     if isinstance(found, str):
         raise UserError(
-            f"model.path={folder} is quantised with {found}, which is not supported; use the unquantised model, or "
+            f"model.path={folder} is quantized with {found}, which is not supported; use the unquantized model, or "
             "one in FP8 or MXFP4"
         )
     return found
 
 
 def refuse_quantized(folder: Path) -> None:
-    """Raises UserError if the folder is quantised; with the command that dequantises it, if there is one."""
+    """Raises UserError if the folder is quantized; with the command that dequantizes it, if there is one."""
     if found := quantization_of(folder):
         source = pinned_name(str(folder))
         out = f"models/{Path(source.partition('@')[0]).absolute().name}-bf16"
         raise UserError(
-            f"model.path={source} is quantised ({found.name}); run `megarl convert dequantize "
+            f"model.path={source} is quantized ({found.name}); run `megarl convert dequantize "
             f"{shlex.join([source, out])}`, and use its output"
         )
 
@@ -82,7 +82,7 @@ def _compressed_tensors(settings: Mapping[str, Any]) -> Quantization | str:
         blocks.add({"tensor": PER_TENSOR, "channel": PER_CHANNEL}.get(strategy) or _block(weights["block_structure"]))
     if len(blocks - {PER_TENSOR, PER_CHANNEL}) > 1:  # the shape of the scales wouldn't tell which is meant
         return "compressed-tensors float8 in several block sizes"
-    return Quantization("FP8", tuple(sorted(blocks))) if blocks else "compressed-tensors without quantised weights"
+    return Quantization("FP8", tuple(sorted(blocks))) if blocks else "compressed-tensors without quantized weights"
 
 
 def _block(size: Any) -> Block:
