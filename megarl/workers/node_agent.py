@@ -199,8 +199,9 @@ class RemoteProcess:
         self._node.reap(self.number, kill=True)
 
     async def wait(self) -> WorkerDied:
-        self._node.reap(self.number, kill=False)
-        await self._node.run(asyncio.wait([self.exited], timeout=REPORT_SECONDS))
+        if not self.exited.done():  # else the node's event loop may be closed
+            self._node.reap(self.number, kill=False)
+            await self._node.run(asyncio.wait([self.exited], timeout=REPORT_SECONDS))
         return self.outcome("lost its connection")
 
     def outcome(self, otherwise: str) -> WorkerDied:

@@ -67,7 +67,10 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
     os.register_at_fork(after_in_child=lambda: os.dup2(nothing, descriptor, False))  # a fork would hide this one's end
     asyncio.set_event_loop(loop)
     stream = loop.run_until_complete(Stream.open(socket.socket(fileno=descriptor)))
-    files, settings = loop.run_until_complete(stream.receive())
+    try:
+        files, settings = loop.run_until_complete(stream.receive())
+    except EOFError:  # the run has ended meanwhile, and this node's agent has yet to kill its workers
+        os._exit(1)
     with suppress(OSError):  # another node may lack the folder; built-in code doesn't need it
         os.chdir(files.folder)
     import_as_they_were(files.contents)

@@ -3,6 +3,9 @@
 import asyncio
 import itertools
 import os
+import socket
+import subprocess
+import sys
 import threading
 from dataclasses import replace
 
@@ -44,7 +47,7 @@ def remote(monkeypatch):
     node = RemoteNode(listener, 1, itertools.count(2))
     meeting = background.start(node.meet())
     background.start(listener.listen())
-    node.agent = NodeAgent(listener.invitation, 1)
+    node.background, node.agent = background, NodeAgent(listener.invitation, 1)
     meeting.result()
     yield node
     background.close(last=listener.close)
@@ -122,3 +125,16 @@ def test_a_node_reports_why_it_cannot_start_a_worker_and_starts_none_once_it_is_
     assert str(died) == "was lost with node 1"
     with pytest.raises(WorkerDied, match="node 1 is gone"):
         run(remote, spec, "")
+
+
+def test_a_worker_that_outlives_its_nodes_event_loop_is_lost_with_the_node(remote, spec):
+    assert str(run(remote, spec, lambda _: remote.background.close())[2]) == "was lost with node 1"
+
+
+def test_a_worker_that_starts_after_the_end_of_its_run_says_nothing():
+    ours, theirs = socket.socketpair()
+    ours.close()
+    with theirs:
+        command = [sys.executable, "-m", "megarl.rewards.worker", str(theirs.fileno())]
+        done = subprocess.run(command, pass_fds=[theirs.fileno()], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (1, "")
