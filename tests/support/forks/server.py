@@ -146,6 +146,7 @@ class Server:
         for number, file in zip(request["files"], moved, strict=True):
             os.dup2(file, number)
             os.close(file)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a server that a background job started ignores it
         for number in request["ignored"]:
             signal.signal(number, signal.SIG_IGN)
         for limit, values in request["limits"].items():
