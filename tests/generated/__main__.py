@@ -1,6 +1,6 @@
 """Run generated configs, two at a time. A case that fails is reduced, and its folder stays in build/generated/.
 
-pairs          every valid pair of levels; on an unchanged tree it goes on where it was stopped
+pairs          every valid pair of levels; on an unchanged tree it goes on with those that have not passed
 soak MINUTES   random cases with a new seed
 case CASE ...  these, as a failure names them
 """
@@ -78,20 +78,22 @@ def tree():
 def pairs(options):
     file = options.results or OUT / f"pairs-{tree()}.jsonl"
     stored = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
-    passed = {record["case"]: record for record in stored if not record["failure"]}
-    valid, records, cases = valid_pairs(), [], covering_array(options.seed or 0)
+    valid, records = valid_pairs(), [record for record in stored if not record["failure"]]
+
+    def not_passed():
+        return valid.difference(*(pairs_of(record["covered"]) for record in records if not record["failure"]))
+
     for turn in range(1, TURNS + 1):
-        records += [passed[str(case)] for case in cases if str(case) in passed]
-        left = [case for case in cases if str(case) not in passed]
-        print(f"{len(cases)} cases, of which {len(left)} have yet to pass", flush=True)
-        for record in try_all(left, options):
+        if not (missing := not_passed()) or any(record["failure"] for record in records):
+            break
+        seed = options.seed or 0
+        cases = cases_with(missing, 1000 * (seed + len(records)) + 200 * turn) if records else covering_array(seed)
+        print(f"{len(missing):,} pairs have yet to pass, in {len(cases)} cases", flush=True)
+        for record in try_all(cases, options):
             with file.open("a") as results:
                 print(json.dumps(record), file=results)
             records.append(record)
-        missing = valid.difference(*(pairs_of(record["covered"]) for record in records if not record["failure"]))
-        if not missing or any(record["failure"] for record in records):
-            break
-        cases = cases_with(missing, seed=200 * turn)
+    missing = not_passed()
     print(f"{len(valid) - len(missing):,} of {len(valid):,} valid pairs have passed")
     for pair in sorted(map(sorted, missing))[:20]:
         print("  not yet:", ",".join(f"{factor}={level}" for factor, level in pair))

@@ -1,18 +1,22 @@
 """Cases: one level of each factor, and a seed for the variants. Fixed ones, random ones, and the covering array."""
 
 import random
+from collections import Counter
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import combinations, count, islice
 
 import covertable
 
-from generated.conflicts import CONFLICTS, RULES
+from generated.conflicts import CONFLICTS, HYBRID, RULES
 from generated.factors import FACTORS
 from generated.on_gpus import LATENT
 
 PLAIN = {factor: next(iter(levels)) for factor, levels in FACTORS.items()}
 # A case on emulated GPUs takes several times as long, so few have that level.
-ON_GPUS, SHARE_ON_GPUS, LONG = {"device": "gpu"}, 0.1, ("boundary", "long_run")
+ON_GPUS, SHARE_ON_GPUS, GPU = {"device": "gpu"}, 0.1, ("device", "gpu")
+SLOW_ON_GPUS = {("boundary", "long_run"), *(("family", name) for name in HYBRID)}  # with other levels, for hours
+CONFLICTS_OF = {level: [pair for pair in CONFLICTS if level == min(pair)] for level in map(min, CONFLICTS)}
+CANDIDATES = 3  # for each case
 OTHER_FACTORS = {factor: [*levels] for factor, levels in FACTORS.items() if factor not in ON_GPUS}
 
 
@@ -52,7 +56,7 @@ def random_case(seed):
         levels = PLAIN | {factor: rng.choice(levels) for factor, levels in OTHER_FACTORS.items()}
         levels |= {factor: PLAIN[factor] for factor in [*OTHER_FACTORS][2:-1] if rng.random() < 0.4}
         if _is_valid(levels):
-            on_gpus = rng.random() < SHARE_ON_GPUS and _is_valid(levels | ON_GPUS)
+            on_gpus = rng.random() < SHARE_ON_GPUS and _is_valid(levels | ON_GPUS) and not SLOW_ON_GPUS & levels.items()
             return Case(levels | ON_GPUS if on_gpus else levels, seed)
 
 
@@ -62,37 +66,41 @@ def covering_array(seed=0):
         {"operator": "not", "condition": {"operator": "and", "conditions": [*map(_is_in, rule.items())]}}
         for rule in RULES
     ]
-    rows = [PLAIN | dict(row) for row in covertable.make(OTHER_FACTORS, constraints=constraints, salt=str(seed))]
-    wanted = {(factor, level) for factor, levels in OTHER_FACTORS.items() for level in levels}
-    while wanted:
-        short = (row for row in rows if LONG in wanted or LONG not in row.items())
-        row = max((row for row in short if _is_valid(row | ON_GPUS)), key=lambda row: len(wanted & row.items()))
-        row |= ON_GPUS
-        wanted -= row.items()
-    return [Case(row, 1000 * seed + number) for number, row in enumerate(rows)]
+    rows = covertable.make(OTHER_FACTORS, constraints=constraints, salt=str(seed))
+    cases = [Case(PLAIN | dict(row), 1000 * seed + number) for number, row in enumerate(rows)]
+    return cases + cases_with({pair for pair in valid_pairs() if GPU in pair}, 1000 * seed + len(cases))
 
 
 def cases_with(pairs, seed):
-    """Few cases that have these pairs, and are plain otherwise as far as that is valid."""
-    rows, rng = [], random.Random(seed)
-    for pair in sorted(map(sorted, pairs)):
-        fitting = (row for row in rows if dict(pair) | row == row | dict(pair) and _is_valid(row | dict(pair)))
-        if (row := next(fitting, None)) is None:
-            rows.append(row := {})
-        row |= pair
-    cases = []
-    for number, row in enumerate(rows):
-        levels = PLAIN | ({"precision": "bf16"} if ON_GPUS.items() <= row.items() else {}) | row
-        while conflicts := sorted(map(sorted, pairs_of(levels) & CONFLICTS)):
-            factor = rng.choice([factor for factor, _ in conflicts[0] if factor not in row])
-            levels[factor] = rng.choice([*FACTORS[factor]])
-        cases.append(Case(levels, seed + number))
+    """Few cases that have these pairs, chosen greedily. They are plain where that loses none, and so are quicker."""
+    rng, cases = random.Random(seed), []
+    slow = [{pair} for pair in sorted(pairs, key=sorted) if GPU in pair and pair & SLOW_ON_GPUS]  # get nothing else
+    on_gpus = {pair for pair in pairs if GPU in pair and not pair & SLOW_ON_GPUS}
+    for left in ({pair for pair in pairs if GPU not in pair}, on_gpus, *slow):
+        while left:
+            kinds = Counter(frozenset(factor for factor, _ in pair) for pair in left)
+            first = max(sorted(left, key=sorted), key=lambda pair: kinds[frozenset(factor for factor, _ in pair)])
+            rows = islice(filter(None, (_filled(dict(first), left, rng) for _ in count())), CANDIDATES)
+            cases.append(Case(max(rows, key=lambda row: len(pairs_of(row) & left)), seed + len(cases)))
+            left -= pairs_of(cases[-1].levels)
     return cases
+
+
+def _filled(row, wanted, rng):
+    """The row with a level of each further factor, in a random order; None at a dead end."""
+    row = {"device": "cpu"} | row
+    for factor in rng.sample([factor for factor in FACTORS if factor not in row], len(FACTORS) - len(row)):
+        levels = [level for level in FACTORS[factor] if _is_valid(row | {factor: level})]
+        if not levels:
+            return None
+        row[factor] = max(levels, key=lambda level: sum(frozenset({(factor, level), x}) in wanted for x in row.items()))
+    return PLAIN | row
 
 
 def _is_valid(levels):
     is_latent_on_gpus = levels.get("family") in LATENT and ON_GPUS.items() <= levels.items()
-    return not pairs_of(levels) & CONFLICTS and not (is_latent_on_gpus and levels.get("precision") == "fp32")
+    conflicts = any(pair <= levels.items() for level in levels.items() for pair in CONFLICTS_OF.get(level, ()))
+    return not conflicts and not (is_latent_on_gpus and levels.get("precision") == "fp32")
 
 
 def _is_in(factor_and_levels):

@@ -1,9 +1,11 @@
 """The table of factors is complete, and its conflicts are those that megarl refuses."""
 
+import random
+
 import pytest
 
 from generated import advice
-from generated.cases import Case, random_case
+from generated.cases import Case, cases_with, pairs_of, random_case, valid_pairs
 from generated.factors import BASE, FACTORS, NOT_FACTORS
 from megarl.algorithms import RECIPES
 
@@ -22,6 +24,12 @@ def test_every_config_key_is_varied_or_has_a_reason_why_not():
 
 def test_every_recipe_is_a_variant():
     assert sorted(RECIPES.keys() - {variant.get("recipe") for variant in VARIANTS}) == []
+
+
+def test_few_valid_cases_have_the_pairs_that_are_left():
+    left = set(random.Random(0).sample(sorted(valid_pairs(), key=sorted), 150))
+    covered = [pairs_of(case.levels) for case in cases_with(left, seed=0)]
+    assert left <= set().union(*covered) <= valid_pairs() and len(covered) < 25
 
 
 def test_a_case_is_named_by_a_text_that_gives_it_again():
