@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.ops.implementation import implementation
+from megarl.ops.sampling_masks import SamplingMasks
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
 
@@ -29,6 +30,7 @@ def linear_logprob(
     vocab_size: int | None = None,
     temperature: float = 1.0,
     logits_dtype: torch.dtype = torch.float32,
+    support: tuple[Tensor, Tensor] | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return (log-probs, entropies), each f32[T], in nats, of softmax(hidden @ weight.T / temperature).
 
@@ -46,12 +48,17 @@ def linear_logprob(
         temperature: applied here and nowhere else in the trainer.
         logits_dtype: type to which the logits are rounded. float32 keeps them as exact as the products, whatever the
             weights' type; bfloat16 is faster and costs a few hundredths of a nat.
+        support: sampling masks, as i64[N] rows and i64[N] global token ids, on the CPU. A row's distribution is
+            renormalised over its ids, which include its target. `keep` must then be on the CPU too.
 
     All products of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, if
     the matrix product computes the same bits for a row wherever it stands.
     """
     slice_ = VocabularySlice(len(weight), tp_group, vocab_size)
-    logprob, entropy = _LinearLogprob.apply(hidden, weight, targets, keep, slice_, 1.0 / temperature, logits_dtype)
+    masks = SamplingMasks(support, keep, slice_.start, slice_.valid)
+    logprob, entropy = _LinearLogprob.apply(
+        hidden, weight, targets, keep, slice_, 1.0 / temperature, logits_dtype, masks
+    )
     return logprob, entropy
 
 
@@ -80,7 +87,7 @@ class VocabularySlice:
 
 class _LinearLogprob(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype):  # type: ignore[no-untyped-def]
+    def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype, masks):  # type: ignore[no-untyped-def]
         rows = None if keep is None else upload(keep.nonzero().flatten(), hidden.device)
         chosen, ids = _at(hidden, rows), _at(targets, rows)
         logits_dtype = torch.promote_types(logits_dtype, hidden.dtype)
@@ -91,17 +98,18 @@ class _LinearLogprob(torch.autograd.Function):
         columns = list(_cuts(slice_.valid, width)) or [slice(0, 0)]
         stats = torch.empty(len(columns), len(chosen), 4, dtype=exact, device=hidden.device)
         space = _space(height, min(width, slice_.valid), logits_dtype, hidden.device)
+        mask = masks.of_tiles(height, width, hidden.device)
         for cut in _cuts(len(chosen), height):
             part, wanted = _padded(chosen[cut], height), _padded(ids[cut], height)
             for i, column in enumerate(columns):
-                logits = linear_logits(part, weight[column], space)
+                logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
                 found = ops.logit_stats(logits, wanted, slice_.start + column.start, inv_temperature)
                 stats[i, cut] = found[: cut.stop - cut.start]
         merged = slice_.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
         logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
 
         ctx.save_for_backward(hidden, weight, ids, rows, merged[:, 0].clone(), log_s, entropy)
-        ctx.slice, ctx.inv_temperature, ctx.logits_dtype = slice_, inv_temperature, logits_dtype
+        ctx.slice, ctx.inv_temperature, ctx.logits_dtype, ctx.masks = slice_, inv_temperature, logits_dtype, masks
         ctx.set_materialize_grads(False)
         return tuple(_spread(value, rows, len(hidden)) for value in (logprob, entropy))
 
@@ -121,10 +129,11 @@ class _LinearLogprob(torch.autograd.Function):
         space = _space(min(height, len(chosen)), min(width, slice_.valid), ctx.logits_dtype, hidden.device)
         # The products of the backward pass take the logits' gradient in the hidden states' type.
         out_space = space if space.dtype == hidden.dtype else torch.empty_like(space, dtype=hidden.dtype)
+        mask = ctx.masks.of_tiles(height, width, hidden.device)
         for column in _cuts(slice_.valid, width):
             for cut in _cuts(len(chosen), height):
                 part, of_tokens = chosen[cut], (x[cut] for x in (m, log_s, entropy, by_logprob))
-                logits = linear_logits(part, weight[column], space)
+                logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
                 grad = ops.logit_grad(
                     logits,
                     ids[cut],
@@ -139,7 +148,7 @@ class _LinearLogprob(torch.autograd.Function):
                     _add_product(of_weight[column], grad.t(), part)
         of_hidden = slice_.sum(of_hidden.to(hidden.dtype))
         returned = of_weight.to(weight.dtype) if main_grad is None and of_weight is not None else None
-        return _spread(of_hidden, rows, len(hidden)), returned, None, None, None, None, None
+        return _spread(of_hidden, rows, len(hidden)), returned, None, None, None, None, None, None
 
 
 def _cuts(length: int, size: int) -> Iterator[slice]:

@@ -17,6 +17,7 @@ CASES = {
     "shifted": {},
     "some masked, hot, padded": {"keep": 3, "temperature": 1.7, "vocab_size": 50},  # all but every third
     "all masked": {"keep": 1},
+    "sampling masks": {"support": 0.08, "keep": 3, "temperature": 0.6, "vocab_size": 50},  # this share of the tokens
 }
 
 
@@ -28,8 +29,11 @@ def make(rows=ROWS, width=WIDTH, vocabulary=VOCABULARY, dtype=torch.float32):
     return hidden.to(dtype), weight.to(dtype), torch.randint(0, min(vocabulary, 45), (rows,), generator=generator)
 
 
-def in_float64(hidden, weight, targets, **arguments):
-    return reference(hidden.double() @ weight.double().T, targets, **arguments)
+def in_float64(hidden, weight, targets, support=None, **arguments):
+    logits = hidden.double() @ weight.double().T
+    if support is not None:
+        logits = logits + torch.full_like(logits, -1e4).index_put(support, logits.new_zeros(()))
+    return reference(logits, targets, **arguments)
 
 
 def check(case, vocabulary=VOCABULARY, group=None):
@@ -40,6 +44,10 @@ def check(case, vocabulary=VOCABULARY, group=None):
     arguments = dict(CASES[case])
     if "keep" in arguments:
         arguments["keep"] = torch.arange(ROWS) % arguments["keep"] > 0
+    if "support" in arguments:  # many tiles have none of a row's, and some rows have only their target
+        kept = torch.rand(ROWS, 45, generator=seeded(5)) < arguments["support"] * (torch.arange(ROWS) % 4 > 0)[:, None]
+        arguments["support"] = tuple(kept.scatter(1, targets[:, None], True).nonzero().T.cpu())
+        arguments["keep"] = arguments["keep"].cpu()
     if case == "shifted":
         hidden[:, 0], weight[:, 0] = torch.linspace(-20, 20, ROWS), 1.0
 
