@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
+from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -23,15 +24,17 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.runtime.cgroups import memory_left
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
 from megarl.types import UserError
 
 PROMPTS = ["12+7=", "The quick brown fox", "Problem: What is 17 times 23?\nSolution:", "def main():\n"]
 WORST = 5
+PAIRS = (("engine", "learner"), ("learner", "transformers"), ("engine", "transformers"))
 EXAMPLES = """\
 The engine samples the tokens; learner and transformers score them. The exit status is 1 where log-probs differ by more
-than a training run would accept (rollout.max_logprob_difference).
+than a training run would accept (rollout.max_logprob_difference), beyond transformers' own rounding.
 
 examples:
   megarl diff models/qwen3-4b --prompt "$(cat problem.txt)" --tokens 256
@@ -101,7 +104,7 @@ def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[R
 
 def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:
     from megarl.learner.agreement import LIMITS
-    from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers
+    from megarl.learner.conversion.compare import ROUNDINGS, first_parted, read_by_megarl, read_by_transformers
     from megarl.learner.mesh import Mesh
     from megarl.learner.model import build_model, params_dtype, transformer_config
     from megarl.learner.weights import load_hf_weights
@@ -118,18 +121,32 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
     def of_responses(readings: list[Any]) -> Tensor:
         return torch.cat([reading.logprobs[place] for reading, place in zip(readings, places, strict=True)])
 
+    def first_difference() -> tuple[str, float] | None:
+        return next(filter(None, map(first_parted, ours, theirs, repeat(dtype), rounded)), None)
+
     by = {"engine": by_engine, "learner": of_responses(ours), "transformers": of_responses(theirs)}
-    console = PlainConsole()
+    limits, rounding = dict.fromkeys(PAIRS, LIMITS[precision]), None
+    rounded: list[Any] = [None] * len(sequences)
+    has_room = sum(param.numel() for param in model.parameters()) * torch.float32.itemsize <= memory_left()
+    if dtype != torch.float32 and has_room and (first_difference() or not _agree(by, limits)):
+        rounded, theirs = theirs, read_by_transformers(Path(folder), torch.float32, sequences)
+        rounding = (by["transformers"] - of_responses(theirs)).abs()
+        by["transformers"] = of_responses(theirs)
+        limits |= {
+            pair: max(limits[pair], ROUNDINGS * float(rounding.mean())) for pair in PAIRS if "transformers" in pair
+        }
+    console, agree, parted = PlainConsole(), _agree(by, limits), first_difference()
     table = Table(title=f"log-probs of {len(by_engine)} sampled tokens, {precision}", title_justify="left")
     for column in ("difference", "mean", "largest"):
         table.add_column(column, justify="left" if column == "difference" else "right")
-    agree = True
-    for one, other in (("engine", "learner"), ("learner", "transformers"), ("engine", "transformers")):
-        difference = (by[one] - by[other]).abs()
-        agree &= bool(difference.mean() <= LIMITS[precision])
-        table.add_row(f"{one} - {other}", f"{difference.mean():.2g}", f"{difference.max():.2g}")
+    rows = {f"{one} - {other}": (by[one] - by[other]).abs() for one, other in PAIRS}
+    for name, difference in (rows | ({} if rounding is None else {"transformers' own rounding": rounding})).items():
+        table.add_row(name, f"{difference.mean():.2g}", f"{difference.max():.2g}")
     console.print(table)
-    parted = next(filter(None, (first_parted(*pair, dtype) for pair in zip(ours, theirs, strict=True))), None)
+    if rounding is not None:
+        console.print(f"transformers is in fp32 here; its own rounding is how far it is from that in {precision}")
+    elif dtype != torch.float32 and (parted or not agree):
+        console.print("this may be transformers' own rounding: there is too little memory to run it in fp32")
     if parted:
         where, size = parted
         console.print(f"learner and transformers diverge at the {where}: its output differs by {size:.1%} of its size")
@@ -138,6 +155,10 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
     if not agree:
         console.print(_worst(tokenizer, sequences, places, by))
     return agree
+
+
+def _agree(by: dict[str, Tensor], limits: dict[tuple[str, str], float]) -> bool:
+    return all((by[one] - by[other]).abs().mean() <= limit for (one, other), limit in limits.items())
 
 
 def _worst(tokenizer: Any, sequences: list[Tensor], places: list[slice], by: dict[str, Tensor]) -> Table:

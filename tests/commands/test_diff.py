@@ -4,6 +4,12 @@ import subprocess
 import sys
 
 import pytest
+import torch
+
+from megarl.commands.diff import report
+from megarl.config import parse_config
+from megarl.data.tokenizer import load_tokenizer
+from megarl.learner.conversion import compare
 
 pytestmark = pytest.mark.processes
 
@@ -15,3 +21,22 @@ def test_engine_learner_and_transformers_agree_on_a_sound_model(qwen3):
     assert "no part of the learner's model differs" in done.stdout
     rows = [line for line in done.stdout.splitlines() if " - " in line]
     assert len(rows) == 3 and all("e-0" in row for row in rows), done.stdout
+
+
+@pytest.mark.parametrize(("noisy", "agrees"), [("transformers", True), ("engine", False)])
+def test_what_transformers_itself_rounds_in_bf16_is_no_disagreement(qwen3, monkeypatch, capsys, mesh, noisy, agrees):
+    config = parse_config({"model": {"path": str(qwen3), "precision": "bf16"}, "data": {"train": "arithmetic"}})
+    tokens, read = torch.arange(2, 22), compare.read_by_transformers
+    (exact,) = read(qwen3, torch.float32, [tokens])
+
+    def rounding(folder, dtype, sequences):
+        off = 0.3 * (dtype == torch.bfloat16)
+        return [compare.Reading(exact.logprobs + off, {name: (1 + off) * x for name, x in exact.parts.items()})]
+
+    monkeypatch.setattr(compare, "read_by_transformers", rounding)
+    monkeypatch.setattr("megarl.learner.mesh.Mesh", lambda _: mesh)
+    monkeypatch.setattr(mesh, "close", lambda: None)
+    by_engine = exact.logprobs + 0.3 * (noisy == "engine")
+    assert report(config, load_tokenizer(qwen3), [tokens], [slice(None)], by_engine) == agrees
+    said = capsys.readouterr().out
+    assert "own rounding" in said and "no part of the learner's model differs" in said

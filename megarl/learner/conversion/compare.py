@@ -21,6 +21,7 @@ from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.ops.linear import linear_logprob
 
 PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
+ROUNDINGS = 2  # times transformers' own rounding error, which another implementation's may be
 
 
 @dataclass(frozen=True)
@@ -82,12 +83,18 @@ def _hidden(package: str) -> Iterator[None]:
         modules |= before
 
 
-def first_parted(one: Reading, other: Reading, dtype: torch.dtype) -> tuple[str, float] | None:
-    """Return the first part whose outputs differ by more than rounding, and their relative difference."""
+def first_parted(
+    one: Reading, other: Reading, dtype: torch.dtype, rounded: Reading | None = None
+) -> tuple[str, float] | None:
+    """Return the first part whose outputs differ by more than rounding, and their relative difference.
+
+    `rounded`: if `other` is in float32, the same model's reading in `dtype`.
+    """
     for name, found in one.parts.items():
         expected = other.parts[name]
         difference = float((found - expected).norm() / expected.norm())
-        if not difference <= PARTED[dtype]:
+        rounding = float((rounded.parts[name] - expected).norm() / expected.norm()) if rounded else 0.0
+        if not difference <= max(PARTED[dtype], ROUNDINGS * rounding):
             return name, difference
     return None
 
