@@ -46,6 +46,9 @@ class Batch:
     held: Tensor | None = None  # f32[T], 1 on tokens under the proximal penalty; None: on all
     routes: Tensor | None = None  # i16[T, layers, experts a token], of this rank's stage, if the policy replays them
     inputs: Tensor | None = None  # i64[T], what the model reads, if that differs from the `tokens` that it predicts
+    # With sampling masks, a token's log-prob is normalised over support_ids[start:end].
+    support_spans: Tensor | None = None  # i64[T, 2], start and end
+    support_ids: Tensor | None = None  # i32[N], shared by all parts of a batch
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -74,6 +77,16 @@ class Batch:
         """The sum over each sequence's tokens, [S]."""
         return values.new_zeros(len(self)).index_add(0, self.sequence_of_token, values)
 
+    def support(self, tokens: Tensor) -> tuple[Tensor, Tensor] | None:
+        """The sampling masks of these tokens (i64[K]; -1: padding), if there are any: i64[N] places and token ids."""
+        if self.support_spans is None or self.support_ids is None:
+            return None
+        places = (tokens >= 0).nonzero().flatten()
+        starts, ends = self.support_spans[tokens[places]].unbind(1)
+        sizes = ends - starts
+        entries = torch.arange(int(sizes.sum())) + torch.repeat_interleave(ends - sizes.cumsum(0), sizes)
+        return torch.repeat_interleave(places, sizes), self.support_ids[entries].long()
+
     def select(self, sequences: Tensor) -> Batch:
         """The batch of these sequences (i64[K]), in this order."""
         starts, lengths = self.cu_seqlens[:-1][sequences], self.lengths[sequences]
@@ -93,8 +106,9 @@ class Batch:
     def _with(self, cu_seqlens: Tensor, sequences: Tensor | slice, tokens: Tensor | slice) -> Batch:
         given = {f.name: values for f in fields(self) if (values := getattr(self, f.name)) is not None}
         del given["cu_seqlens"]
+        given.pop("support_ids", None)
         chosen = {name: values[sequences if name in OF_SEQUENCE else tokens] for name, values in given.items()}
-        return Batch(cu_seqlens=cu_seqlens, **chosen)
+        return Batch(cu_seqlens=cu_seqlens, support_ids=self.support_ids, **chosen)
 
 
 OF_SEQUENCE = ("prompt_index", "prompt_lengths")
@@ -124,6 +138,9 @@ class Kept:
     def sample(self, sequence: int) -> Sample:
         return self._kept[sequence][2]
 
+    def prompt(self, sequence: int) -> Prompt:
+        return self._kept[sequence][1]
+
     def select(self, sequences: Tensor) -> Samples:
         """These samples (i64[K]), in this order."""
         kept = [self._kept[i] for i in sequences.tolist()]
@@ -132,7 +149,12 @@ class Kept:
         if any(sample.context_ids is not None for _, _, sample in kept):
             inputs = _joined([part for _, prompt, sample in kept for part in _read(prompt, sample)], np.int32)
         routes = [sample.routes for _, _, sample in kept]
+        support = None
+        if any(sample.support_ids is not None for _, _, sample in kept):
+            sizes, ids = zip(*(_support(sample) for _, _, sample in kept), strict=True)
+            support = _joined([*sizes], np.int32), _joined([*ids], np.int32)
         return Samples(
+            support=support,
             tokens=_joined(parts, np.int32),
             lengths=np.array([len(part) for part in parts], dtype=np.int64),
             prompt_index=self.prompt_index[sequences],
@@ -163,6 +185,7 @@ class Samples:
     sampled: np.ndarray | None = None  # bool[sum of responses], the policy's own tokens; None: all
     routes: list[np.ndarray | None] | None = None  # Sample.routes of each; a rank adds its stage's to the Batch
     inputs: np.ndarray | None = None  # i32[T], what the policy read; None: `tokens`
+    support: tuple[np.ndarray, np.ndarray] | None = None  # Sample.support_sizes and support_ids, joined
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -174,6 +197,11 @@ class Samples:
         batch.weight_versions = torch.zeros(len(response), dtype=torch.int32).masked_scatter_(
             response, torch.from_numpy(self.weight_versions)
         )
+        if self.support is not None:
+            sizes = torch.zeros(len(response), dtype=torch.int64)
+            ends = sizes.masked_scatter_(response, torch.from_numpy(self.support[0]).long()).cumsum(0)
+            batch.support_spans = torch.stack([ends - sizes, ends], dim=1)
+            batch.support_ids = torch.from_numpy(self.support[1])
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
         return batch
@@ -199,6 +227,13 @@ def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
 
 def _own(sample: Sample) -> np.ndarray:
     return np.ones(len(sample.response_ids), bool) if sample.sampled is None else sample.sampled
+
+
+def _support(sample: Sample) -> tuple[np.ndarray, np.ndarray]:
+    if sample.support_sizes is not None and sample.support_ids is not None:
+        return sample.support_sizes, sample.support_ids
+    assert not sample.own_tokens, "a sample lacks the sampling mask that others have"
+    return np.zeros(len(sample.response_ids), np.int32), np.zeros(0, np.int32)
 
 
 def _joined(parts: list[np.ndarray], dtype: type) -> np.ndarray:

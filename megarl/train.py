@@ -12,16 +12,18 @@ from megarl.data.batching import Update
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
-from megarl.learner.agreement import Probe, probe_policy, step_agreement
+from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
+from megarl.loop.evidence import Evidence, unusual
+from megarl.loop.guard import EngineGuard, Suspicion
 from megarl.loop.job import Job, checked
 from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
-from megarl.models.weights import manifest
 from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
+from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.journal import KeptResponses
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.source import RolloutSource
@@ -53,7 +55,11 @@ def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
         if job.stop.reason:
             continue
         batch = trainer.advantages(rollout)
-        metrics, updates = trainer.update(step, rollout, batch)
+        try:
+            metrics, updates = trainer.update(step, rollout, batch)
+        except Suspicion as suspicion:  # of an engine: the step begins again, without its samples
+            trainer.guard.resolve(suspicion, trainer.learner, rollout)
+            continue
         job.done = step + 1
         if not job.stop.now():
             trainer.sync_weights()
@@ -75,8 +81,10 @@ class Trainer:
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files
-        tensors = manifest(architecture(self._hf_config))
+        tensors = policy_manifest(self.config, architecture(self._hf_config))
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
+        self.evidence = Evidence(job, self.source)
+        self.guard = EngineGuard(job, self.source, self.evidence)
 
     def __enter__(self) -> Self:
         self.source.__enter__()
@@ -120,21 +128,29 @@ class Trainer:
         return Kept(rollout.groups, credit_groups(self.config.recipe, rollout.groups, limit))
 
     def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
-        """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps."""
+        """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps.
+
+        Raises Suspicion, before any weight changes, if an engine's log-probs aren't the learner's.
+        """
         config, learner, mesh, alarms = self.config, self.learner, self.job.mesh, self.job.alarms
-        with self.log.phase("scatter"):
-            scattered = scatter(learner, batch, to_learn=True)
-        with self.log.phase("annotate"):
-            probe = Probe(config, learner, rollout, batch, scattered.plan)
-            annotated = learner.annotate(scattered, defer_first=True)
-        if step == self.job.start and scattered.plan.tokens:
-            self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
-        with self.log.phase("update"):
-            shares = learner.updates(annotated)
-            updates = [probe.complete(learner.update(share, step, alarms.max_norm)) for share in shares]
-        metrics = probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
-        metrics |= step_agreement(config, mesh, step, scattered, annotated, updates)
-        metrics |= alarms.look(metrics, updates)
+        with self.evidence.of_errors(rollout, metrics := Metrics()):
+            with self.log.phase("scatter"):
+                scattered = scatter(learner, batch, to_learn=True)
+            with self.log.phase("annotate"):
+                probe = Probe(config, learner, rollout, batch, scattered.plan, self.guard.judge, step)
+                annotated = learner.annotate(scattered, defer_first=True)
+                probe.add_scored(scattered, annotated)
+            with self.log.phase("update"):
+                shares = learner.updates(annotated)
+                updates = [learner.update(share, step, alarms.max_norm, probe.complete) for share in shares]
+                probe.complete()
+            if step == self.job.start and scattered.plan.tokens:
+                self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
+            metrics |= probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
+            metrics |= step_agreement(config, mesh, step, scattered, annotated, updates, check=False)
+            metrics |= alarms.look(metrics, updates)
+        if what := unusual(metrics, updates):
+            self.log.say(f"alarm: step {step + 1} had {what}{self.evidence.keep(rollout, what, metrics)}")
         record_tokens(learner, self._tokenizer, batch, updates)
         if rollout and batch is not None:
             metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
@@ -174,12 +190,20 @@ class Trainer:
             self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
 
     def evaluate(self) -> Metrics:
-        groups = self.source.evaluation(self.learner, self.job.done)
-        if self.job.stop.reason:
-            return {}
-        self.log.samples(f"eval_{self.job.done:06d}", groups or [])
-        metrics = evaluation_metrics(groups, len(self.config.data.eval_sets)) if groups else {}
-        return metrics | probe_policy(self.config, self.learner, groups)
+        while not self.job.stop.reason:
+            groups = self.source.evaluation(self.learner, self.job.done)
+            if self.job.stop.reason:
+                break
+            judged = None if groups is None else Rollout([], probe=probed_evaluation(groups))
+            try:
+                with self.evidence.of_errors(judged):
+                    probed = probe_policy(self.config, self.learner, groups, self.guard.judge)
+            except Suspicion as suspicion:
+                self.guard.resolve(suspicion, self.learner, judged)
+                continue
+            self.log.samples(f"eval_{self.job.done:06d}", groups or [])
+            return (evaluation_metrics(groups, len(self.config.data.eval_sets)) if groups else {}) | probed
+        return {}
 
 
 def _export_again(job: Job) -> None:

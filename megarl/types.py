@@ -85,6 +85,11 @@ class Sample:
     reason: str | None = None  # why there is no verdict, for the statuses timeout and error
     extra: dict[str, Any] = field(default_factory=dict)  # what the reward has logged
     routes: np.ndarray | None = None  # u8 or u16[N, layers, topk], the engine's experts for the first N < P + R tokens
+    # With rollout.sampling_mask: i32[R], among how many tokens each was sampled (0: by an environment), and their ids
+    support_sizes: np.ndarray | None = None
+    support_ids: np.ndarray | None = None  # i32[sum of the sizes]
+    engine: int = 0  # that generated it
+    seed: int | None = None  # of its request, by which the journal has it
 
     @property
     def own_tokens(self) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from megarl.algorithms.recipe import Recipe
 from megarl.config.combined import Sections
 from megarl.config.reward import RewardConfig
-from megarl.config.rollout import START_SECONDS
+from megarl.config.rollout import START_SECONDS, USUAL_TOP_K
 from megarl.plugins.loader import gives_scores, terms
 
 
@@ -47,19 +47,20 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"recipe.samples_per_round={recipe.samples_per_round} in recipe.backfill_rounds="
             f"{recipe.backfill_rounds} rounds cannot reach schedule.samples_per_prompt={n}; raise one, or lower that"
         )
-    truncated = config.rollout.top_p < 1 or config.rollout.top_k > 0
+    truncated = config.rollout.truncates_alone
+    masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
     if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
         yield (
             f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: the sampler renormalises "
             f"and the trainer does not, so the ratios of recipe {recipe.name} would be biased "
-            f"({', '.join(recipe.off_policy_fields)}); use top_p=1 and top_k=0, or set "
+            f"({', '.join(recipe.off_policy_fields)}); set {masks}, or use top_p=1 and top_k=0, or set "
             "rollout.allow_truncated_sampling=true"
         )
-    if truncated and recipe.kl_coef and recipe.kl_in != "loss":
+    if (truncated or config.rollout.sampling_mask) and recipe.kl_coef and recipe.kl_in != "loss":
         yield (
             f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: recipe.kl_in="
             f"{recipe.kl_in} compares the reference with what the sampler has renormalised, which penalises every "
-            "token; use top_p=1 and top_k=0, or recipe.kl_in=loss"
+            f"token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}, or recipe.kl_in=loss"
         )
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
     if recipe.overlong == "soft" and cache is not None and cache > limit:

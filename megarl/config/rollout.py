@@ -12,6 +12,7 @@ from megarl.types import UserError
 
 LOWEST_TEMPERATURE = 0.01  # vLLM raises lower ones, except 0, to this
 START_SECONDS = 1800
+USUAL_TOP_K = 512  # bounds a sampling mask, and seldom cuts what top_p keeps
 
 
 def used_temperature(given: float) -> float:
@@ -47,6 +48,11 @@ class RolloutConfig(Section):
     kv_cache_dtype: Literal["auto", "fp8"] = Field(
         "auto", description="auto: that of the model; fp8 needs a mismatch correction (GPU only)"
     )
+    lora: Runtime[Literal["auto", "adapters", "merged"]] = Field(
+        "auto",
+        description="with learner.lora; adapters: vLLM applies them; merged: engines get W + B A, which is faster to "
+        "sample from but rounds off small updates in bf16; auto: adapters, except in fp32",
+    )
     routing_replay: TrainingOnly[bool] = Field(
         False,
         description="mixture of experts: the learner routes each token to the experts that the engine chose (R3; GPU "
@@ -59,8 +65,13 @@ class RolloutConfig(Section):
         1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off"
     )
     top_k: TrainingOnly[int] = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
+    sampling_mask: TrainingOnly[bool] = Field(
+        False,
+        description="the learner renormalises its log-probs over the tokens that top_p and top_k kept; needs top_k",
+    )
     allow_truncated_sampling: TrainingOnly[bool] = Field(
-        False, description="allow top_p < 1 or top_k > 0 with importance ratios"
+        False,
+        description="allow top_p < 1 or top_k > 0 without sampling_mask, although importance ratios are then biased",
     )
     max_response_tokens: int = Field(1024, ge=1, description="length limit; longer responses are truncated")
     stop: list[Annotated[str, Field(min_length=1)]] = Field(
@@ -115,6 +126,11 @@ class RolloutConfig(Section):
             raise UserError(f"rollout.nodes_per_engine={self.nodes_per_engine} does not divide {size}; change one")
         if self.expert_parallel and self.tensor_parallel_size == 1:
             raise UserError(f"rollout.expert_parallel=true shards experts over an engine's GPUs, but {size}; raise it")
+        if self.sampling_mask and not self.top_k:
+            raise UserError(
+                f"rollout.sampling_mask=true stores the tokens that each position kept, so it needs a bound; set "
+                f"rollout.top_k={USUAL_TOP_K}"
+            )
         if "quantization_config" in self.vllm and self.quantization == "none":
             raise UserError("rollout.vllm.quantization_config refines rollout.quantization, which is none; set that")
         if self.routing_replay and self.vllm.get("enable_prefix_caching") is False:
@@ -123,6 +139,11 @@ class RolloutConfig(Section):
                 "rollout.vllm.enable_prefix_caching=false"
             )
         return self
+
+    @property
+    def truncates_alone(self) -> bool:
+        """Whether engines renormalise over the likeliest tokens, and the learner doesn't."""
+        return (self.top_p < 1 or self.top_k > 0) and not self.sampling_mask
 
     @property
     def gpus_per_node(self) -> int:

@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from megarl.config.section import Checkpointed, Controlled, Section
+from megarl.config.section import Changeable, Checkpointed, Controlled, Section
 
 
 class ScheduleConfig(Section):
@@ -30,6 +30,9 @@ class ScheduleConfig(Section):
         None,
         ge=1,
         description="tokens after which an unfinished response continues with new weights; null: off",
+    )
+    skip_prompts: Changeable[list[str]] = Field(
+        [], description="ids of training prompts that other ones replace, as samples/ and megarl replay name them"
     )
 
 

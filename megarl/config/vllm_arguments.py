@@ -31,6 +31,7 @@ OWNED = {
     "use rollout.enforce_eager": "enforce_eager",
     "use rollout.quantization": "quantization",
     "use rollout.kv_cache_dtype": "kv_cache_dtype",
+    "use learner.lora and rollout.lora": "enable_lora",
     "use rollout.routing_replay": "enable_return_routed_experts",
     "use data.max_prompt_tokens and rollout.max_response_tokens": "max_model_len",
     "use model.precision": "dtype",
@@ -45,7 +46,7 @@ OWNED = {
         kv_sharing_fast_prefill diffusion_config""",
     "weight sync relies on megarl's value; remove it": """
         load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
-        pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* enable_lora cpu_offload_* offload_*
+        pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* cpu_offload_* offload_*
         enable_sleep_mode enable_cumem_allocator""",
     "KV cache outside the engine would outlive a weight sync; remove it": "kv_transfer_config kv_offloading_*",
 }

@@ -88,6 +88,10 @@ class PromptSet:
         exclude = {*exclude, *(prompt.id for prompt in chosen)} if chosen else exclude
         return chosen + self._drawn(rng, range(len(self.prompts)), len(lost) - len(chosen), exclude)
 
+    def drawn(self, count: int, seed: int, exclude: Set[str]) -> list[Prompt]:
+        """Draw up to `count` prompts at random, none with an id in `exclude`."""
+        return self._drawn(random.Random(seed), range(len(self.prompts)), count, exclude)
+
     def _drawn(self, rng: random.Random, places: range, count: int, exclude: Set[str]) -> list[Prompt]:
         """Draw up to `count` prompts from these places, none with an id in `exclude`."""
         left, fresh = rng.sample(places, min(len(places), count + len(exclude))), list[Prompt]()

@@ -38,7 +38,7 @@ from megarl.learner.model import (
     token_multiple,
     transformer_config,
 )
-from megarl.learner.modules.lora import add_adapters, merged, save_adapters, without_adapters
+from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged, without_adapters
 from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.offload import LearnerOffload
 from megarl.learner.passes import Head, Outputs, run_pass
@@ -122,7 +122,7 @@ class Learner:
             self.renew_reference()
         self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
-        self._shards = LiveShards(self.policy.module, self.arch, mesh, merged(self.policy.module))
+        self._shards: dict[bool, LiveShards] = {}  # by whether adapters are sent apart
 
     @property
     def trainables(self) -> dict[str, Trainable]:
@@ -226,16 +226,16 @@ class Learner:
         Both are 0 on other tokens, and on ranks that don't hold the last stage. `routes` records the chosen experts.
 
         A reference may have fewer padding rows than the policy. It gives a token that it lacks the log-prob
-        UNKNOWN_LOGPROB, and reads its own last row in place of it.
+        UNKNOWN_LOGPROB, and reads its own last row in place of it. Sampling masks don't apply to it: a KL within them
+        would be 0 wherever the policy has collapsed to one token.
         """
         module = self.reference if reference else self.policy.module
         assert module is not None, "no reference was asked for"
         given, last = share.batch, self.reference_arch.vocab_size - 1
         if reference:  # it chooses its own experts, also where it is the policy without its adapters
             inputs = None if given.inputs is None else given.inputs.clamp(max=last)
-            share = replace(
-                share, batch=replace(given, tokens=given.tokens.clamp(max=last), inputs=inputs, routes=None)
-            )
+            own = replace(given, tokens=given.tokens.clamp(max=last), inputs=inputs, routes=None, support_spans=None)
+            share = replace(share, batch=own)
         chunks = list(module.chunks) if reference else self.policy.chunks
         with without_adapters(module) if reference else nullcontext():
             head = self._policy_head(module, share.batch, self.reference_arch if reference else self.arch)
@@ -246,20 +246,26 @@ class Learner:
             logprobs[(given.tokens > last) & (given.mask > 0)] = UNKNOWN_LOGPROB
         return logprobs, entropy
 
-    def update(self, share: Share, step: int, max_norm: float = math.inf) -> Update:
+    def update(
+        self, share: Share, step: int, max_norm: float = math.inf, check: Callable[[Update], object] | None = None
+    ) -> Update:
         """Update the policy and the critic once, on a mini-batch. `step` sets the learning rates.
 
-        The policy stays as it is if its gradient's norm isn't below `max_norm`.
+        The policy stays as it is if its gradient's norm isn't below `max_norm`. `check` sees the update once the
+        gradients are there; if it raises, no weight has changed.
         """
         steps, lr, held = self.config.run.steps, 0.0, self.config.critic.head_start_steps if self.critic else 0
         grad_norm, value, value_grad_norm = 0.0, None, None
         if self.critic:
             value = self.backward_critic(share)
-            value_grad_norm = self.critic.step(learning_rate(self.critic.optim, step, steps))
         routes = Routes(self.policy.module, self.mesh) if self.arch.experts and self.config.learner.packing else None
         began = time.perf_counter()
         logprobs, entropy, loss = self.backward(share, routes)
         seconds = self._computed - began
+        if check:
+            check(Update(share, logprobs, entropy, loss, math.nan, lr, value))
+        if self.critic:
+            value_grad_norm = self.critic.step(learning_rate(self.critic.optim, step, steps))
         if step >= held:  # the policy's warm-up begins with its first update
             lr = learning_rate(self.policy.optim, step - held, steps - held)
             grad_norm = self.policy.step(lr, max_norm)
@@ -332,13 +338,19 @@ class Learner:
             yield from self._stream.tensors()
 
     @contextmanager
-    def shards(self) -> Iterator[LiveShards]:
-        """Provide this rank's shards of the policy, on its device, for a weight sync."""
+    def shards(self, adapters: bool = False) -> Iterator[LiveShards]:
+        """Provide this rank's shards of the policy, on its device, for a weight sync; with `adapters`, for engines
+        that apply them."""
         self._gather_weights()
-        self._shards.forget()
+        if adapters not in self._shards:
+            module = self.policy.module
+            value, factors = unmerged(module, self.arch) if adapters else (merged(module), [])
+            self._shards[adapters] = LiveShards(module, self.arch, self.mesh, value, factors)
+        shards = self._shards[adapters]
+        shards.forget()
         with self.offload.weights.back():
-            yield self._shards
-            self._shards.forget()
+            yield shards
+            shards.forget()
 
     def export(self, folder: Path, ends: Iterable[int] = ()) -> None:
         """Write the policy as a Hugging Face folder, on rank 0, and its adapters, if it has any, beside it.
@@ -382,6 +394,7 @@ class Learner:
                 vocab_size=arch.vocab_size,
                 temperature=self.temperature,
                 logits_dtype=dtype,
+                support=batch.support(micro.token.flatten()),
             )
             return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape)
 

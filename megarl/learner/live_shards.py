@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.weights import own_weights
+from megarl.models.adapters import manifest_of
 from megarl.models.family import Architecture
 from megarl.models.weights import Weight
 from megarl.resharding.boxes import Box, Shards, as_matrix, read_box, section_of, stacked
-from megarl.resharding.layouts import EXPERTS, megatron_shard, places
+from megarl.resharding.layouts import EXPERTS, megatron_shard, places, places_of
 
 
 class LiveShards:
-    """`value` gives what to send for a parameter: the parameter itself, or a tensor of its shape."""
+    """`value` gives what to send for a parameter: the parameter itself, or a tensor of its shape. `factors`: the
+    matrices of this rank's adapters that are sent as tensors of their own."""
 
-    def __init__(self, model: Stage, arch: Architecture, mesh: Mesh, value: Callable[[Tensor], Tensor]) -> None:
+    def __init__(
+        self,
+        model: Stage,
+        arch: Architecture,
+        mesh: Mesh,
+        value: Callable[[Tensor], Tensor],
+        factors: Sequence[tuple[Weight, Tensor]] = (),
+    ) -> None:
         self.device, self._value = mesh.device, value
         self._arch = arch
         self.boxes: Shards = {}
         self._parameters: dict[str, dict[int, tuple[Weight, Tensor, int]]] = defaultdict(dict)  # by expert
         self._last: tuple[Weight, dict[int, list[Tensor]]] | None = None  # a row, and each expert's unpacked tensors
-        for weight, param in own_weights(model, arch, mesh):
+        for weight, param in (*own_weights(model, arch, mesh), *factors):
             for index, (name, expert) in enumerate(map(stacked, weight.hf)):
                 self._parameters[name][expert] = weight, param, index
-        for name, place in places(arch).items():
+        rows = [row for row, _ in factors]
+        for name, place in (places(arch) | places_of(rows, manifest_of(rows))).items():
             if experts := self._parameters.get(section_of(name)[0]):
                 group = mesh.etp_group if "*" in name else mesh.tp_group
                 held = place.whole.along(EXPERTS, range(min(experts), max(experts) + 1))

@@ -24,6 +24,7 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
+from megarl.run.incidents import forget_incidents
 from megarl.run.resume import run_folder
 from megarl.run.retention import best_step, spared_steps
 from megarl.run.stages import find_origin, inherited, record_origin
@@ -166,4 +167,6 @@ class Job:
     def _save(self) -> None:
         with self.log.phase("checkpoint"):
             self._write()
+            if self.mesh.rank == 0:
+                forget_incidents(self.log.folder)
         self._saved = self.done

@@ -71,6 +71,8 @@ class Manifest:
     shapes: dict[str, tuple[int, ...]]  # of the Hugging Face tensors, in the order of the model's layers
     tied: dict[str, str]  # a tensor that the model doesn't hold -> the one that it uses instead
     sections: dict[str, tuple[int, ...]] = field(default_factory=dict)  # as in `Layout`, of the tensors that have them
+    adapted: tuple[str, ...] = ()  # the weights whose LoRA adapters are among the tensors, not merged into them
+    is_frozen: bool = False  # whether only those adapters change, so that a transfer may bring them alone
 
 
 def manifest(arch: Architecture) -> Manifest:

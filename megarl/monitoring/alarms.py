@@ -89,8 +89,7 @@ class Alarms:
 
     def _max_norm(self) -> float:
         """Return the gradient norm from which on updates of the next step are skipped; infinite if none are."""
-        expected = usual(_values(GRAD_NORM, self._past), JUMPS[GRAD_NORM].least)
-        return expected[1] if expected and self._run.on_spike == "skip" else math.inf
+        return spiking_norm(self._past) if self._run.on_spike == "skip" else math.inf
 
     def _way_on(self) -> str:
         checkpoint = latest_checkpoint(Path(self._run.dir) / "checkpoints")
@@ -167,6 +166,12 @@ def spikes(metrics: Metrics, past: Iterable[Metrics]) -> Iterable[str]:
         if expected and name in metrics and not expected[0] < metrics[name] < expected[1] and not is_noise:
             tenths = quantiles(before, n=10)
             yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {jump.try_this}"
+
+
+def spiking_norm(past: Iterable[Metrics]) -> float:
+    """Return the gradient norm from which on the step after these has a spike; infinite if they are too few."""
+    expected = usual(_values(GRAD_NORM, past), JUMPS[GRAD_NORM].least)
+    return expected[1] if expected else math.inf
 
 
 def usual(past: Sequence[float], least: float) -> tuple[float, float] | None:

@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from megarl.config import Config
+from megarl.models.adapters import adapted_rows
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.weights import hf_names, hf_shape, lora_target, weight_table
+from megarl.models.weights import hf_names, hf_shape
 from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
 from megarl.planner.activations import activations as activations
@@ -225,11 +226,7 @@ def cached_per_sequence(config: Config, arch: Architecture, tokens: float) -> fl
 @cache
 def adapter_parameters(arch: Architecture, rank: int, targets: tuple[str, ...]) -> int:
     """Count the parameters of the adapters (A and B) of all layers that have them."""
-    weights = [
-        row for row in weight_table(arch) if row.megatron.endswith(".weight") and ".experts." not in row.megatron
-    ]
-    layers = [row for row in weights if lora_target(row.megatron.removesuffix(".weight")) in targets]
-    shapes = [[hf_shape(name, arch) for name in layer.hf] for layer in layers]
+    shapes = [row.shapes for row in adapted_rows(arch, targets)]
     return sum(rank * (shape[0][1] + sum(rows for rows, _ in shape)) for shape in shapes)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.data.loading import Splits, load_splits
+from megarl.data.problems import Problems
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
@@ -70,8 +71,12 @@ def check_lengths(config: Config, command: str, problems: Splits) -> None:
         if command == "sft":
             if not is_legacy(latest_checkpoint(folder / "checkpoints")):  # else it has passed this at its start
                 Demonstrations(config, tokenizer, members, split)
+            if split == "train" and config.schedule.skip_prompts:
+                warn("schedule.skip_prompts is ignored: it acts only in megarl train", "schedule.skip_prompts")
             continue
         prompts = checked_prompts(config, split, tokenizer, members)
+        if split == "train":
+            _check_skipped(config, members, len(prompts.prompts))
         for name in prompts.emptied:
             words = (
                 f"data.max_prompt_tokens={config.data.max_prompt_tokens}: all {prompts.dropped_of[name]} prompts of "
@@ -80,6 +85,20 @@ def check_lengths(config: Config, command: str, problems: Splits) -> None:
             if held_by(folder) is None:  # earlier releases began such runs, and a resume can't change that
                 raise UserError(f"{words}; raise it, or remove that set from data.eval")
             warn(f"{words}, so it has no results", "data.max_prompt_tokens")
+
+
+def _check_skipped(config: Config, problems: Problems, fitting: int) -> None:
+    skipped, count = set(config.schedule.skip_prompts), config.schedule.prompts_per_step
+    if skipped and (unknown := sorted(skipped.difference(problem.id for problem in problems))):
+        raise UserError(
+            f"schedule.skip_prompts: {unknown[0]!r} is no prompt of data.train; use the prompt_id of samples/, such as "
+            f"{problems[0].id!r}"
+        )
+    if fitting - len(skipped) < count:
+        raise UserError(
+            f"schedule.skip_prompts leaves {max(fitting - len(skipped), 0)} prompts, too few for "
+            f"schedule.prompts_per_step={count}; skip fewer"
+        )
 
 
 def check_reward(config: Config, command: str, problems: Splits) -> None:

@@ -14,6 +14,7 @@ from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_toke
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
+from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.quantization import check_shapes
 from megarl.run.resume import held_by
 from megarl.runtime.imports import without_wandb
@@ -35,7 +36,9 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         _check_updates(config, arch)
     if command != "sft":  # a Ray cluster's engines count as having GPUs
         arch.check_engine_layout(config.rollout.tensor_parallel_size, config.rollout.expert_parallel)
-        arch.check_generation(config, on_gpu=usable_gpus() > 0 or config.rollout.placement == "ray")
+        arch.check_generation(config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
+        if command == "train":
+            check_adapters(config, arch, on_gpu)
         check_shapes(config.rollout, arch)
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")

@@ -12,7 +12,7 @@ import numpy as np
 from megarl.data.prompts import stable_hash
 from megarl.rollout.engines.messages import FIRST, Request, Sampling
 from megarl.rollout.sampler import Sampler
-from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
+from megarl.types import Prompt, RewardStatus, SampleGroup
 
 
 class WorstCaseSampler(Sampler):
@@ -45,6 +45,5 @@ class WorstCaseSampler(Sampler):
         for place, (one, text) in enumerate(zip(responses, texts, strict=True)):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
-            sample = Sample(index, one.token_ids, one.logprobs, text, "stop", one.weight_versions, status)
-            groups[place // n].samples.append(replace(sample, routes=one.routes))
+            groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
         return groups

@@ -79,6 +79,7 @@ class RehearsalTrainer(Trainer):
     def __init__(self, job: Job, problems: Splits, meter: PhaseMeter) -> None:
         self._meter = meter
         super().__init__(job, TrainState(), problems, WorstCaseSampler)
+        self.evidence.is_kept = False
 
     def mark(self, name: str) -> AbstractContextManager[None]:
         return self._phase(MARKED[name]) if name in MARKED else nullcontext()

@@ -5,12 +5,13 @@ A run asks its live processes instead. These functions are for planning without 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
 from megarl.config import LearnerConfig
 from megarl.models.family import Architecture, layers_of_stages
-from megarl.models.weights import Layout, Weight, manifest, weight_table
+from megarl.models.weights import Layout, Manifest, Weight, manifest, weight_table
 from megarl.resharding.boxes import Box, Shards, section_of, stacked, whole_boxes
 
 EXPERTS, ROWS, COLUMNS = range(3)
@@ -100,11 +101,15 @@ def _unless_empty(box: Box) -> Box | None:
 @lru_cache(maxsize=8)
 def places(arch: Architecture) -> dict[str, Place]:
     """Return the first place of every stacked tensor, in the order of the model's layers."""
+    return places_of(weight_table(arch), manifest(arch))
+
+
+def places_of(rows: Iterable[Weight], tensors: Manifest) -> dict[str, Place]:
     found = dict[str, tuple[Weight, int]]()
-    for row in weight_table(arch):
+    for row in rows:
         for number, (name, _) in enumerate(map(stacked, row.hf)):
             found.setdefault(name, (row, number))
-    return {name: Place(*found[section_of(name)[0]], box) for name, box in whole_boxes(manifest(arch)).items()}
+    return {name: Place(*found[section_of(name)[0]], box) for name, box in whole_boxes(tensors).items()}
 
 
 def model_boxes(arch: Architecture) -> Shards:

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence, Set
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
+from itertools import cycle, islice
 from typing import Any
 
 from megarl.config import Config
 from megarl.data.prompts import PromptSet, Splits, checked_prompts, stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
-from megarl.rollout.engines.messages import Request
+from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.nodes import Nodes
+from megarl.rollout.engines.router import OnResponse
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.run.data_order import in_order
-from megarl.types import Rollout, Sample, SampleGroup, Untrustworthy
+from megarl.types import Prompt, Rollout, SampleGroup, Untrustworthy
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
 PROBE_PROMPTS, PROBE_TOKENS = 8, 32
+LARGER_PROBE = 64  # prompts
 
 
 class StalenessError(Untrustworthy):
@@ -68,16 +71,18 @@ class RolloutController:
         self.pool = self.sampler.pool
         self.retired: dict[str, int] = {}  # id of a prompt that recipe.retire_at has retired -> at which step
         self._steps: dict[int, SamplingTask] = {}  # requested and not learned from yet
-        self._probe: Future[Any] | None = None  # by the latest weights, where other samples may be older
+        self._probe: Future[Any] | None = None  # by the latest weights, where other samples may be older or masked
         self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
 
     def prefetch(self, version: int) -> None:
         """After a weight sync, request what may be sampled while the learner computes."""
         if self.config.schedule.max_staleness:
-            self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts))
+            self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, version))
             self._request_steps(version)
 
     def request_rollout(self, step: int) -> SamplingTask:
+        if self.config.rollout.sampling_mask and not self.config.schedule.max_staleness:
+            self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, step))
         self._request_steps(step)
         task = self._steps.pop(step)
         if self._probe:
@@ -89,6 +94,21 @@ class RolloutController:
         task = SamplingTask(len(self.eval_prompts.prompts) * self.config.eval.samples_per_prompt)
         task.future = self.pool.start(self.sampler.evaluate(self.eval_prompts.prompts, task.arrive))
         return task
+
+    def request_larger_probe(self, engines: Sequence[int], version: int) -> SamplingTask:
+        """Responses of these engines that are as long as a step's."""
+        task, sampling = SamplingTask(LARGER_PROBE * len(engines)), training_sampling(self.config)
+        asked = _probe_prompts(self.config, self.train_prompts, LARGER_PROBE, version)
+        task.future = self.pool.start(_responses(self.sampler, asked, sampling, engines, version, task.arrive))
+        return task
+
+    def discard(self, engines: Set[int], step: int) -> None:
+        """Drop what these engines have sampled for this step and later ones. The other responses are used again."""
+        for future in filter(None, [self._probe, *(task.future for task in self._steps.values())]):
+            future.cancel()
+        self._steps, self._probe = {}, None
+        self.retired = {prompt: when for prompt, when in self.retired.items() if when < step}
+        self.sampler.discard(engines, step)
 
     def poll(self, task: SamplingTask, advance: Callable[[int], object]) -> tuple[bool, bool]:
         """Wait briefly; return whether a restarted engine needs weights, and whether the task is done."""
@@ -106,7 +126,7 @@ class RolloutController:
         busy = statistics.mean(self.pool.busy_seconds())
         rollout.seconds["engines"], self._busy = busy - self._busy, busy
         rollout.restarts, rollout.engines = self.pool.restarts, self.pool.take_metrics()
-        self.sampler.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])
+        self.sampler.complete(step, rollout)
 
     def _request_steps(self, version: int) -> None:
         """Request the samples of all steps that may use these weights and aren't requested yet."""
@@ -125,17 +145,38 @@ class RolloutController:
         return await sample_step(self.config, self.train_prompts, step, self.sampler.sample, task.arrive, retired)
 
 
-async def sample_probe(sampler: Sampler, prompts: PromptSet) -> list[SampleGroup]:
-    """Return a short response of every engine to each of the first prompts, always with the same seeds; not graded."""
-    config, asked, sampling = sampler.config, prompts.prompts[:PROBE_PROMPTS], training_sampling(sampler.config)
+async def sample_probe(sampler: Sampler, prompts: PromptSet, version: int = 0) -> list[SampleGroup]:
+    """Return a short response of every engine to each of a few prompts; not graded."""
+    config, sampling = sampler.config, training_sampling(sampler.config)
     sampling = replace(sampling, max_tokens=min(PROBE_TOKENS, sampling.max_tokens))
-    requests = [Request(one.token_ids.tolist(), stable_hash(config.run.seed, "probe", one.id)) for one in asked]
-    generating = (sampler.pool.generate(requests, sampling, on=index) for index in range(config.rollout.engines))
-    groups = [SampleGroup(prompt, []) for prompt in asked]
-    for index, responses in enumerate(await asyncio.gather(*generating)):
-        for group, one in zip(groups, responses, strict=True):
-            group.samples.append(Sample(index, one.token_ids, one.logprobs, "", one.finish_reason, one.weight_versions))
-    return groups
+    asked = _probe_prompts(config, prompts, PROBE_PROMPTS, version)
+    return await _responses(sampler, asked, sampling, range(config.rollout.engines), version)
+
+
+def _probe_prompts(config: Config, prompts: PromptSet, count: int, version: int) -> list[Prompt]:
+    """Return other prompts for each version: what rounding does to one outlasts a step. A small set's repeat."""
+    chosen = prompts.drawn(count, stable_hash(config.run.seed, "probe", version), {*config.schedule.skip_prompts})
+    return list(islice(cycle(chosen), count))
+
+
+async def _responses(
+    sampler: Sampler,
+    asked: list[Prompt],
+    sampling: Sampling,
+    engines: Iterable[int],
+    version: int,
+    on_response: OnResponse = lambda place, response: None,
+) -> list[SampleGroup]:
+    """Return a group for each prompt, with a response of each of these engines.
+
+    They are never truncated: within a mask of one token, any two policies agree.
+    """
+    sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False)
+    seeds = (stable_hash(sampler.config.run.seed, "probe", version, len(asked), i) for i in range(len(asked)))
+    requests = [Request(one.token_ids.tolist(), seed) for one, seed in zip(asked, seeds, strict=True)]
+    generating = (sampler.pool.generate(requests, sampling, on_response=on_response, on=index) for index in engines)
+    of_prompts = zip(asked, zip(*await asyncio.gather(*generating), strict=True), strict=True)
+    return [SampleGroup(prompt, [one.as_sample(i) for i, one in enumerate(own)]) for prompt, own in of_prompts]
 
 
 async def _with_probe(sampled: Future[Rollout], probe: Future[Any]) -> Rollout:

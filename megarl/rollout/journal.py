@@ -2,11 +2,13 @@
 
 rollouts/step_000041 has the responses that the 41st training step learns from. It is deleted after a later checkpoint,
 or many steps later. Each record is the size of its content, the hash of it, and the content: a line of JSON, then the
-bytes of the arrays that it lists. rollouts/whole_000041 says that the step's responses are complete.
+bytes of the arrays that it lists. rollouts/whole_000041 says that the step's responses are complete, and
+rollouts/graded_000041 has their prompts and verdicts, for `megarl replay` (graded.py).
 
 A resumed run has the same weights again only as long as it learns from the same responses: up to the first step that
 is incomplete, or in which the environment failed for most prompts (these are requested again). Responses sampled by
-later weights are deleted.
+later weights are deleted. So are those that the last weights have sampled for later steps: their engines may not have
+been checked yet.
 """
 
 from __future__ import annotations
@@ -15,8 +17,9 @@ import json
 import os
 import re
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -29,9 +32,9 @@ from megarl.rollout.engines.messages import FIRST, Request, Response
 from megarl.runtime.outputs import remove_own
 
 FOLDER = "rollouts"
-MOST_STEPS = 50
+MOST_STEPS, MOST_BYTES = 50, 2**31  # while it is smaller, the journal keeps ten times as many steps
 HEAD = struct.Struct("<QQ")  # size of the content in bytes, its xxh3_64
-NAMES = r"(step|whole)_\d{6,}"  # other files in the folder are the user's
+NAMES = r"(step|whole|graded)_\d{6,}"  # other files in the folder are the user's
 PICKLED = b"\x80"  # the first byte of the records of earlier versions
 RESPONSE = {"megarl.rollout.messages.Response"}  # the class that they name, by its path in those versions
 
@@ -40,9 +43,11 @@ class KeptResponses:
     """The kept responses of one run, by the seeds of their requests, which are unique. Only responses that a training
     step learns from are kept: a resumed run requests the same ones, as its config and inputs are the same."""
 
-    def __init__(self, run: Path, say: Callable[[str], object], *, learns_from_spikes: bool = True) -> None:
-        """`learns_from_spikes` may have changed when a run is resumed."""
-        self._say, self._way = say, f"{learns_from_spikes=}"
+    def __init__(
+        self, run: Path, say: Callable[[str], object], *, learns_from_spikes: bool = True, skipped: Sequence[str] = ()
+    ) -> None:
+        """`learns_from_spikes` and the `skipped` prompts may have changed when a run is resumed."""
+        self._say, self._way = say, f"{learns_from_spikes=}" + (f" {sorted(skipped)!a}" if skipped else "")
         self._folder, self._checkpoints = run / FOLDER, run / "checkpoints"
         self._files: dict[int, IO[bytes]] = {}  # training step -> its open file
         self._found: dict[int, dict[int, Response]] = {}  # step -> seed -> response, of an earlier process
@@ -67,9 +72,8 @@ class KeptResponses:
     def keep(self, request: Request, response: Response) -> None:
         if (file := self._files.get(request.due)) is None:
             return
-        content = _encode(request.seed, response)
         try:
-            file.write(HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content)
+            file.write(record_of(request.seed, response))
         except OSError as error:
             del self._files[request.due]
             self._say(f"{file.name}: {error.strerror}; the step's responses aren't kept")
@@ -86,6 +90,14 @@ class KeptResponses:
                 self._forget_beyond(step)
             mark.write_text(learned)
 
+    def forget_engines(self, engines: Set[int], step: int) -> None:
+        """Delete what these engines have sampled for this step and later ones, which will be requested again."""
+        self._forget_beyond(step)
+        for path in [path for path in self._own("step_*") if _step_of(path) >= step]:
+            if opened := self._files.pop(_step_of(path), None):
+                opened.close()
+            _remove_responses(path, lambda one: one.engine in engines)
+
     def forget_all(self) -> None:
         """Delete all responses, because they can't be trusted."""
         remove_own(self._folder, NAMES)
@@ -97,9 +109,12 @@ class KeptResponses:
 
     def _open(self, step: int) -> dict[int, Response]:
         if step not in self._files:
-            if not self._files:
+            if not self._found:
+                self._forget_unchecked(step)
                 self._forget_beyond(self._last_common(step))
-            self._forget(before=step - MOST_STEPS)
+            self._let_go(before=step - MOST_STEPS)
+            is_large = sum(file.stat().st_size for file in self._own("*")) > MOST_BYTES
+            self._forget(before=step - MOST_STEPS * (1 if is_large else 10))
             self._folder.mkdir(parents=True, exist_ok=True)
             path = self._folder / f"step_{step + 1:06d}"
             with path.open("a+b", buffering=0) as file:
@@ -109,13 +124,22 @@ class KeptResponses:
 
     def _last_common(self, step: int) -> int:
         """Return the last version of the weights that this process, beginning with `step`, shares with earlier ones."""
-        while self._mark(step).is_file() and self._mark(step).read_text().startswith(f"{self._way} "):
+        while self._mark(step).is_file() and self._mark(step).read_text().rpartition(" ")[0] == self._way:
             step += 1
         return step
 
+    def _forget_unchecked(self, step: int) -> None:
+        """Delete what the last weights have sampled, unless a later step shows that their engines passed the check, or
+        their own step will check those responses."""
+        files = [file for file in self._own("step_*") if _step_of(file) >= step]
+        last = max(map(_newest, files), default=-1)
+        for file in files if last >= step and not self._mark(last + 1).is_file() else ():
+            is_due = _step_of(file) == last
+            _remove_responses(file, partial(_is_unchecked, last, is_due))
+
     def _forget_beyond(self, version: int) -> None:
         """Delete what later weights have sampled and learned from: this process has other weights."""
-        for file in self._own("whole_*"):
+        for file in (*self._own("whole_*"), *self._own("graded_*")):
             if _step_of(file) >= version:
                 file.unlink()
         for file in self._own("step_*"):
@@ -132,12 +156,15 @@ class KeptResponses:
     def _mark(self, step: int) -> Path:
         return self._folder / f"whole_{step + 1:06d}"
 
+    def _let_go(self, before: int) -> None:
+        for step in [step for step in self._files if step < before]:
+            self._files.pop(step).close()
+            del self._found[step]
+
     def _forget(self, before: int = 0) -> None:
         """Delete what comes before the latest checkpoint, from where a run resumes, or before step `before`."""
         done = max([before, *map(step_of, complete_checkpoints(self._checkpoints))])
-        for step in [step for step in self._files if step < done]:
-            self._files.pop(step).close()
-            del self._found[step]
+        self._let_go(before=done)
         files = self._own("*")
         for file in (behind := [file for file in files if _step_of(file) < done]):
             file.unlink()
@@ -153,14 +180,36 @@ def _step_of(file: Path) -> int:
 def _newest(file: Path) -> int:
     """Return the last version of the weights that sampled any of the file's responses."""
     with file.open("r+b") as opened:
-        return max((int(response.weight_versions.max()) for response in _read(opened).values()), default=0)
+        return max((int(response.weight_versions.max(initial=0)) for response in _read(opened).values()), default=0)
+
+
+def _is_unchecked(version: int, is_due: bool, response: Response) -> bool:
+    versions = response.weight_versions
+    return bool((versions == version).any() and not (is_due and (versions == version).all()))
+
+
+def _remove_responses(path: Path, is_chosen: Callable[[Response], bool]) -> None:
+    with path.open("rb") as file:
+        found = responses_in(file)
+    if len(kept := {seed: one for seed, one in found.items() if not is_chosen(one)}) < len(found):
+        path.unlink()  # an incident may hold a link to it
+        with suppress(OSError):
+            path.write_bytes(b"".join(record_of(*one) for one in kept.items()))
 
 
 def _read(file: IO[bytes]) -> dict[int, Response]:
     """Return the responses that were written completely, and cut off whatever follows them."""
-    found: dict[int, Response] = {}
-    length = file.seek(0, os.SEEK_END)
     file.seek(0)
+    found = responses_in(file)
+    file.truncate(file.tell())
+    return found
+
+
+def responses_in(file: IO[bytes]) -> dict[int, Response]:
+    """Return the complete records from the file's position on, by their seeds, and leave it behind the last."""
+    found: dict[int, Response] = {}
+    start, length = file.tell(), file.seek(0, os.SEEK_END)
+    file.seek(start)
     while True:
         end = file.tell()
         head = file.read(HEAD.size)
@@ -168,9 +217,14 @@ def _read(file: IO[bytes]) -> dict[int, Response]:
         content = file.read(size) if size <= length else b""
         record = _decode(content) if content and xxhash.xxh3_64_intdigest(content) == digest else None
         if record is None:
-            file.truncate(end)
+            file.seek(end)
             return found
         seed, found[seed] = record
+
+
+def record_of(seed: int, response: Response) -> bytes:
+    content = _encode(seed, response)
+    return HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content
 
 
 def _encode(seed: int, response: Response) -> bytes:

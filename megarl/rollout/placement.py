@@ -6,6 +6,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -35,6 +36,7 @@ class Placement(ABC):
         self.config, self._mesh, self._log, self._pool = config, mesh, log, pool
         self._clock = pool.clock if pool else Clock()
         self.weight_sync = WeightSync(mesh, manifest, self._clock)
+        self._has_adapters = bool(manifest.adapted)
         self.version = 0  # of the last sync
         self.stop_engines: Callable[[], None] | None = None  # set when a rollout is given up unfinished
         self._wake_check = WakeCheck(mesh.rank, mesh.device)
@@ -46,6 +48,9 @@ class Placement(ABC):
     @abstractmethod
     def turn(self, learner: Learner, version: int) -> AbstractContextManager[None]:
         """Within the block the engines serve `version`, and the learner computes nothing."""
+
+    def weights_of(self, learner: Learner) -> Weights:
+        return partial(learner.shards, adapters=True) if self._has_adapters else learner.shards
 
     def claim_memory(self) -> None:
         """On a GPU, wait until the engines have measured its memory and taken their share, before the learner's."""
@@ -101,7 +106,7 @@ class DisaggregatedPlacement(Placement):
 
     def after_update(self, learner: Learner, version: int) -> None:
         with self._log.phase("weight_sync"):
-            self.sync(learner.shards, version)
+            self.sync(self.weights_of(learner), version)
 
     def turn(self, learner: Learner, version: int) -> AbstractContextManager[None]:
         return learner.offload.training_state()  # which only frees caches: learner.offload is none
@@ -117,7 +122,7 @@ class ColocatedPlacement(Placement):
     def turn(self, learner: Learner, version: int) -> Iterator[None]:
         with learner.offload.training_state():  # 1. The optimizer state leaves the GPU.
             with self._log.phase("weight_sync"):
-                self.sync(learner.shards, version)  # 2. Engines wake their weight memory, and the sync fills it.
+                self.sync(self.weights_of(learner), version)  # 2. Engines wake their weight memory; the sync fills it.
             with learner.offload.weights.lent():  # 3. The learner's weights leave, and engines wake their KV cache.
                 self.wake()
                 yield

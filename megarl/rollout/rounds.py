@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Set
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from megarl.algorithms.credit import is_filtered, is_masked
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
@@ -30,19 +32,25 @@ async def sample_step(
     """Return the samples of a step. They depend only on the step, the retired prompts and what `sample` (that of
     `Sampler`) draws."""
     recipe, schedule, sampling = config.recipe, config.schedule, training_sampling(config)
+    retired = {*retired, *schedule.skip_prompts}
     n, seconds = schedule.samples_per_prompt, defaultdict[str, float](float)
     sample = partial(sample, due=step, on_response=on_response, seconds=seconds)
     draw = partial(sample, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
-    rollout = Rollout(await draw(prompts.at_step(step, schedule.prompts_per_step, config.run.seed, retired)))
+    chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, retired)
+    if any(prompt.id in schedule.skip_prompts for prompt in chosen):  # too many are retired to replace it
+        chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, {*schedule.skip_prompts})
+    rollout = Rollout(await draw(chosen))
     if recipe.backfill == "resample":
         await resample(recipe, rollout, draw, partial(prompts.replacements, step, seed=config.run.seed), retired)
     elif recipe.samples_on:
         await sample_on(recipe, rollout, draw, n)
     elif recipe.backfill == "budget":
-        await spend(recipe, rollout, draw)
+        await spend(recipe, rollout, draw, in_turn=config.is_reproducible and not torch.cuda.is_available())
     if recipe.baseline == "greedy":  # one more response per prompt (ReMax, 2310.10505)
         asked = [group.prompt for group in rollout.groups]
-        greedy = await sample(asked, n=1, sampling=replace(sampling, temperature=0.0), seed=("greedy", step))
+        greedy = await sample(
+            asked, n=1, sampling=replace(sampling, temperature=0.0, keeps_support=False), seed=("greedy", step)
+        )
         for group, answer in zip(rollout.groups, greedy, strict=True):
             group.greedy = answer.samples[0]
     rollout.seconds = dict(seconds)
@@ -66,12 +74,12 @@ async def resample(
             groups[slot] = group
 
 
-async def spend(recipe: Recipe, rollout: Rollout, draw: Draw) -> None:
+async def spend(recipe: Recipe, rollout: Rollout, draw: Draw, in_turn: bool = False) -> None:
     """Distribute as many samples as the later rounds would bring over the prompts (GVM-RAFT, arXiv 2505.02391).
 
     A prompt gets more samples the less often it was solved in the first round, at most MOST_TIMES an even share, and
     none if it was never solved. The constants are those of the paper's code; its weighting by gradient norms is left
-    out. All samples are learned from.
+    out. All samples are learned from. Unless they are drawn `in_turn`, timing decides which are batched together.
     """
     drawn = len(rollout.groups[0].samples)
     rates = [pass_rate(group) for group in rollout.groups]
@@ -84,8 +92,9 @@ async def spend(recipe: Recipe, rollout: Rollout, draw: Draw) -> None:
     for group, count in zip(rollout.groups, counts, strict=True):
         alike[count].append(group)
     asked = [(groups, count) for count, groups in alike.items() if count]
-    more = [draw([group.prompt for group in groups], n=count, first=drawn) for groups, count in asked]
-    for (groups, _), found in zip(asked, await asyncio.gather(*more), strict=True):
+    draws = (draw([group.prompt for group in groups], n=count, first=drawn) for groups, count in asked)
+    more = [await one for one in draws] if in_turn else await asyncio.gather(*draws)
+    for (groups, _), found in zip(asked, more, strict=True):
         for group, added in zip(groups, found, strict=True):
             group.samples += added.samples
 

@@ -6,8 +6,10 @@ import asyncio
 import itertools
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -24,13 +26,14 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.graded import write_graded
 from megarl.rollout.grading import Grading
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import FOLDER, KeptResponses
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
 from megarl.runtime.cgroups import cores
-from megarl.types import Prompt, Sample, SampleGroup
+from megarl.types import Prompt, Rollout, SampleGroup
 from megarl.workers.process import Node
 
 
@@ -58,7 +61,9 @@ class Sampler:
             if config.environment.name
             else None
         )
-        self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=config.run.on_spike == "warn")
+        warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
+        self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped)
+        self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
         self._has_sampled = False  # for training
         self._only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
@@ -100,7 +105,7 @@ class Sampler:
             responses = self.kept.of(requests, n)
         else:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
-        writes = Batcher(self._journal, self._keep)
+        writes = Batcher(self._journal, partial(self._keep, self._discards))
         for place, response in responses.items():
             arrive(place, response)
         places = [place for place in range(len(requests)) if place not in responses]
@@ -130,31 +135,44 @@ class Sampler:
             if alarm := nothing_to_reward(reward.name, verdicts, texts, reward.correct_at):
                 self.log.say(alarm)
         samples = [
-            Sample(
-                index=first + i % n,
-                response_ids=response.token_ids,
-                rollout_logprobs=response.logprobs,
-                text=text,
-                finish_reason=response.finish_reason,
-                weight_versions=response.weight_versions,
-                sampled=response.sampled,
-                context_ids=response.context_ids,
-                routes=response.routes,
+            responses[i].as_sample(
+                first + i % n,
+                text,
                 status=verdict.status,
                 score=verdict.score,
                 parts=verdict.parts,
                 extracted=verdict.extracted,
                 reason=verdict.reason if verdict.status.failed else None,
                 extra=verdict.extra,
+                seed=requests[i].seed,
             )
             for i, (text, verdict) in enumerate(graded)
-            for response in [responses[i]]
         ]
         return [SampleGroup(prompt, samples[i * n : (i + 1) * n]) for i, prompt in enumerate(prompts)]
 
-    def _keep(self, batch: list[tuple[Request, Response]]) -> None:
-        for request, response in batch:
+    def _keep(self, discards: int, batch: list[tuple[Request, Response]]) -> None:
+        for request, response in batch if discards == self._discards else ():  # else its step was given up meanwhile
             self.kept.keep(request, response)
+
+    def complete(self, step: int, rollout: Rollout) -> None:
+        """Mark a step complete in the journal, and have its verdicts written there."""
+
+        def write() -> None:
+            with suppress(OSError):  # only a replay needs them
+                write_graded(self.log.folder / FOLDER, step, rollout)
+
+        self.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])
+        if self.kept.is_open(step):
+            self._journal.submit(write)
+
+    def flush(self) -> None:
+        """Wait until the journal is written."""
+        self._journal.submit(lambda: None).result()
+
+    def discard(self, engines: Set[int], step: int) -> None:
+        """Remove these engines' responses from the journal, from this step on. Cancel all sampling first."""
+        self._discards += 1
+        self._journal.submit(self.kept.forget_engines, engines, step).result()
 
     async def evaluate(self, prompts: Sequence[Prompt], advance: Callable[[int], object]) -> list[SampleGroup]:
         """Return eval.samples_per_prompt scored samples of each held-out prompt, always with the same random numbers.
@@ -200,7 +218,8 @@ def reward_pool(reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[
 
 def training_sampling(config: Config) -> Sampling:
     rollout, temperature = config.rollout, used_temperature(config.rollout.temperature)
-    return Sampling(temperature, rollout.top_p, rollout.top_k, rollout.max_response_tokens, tuple(rollout.stop))
+    limits = rollout.max_response_tokens, tuple(rollout.stop)
+    return Sampling(temperature, rollout.top_p, rollout.top_k, *limits, keeps_support=rollout.sampling_mask)
 
 
 def evaluation_sampling(config: Config) -> Sampling:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence, Set
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from megarl.config import Config
@@ -11,7 +11,7 @@ from megarl.data.prompts import Splits
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.rollout.controller import RolloutController, SamplingTask
-from megarl.rollout.placement import ColocatedPlacement, DisaggregatedPlacement, Weights
+from megarl.rollout.placement import ColocatedPlacement, DisaggregatedPlacement
 from megarl.rollout.sampler import Sampler
 from megarl.types import Rollout, SampleGroup, Untrustworthy, UserError
 from megarl.workers.connection import Invitation
@@ -64,12 +64,12 @@ class RolloutSource:
     def after_update(self, learner: Learner, version: int) -> None:
         """The learner has new weights, by which all later samples are to be."""
         self.placement.after_update(learner, version)
-        self._on_rank_0(lambda c: c.prefetch(version))
+        self.go_on(version)
 
     def rollout(self, learner: Learner, step: int) -> Rollout | None:
         """Return the scored samples of a training step."""
         with self.placement.turn(learner, step):
-            rollout: Rollout | None = self._wait("rollout", lambda c: c.request_rollout(step), learner.shards)
+            rollout: Rollout | None = self._wait("rollout", lambda c: c.request_rollout(step), learner)
         if rollout:
             self._on_rank_0(lambda c: c.accept(rollout, step))
         return rollout
@@ -77,14 +77,30 @@ class RolloutSource:
     def evaluation(self, learner: Learner, version: int) -> list[SampleGroup] | None:
         """Return scored samples of the held-out prompts, always by the same random numbers, so that they pair up."""
         with self.placement.turn(learner, version):
-            return self._wait("evaluate", RolloutController.request_evaluation, learner.shards)
+            return self._wait("evaluate", RolloutController.request_evaluation, learner)
+
+    def larger_probe(self, learner: Learner, version: int, engines: Sequence[int]) -> list[SampleGroup] | None:
+        """Return many responses of these engines, not graded."""
+        with self.placement.turn(learner, version):
+            return self._wait("rollout", lambda c: c.request_larger_probe(engines, version), learner)
+
+    def discard(self, engines: Set[int], step: int) -> None:
+        """Drop what these engines have sampled for this step and later ones. Call `go_on` before the next rollout."""
+        self._on_rank_0(lambda c: c.discard(engines, step))
+
+    def restart(self, engine: int, reason: str) -> None:
+        self._on_rank_0(lambda c: c.pool.background.run(c.pool.supervisor.restart(engine, reason)))
+
+    def go_on(self, version: int) -> None:
+        """Request what may be sampled ahead."""
+        self._on_rank_0(lambda c: c.prefetch(version))
 
     def profile(self, on: bool) -> None:
         if not self._closed:  # as after a stop during a rollout
             self._on_rank_0(lambda c: c.pool.profile(on))
 
-    def _wait(self, phase: str, request: Callable[[RolloutController], SamplingTask], weights: Weights) -> Any:
-        """Return the result of a request; None if the wait is given up. `weights` are for restarted engines."""
+    def _wait(self, phase: str, request: Callable[[RolloutController], SamplingTask], learner: Learner) -> Any:
+        """Return the result of a request; None if the wait is given up. Restarted engines get their weights."""
         task: Any = self._on_rank_0(request)
         with self.log.phase(phase, task and task.total) as advance:
             while not self.placement.stop_engines:
@@ -94,7 +110,7 @@ class RolloutSource:
                 elif done:
                     return task and task.future.result()
                 elif needs_weights:
-                    self.placement.sync_restarted(weights)
+                    self.placement.sync_restarted(self.placement.weights_of(learner))
         return None
 
     def _on_rank_0(self, work: Callable[[RolloutController], T]) -> T | None:

@@ -22,6 +22,7 @@ from megarl.config.section import Changeable, marked
 from megarl.data.prompts import Splits, load_splits
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.run.fingerprints import compared, inputs
+from megarl.run.incidents import incidents_of
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
@@ -133,6 +134,8 @@ def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None
     samples = (folder / "samples").glob("*.jsonl")
     beyond = [file for file in samples if (found := _RECORDED.fullmatch(file.name)) and not 0 < start >= int(found[1])]
     beyond += [path for path in step_folders(folder / "checkpoints") if step_of(path) > start]
+    is_new = held_by(folder) is None  # then a run that ended in its first step may have had other settings
+    beyond += [one.folder(folder) for one in incidents_of(folder) if one.checkpoint > start or is_new]
     changed = any((folder / name).is_file() and _text(folder / name) != new for name, new in (records or {}).items())
     if kept == text and not beyond and not (start and changed):
         return None

@@ -1,4 +1,4 @@
-"""Which checkpoints stay besides the latest: the best by run.keep_best, and every run.keep_every-th.
+"""Which checkpoints stay besides the latest: the best by run.keep_best, every run.keep_every-th, and an incident's.
 
 The best is read from metrics.jsonl, which is on disk before a checkpoint is committed, so it survives any kill.
 """
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.run import RunConfig
+from megarl.run.incidents import spared_for_replay
 from megarl.run.metrics_file import read_metrics
 from megarl.types import Metrics, UserError
 
@@ -26,7 +27,8 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     """Return those of the checkpoints' steps that must not be deleted."""
     run = config.run
     best = best_step(run.keep_best, read_metrics(Path(run.dir)), steps) if run.keep_best else None
-    return {step for step in steps if step == best or run.is_due(step, run.keep_every)}
+    asked = {step for step in steps if step == best or run.is_due(step, run.keep_every)}
+    return asked | spared_for_replay(Path(run.dir), steps)
 
 
 def most_checkpoints(run: RunConfig) -> int:

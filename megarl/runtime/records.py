@@ -19,6 +19,7 @@ SIGNATURES = {
     "eval.json": r'\{\s*"model": .*"samples_per_prompt": ',
     "checkpoints/LATEST": r"step_\d+\s*\Z",
     "report.html": r"<!doctype html>.{0,1000}<title>megarl report</title>",
+    "replay.html": r"<!doctype html>.{0,1000}<title>megarl replay</title>",
     "report.md": r"# \d+ recipes, \d+ seeds, ",
     "results.json": r'\{\s*"scale": ',
     "row.json": r'\{"finished": ',

@@ -53,7 +53,6 @@ def test_engine_and_learner_agree_after_updates_and_the_checkpoint_serves(name, 
     )
     run, evaluation, given = tmp_path / "run", tmp_path / "evaluation", [config, f"model.precision={family.served_in}"]
     flips_routes = family.experts and family.served_in == "bf16"  # a random model's, more than a trained one's
-    given += ["rollout.max_logprob_difference=0.5"] * flips_routes
     assert "resuming" not in megarl("train", *given, f"run.dir={run}", "run.steps=2")
     assert "resuming" in megarl("train", *given, f"run.dir={run}", "--resume")
     steps = metrics_of(run)[1:]

@@ -64,6 +64,7 @@ CHAT = (
     "{% if add_generation_prompt %}9+{% endif %}"
 )
 UPDATES = "schedule.epochs=2 schedule.minibatch_prompts=3"
+MASKED = "rollout.sampling_mask=true recipe.old_policy=rollout"
 BF16 = "model.precision=bf16 run.steps=1"
 # FAMILY_all has no choice of experts, which bf16 would make otherwise for some token.
 ALL_EXPERTS = dict.fromkeys(("glm4_moe", "gpt_oss", "qwen3_5_moe_text"), {"num_experts_per_tok": 4})
@@ -83,6 +84,7 @@ QUICK = {
         "rollout.top_p=0.9 rollout.top_k=20 rollout.allow_truncated_sampling=true",
     ),
     "bf16": ("qwen2", BF16),
+    "top_k": ("qwen2", f"{MASKED} rollout.top_k=20 learner.tensor_model_parallel_size=2 recipe.entropy_coef=0.01"),
 }
 FULL = {
     "stage": (None, f"{QUICK['dapo'][1]} run.init_from=runs/dapo run.steps=5 recipe=gspo recipe.kl_coef=0.1"),
@@ -118,6 +120,11 @@ FULL = {
         "chat",
         "recipe=reinforce_plus_plus recipe.kl_coef=0.1 recipe.kl_in=reward environment.name=own:play "
         "data.train=chats.jsonl data.chat_template=true data.chat_template_kwargs.opening=5 data.system_prompt=12",
+    ),
+    "top_p": (
+        "qwen3",
+        f"{MASKED} rollout.top_p=0.9 rollout.top_k=512 learner.context_parallel_size=2 recipe=remax recipe.ratio=token "
+        "recipe.kl_coef=0.1 model.reference=models/llama data.eval=sums.jsonl data.eval_limit=2",
     ),
     "sft": (
         "chat",
@@ -330,3 +337,14 @@ def test_a_run_that_rounding_decides_is_unchecked_from_there_on(run_of):
     assert not report.differences
     (line,) = report.unchecked
     assert line.startswith("from step 1 on: the kink of the proximal term in step 1 is within rounding")
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", ["top_k", pytest.param("top_p", marks=pytest.mark.full)])
+def test_under_sampling_masks_on_policy_ratios_are_1_and_an_evaluation_has_its_own_distribution(run_of, name):
+    rows = rows_of(run_of(name) / "metrics.jsonl")
+    steps = [row for row in rows if "ratio/max" in row]
+    assert steps and all(row["mismatch/max"] < 1e-4 and abs(row["ratio/max"] - 1) < 1e-4 for row in steps)
+    assert (
+        name == "top_k" or rows[0]["eval/mismatch/max"] < 1e-4 and rows[0]["eval/entropy"] > rows[1]["policy/entropy"]
+    )

@@ -9,7 +9,7 @@ A variant is settings over BASE, and may have keys that are no config's:
     +interrupt          (signal, phase)
     +gpus               ranks and engines are on emulated GPUs
 
-BEST, JUDGE and PORT stand for values that the trial fills in.
+BEST, JUDGE, OTHER and PORT stand for values that the trial fills in.
 The first level of a factor is the plainest: a failing case is reduced towards it.
 """
 
@@ -137,8 +137,7 @@ FACTORS = {
         "bf16": [
             BF16 | {"+policy": ("all_experts",)},
             BF16 | {"+policy": ("all_experts",)} | learner(fp32_logits=False),
-            # Rounding changes a random model's routes, and one in a prompt moves all of a few responses' log-probs.
-            BF16 | rollout(max_logprob_difference=0.5),
+            BF16,  # rounding changes a random model's routes, and one in a prompt moves all of its responses' log-probs
         ],
     },
     "layout": {
@@ -179,6 +178,10 @@ FACTORS = {
             lora(rank=4),
             lora(rank=3, alpha=12.0, targets=["linear_qkv", "linear_fc2"]),
             lora(rank=1, targets=["linear_proj", "linear_fc1"]),
+        ],
+        "other_serving": [  # than that of its precision
+            lora(rank=4) | rollout(lora="OTHER"),
+            lora(rank=9, alpha=5.0, targets=["linear_qkv", "linear_fc1"]) | rollout(lora="OTHER"),
         ],
     },
     "kl": {
@@ -230,6 +233,11 @@ FACTORS = {
         "plain": [{}],
         "temperature": [rollout(temperature=0.6), rollout(temperature=1.5)],
         "truncated": [rollout(top_p=0.8), rollout(top_k=5), rollout(top_p=0.9, top_k=8, temperature=0.8)],
+        "masked": [
+            rollout(sampling_mask=True, top_p=0.9, top_k=512),
+            rollout(sampling_mask=True, top_k=20),
+            rollout(sampling_mask=True, top_p=0.8, top_k=3, temperature=0.8),
+        ],
         "stop_strings": [rollout(stop=["7", "1+", "}"])],
     },
     "staleness": {
@@ -336,7 +344,7 @@ FACTORS = {
     "monitoring": {
         "plain": [{}],
         "guards": [
-            run(on_spike="stop", stall_minutes=5.0),
+            run(on_spike="stop", stall_minutes=5.0) | rollout(max_logprob_difference=0.5),
             run(on_spike="skip") | rollout(stall_seconds=100.0, start_seconds=600.0),
         ],
         "tracing": [run(profile_steps=[4, 4]), run(prometheus_port="PORT", prometheus_address="127.0.0.1")],
@@ -397,6 +405,7 @@ NOT_FACTORS = {
     "a refusal's advice sets it": "recipe.old_policy rollout.allow_truncated_sampling",
     "needs an outside service": "run.wandb_project data.subset",
     "needs several nodes: tests/rollout has them": "rollout.nodes_per_engine reward.all_nodes environment.all_nodes",
+    "names prompts of one data set, and takes the path of recipe.retire_at: tests/replay": "schedule.skip_prompts",
     "only `megarl eval` reads it": "eval.problems_per_batch",
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",

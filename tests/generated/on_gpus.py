@@ -7,6 +7,7 @@ SMALL_GRAPHS = "rollout.vllm.max_num_batched_tokens=64 rollout.vllm.compilation_
 # Graphs of whole decode steps, without Dynamo, which takes longer than all the rest of a job.
 NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_config.cudagraph_mode=FULL_DECODE_ONLY"
 LATENT = ("deepseek_v3", "moonlight")  # vLLM's MLA kernels for GPUs have no fp32
+NO_ROUTES = [("learner.replay_routes", True), ("learner.packing", False), ("learner.recompute", "selective")]
 TRAITS = {"gpt_oss": ("wide_heads",)} | dict.fromkeys(LATENT, ("published_heads",))
 TRAITS |= dict.fromkeys(families_with(hybrid=True), ("two_states",))
 
@@ -16,7 +17,8 @@ def adapted(settings):
     policy = settings["+policy"][0]
     teacher = next((name for name in settings["+teacher"] if name in FAMILIES), policy)
     traits = {"+policy": TRAITS.get(policy, ()), "+teacher": TRAITS.get(teacher, ())}
-    routes = {"rollout.routing_replay": True} if policy in families_with(experts=True) else {}
+    has_routes = policy in families_with(experts=True) and not any(item in NO_ROUTES for item in settings.items())
+    routes = {"rollout.routing_replay": True} if has_routes else {}
     return routes | settings | {key: settings[key] + more for key, more in traits.items()}
 
 

@@ -70,6 +70,9 @@ class Settings:
                 merged[key] = merged[key] + value if key in ("+policy", "+teacher") else value
         merged = on_gpus.adapted(merged) if "+gpus" in merged else merged
         merged = {key: value for key, value in (merged | advised).items() if value is not advice.REMOVED}
+        if merged.get("rollout.lora") == "OTHER":  # vLLM's LoRA kernels for GPUs have no fp32
+            is_merged = "model.precision" in merged or "+gpus" in merged
+            merged["rollout.lora"] = "merged" if is_merged else "adapters"
         if merged.get("run.keep_best") == "BEST":
             sets, k = merged.get("data.eval"), (BASE | merged)["eval.samples_per_prompt"]
             best = f"eval/a/avg@{k}" if isinstance(sets, dict) and len(sets) > 1 else f"eval/pass@{k}"

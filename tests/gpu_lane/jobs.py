@@ -22,6 +22,10 @@ FP8, REPLAY = "recipe.mismatch=token_tis rollout.quantization=fp8_per_", "rollou
 APART = "rollout.placement=disaggregated learner.world_size=1"
 TP, EP = "rollout.tensor_parallel_size=2", "rollout.tensor_parallel_size=2 rollout.expert_parallel=true"
 STALE = "schedule.max_staleness=1 recipe.mismatch=token_tis run.steps=3"
+LORA, MASKED = (
+    "learner.lora.rank=4 optim.lr=1e-2 run.track_kl=true",
+    "rollout.sampling_mask=true rollout.top_p=0.9 rollout.top_k=8 reward.grade_truncated=true",
+)
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
 UNHEALTHY = "alarm|warning|Traceback|damaged|restart|repeat|pinned host memory"
@@ -56,6 +60,7 @@ FULL = {
     ),
     "qwen3 in flight": Job("qwen3", 1, f"{NO_DYNAMO} {STALE} rollout.weight_update=in_flight"),
     "qwen2 apart": Job("qwen2", 3, f"{NO_DYNAMO} {APART} {STALE}"),
+    "qwen2 adapters": Job("qwen2", 2, f"{APART} {LORA} {MASKED} data.eval=data/test.jsonl eval.temperature=0.0"),
     "qwen2 restarted": Job(
         "qwen2", 2, f"{NO_DYNAMO} learner.offload=all", {"MEGARL_FAILPOINT": "engine 1.1 generation 3"}, "restart"
     ),
@@ -65,9 +70,7 @@ FULL = {
     "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
     "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "gpt_oss fp8": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
-    "gemma3": Job(
-        "gemma3", 2, f"{NO_DYNAMO} {TP} learner.lora.rank=4", {"EMULATED_NO_IPC": "open"}, "pinned host memory"
-    ),
+    "gemma3": Job("gemma3", 2, f"{NO_DYNAMO} {TP} {LORA}", {"EMULATED_NO_IPC": "open"}, "pinned host memory"),
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
@@ -98,6 +101,9 @@ def faults_of(job, folder, cache, **variables):
             yield f"{said[said.index(line) :][:3000]}\n{''.join(log[-3000:] for log in logs)}"
     if not all(row["optim/grad_norm"] > 0 for row in rows_of(folder / "run/metrics.jsonl") if row["step"]):
         yield "a step has no gradient"
+    last = rows_of(folder / "run/metrics.jsonl")[-1]
+    if LORA in job.settings and not last["mismatch/mean"] < 0.2 * last["policy/kl_k3"] ** 0.5:  # about the change
+        yield f"the engines don't serve the adapters: {last}"
     if FP8_WEIGHTS.keys() <= variables.keys():
         yield from wrongly_scaled(sorted(folder.glob("node/fp8*.pt")), folder / "models/policy")
     with contextlib.chdir(folder):

@@ -187,7 +187,7 @@ def test_the_probe_refuses_an_engine_with_other_weights(moved):
     for group in stale:
         for sample in group.samples:
             sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.01)
-    with pytest.raises(MismatchError, match="does not serve the learner's weights"):
+    with pytest.raises(MismatchError, match="engine 0 differ from the learner's by 0.01 "):
         probe_policy(learner.config, learner, stale)
 
 
@@ -204,7 +204,7 @@ def test_the_sampling_of_the_evaluation_alone_decides_whether_it_must_agree(move
 
     of_policy = {name: whole[name] for name in ("eval/entropy", "eval/kl_k1", "eval/kl_k3", "eval/kl_sequence")}
     assert probe_policy(truncating("eval"), learner, groups) == of_policy
-    with pytest.raises(MismatchError, match="does not serve"):
+    with pytest.raises(MismatchError, match="engine 0 differ"):
         probe_policy(truncating("rollout"), learner, groups)
     groups[0].samples[0].rollout_logprobs[0] = np.nan
     with pytest.raises(MismatchError, match="NaN"):
@@ -299,7 +299,7 @@ def test_a_probe_by_other_weights_is_refused_however_old_the_samples_may_be(move
         sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.1)
     with pytest.raises(MismatchError):
         Probe(config, learner, rollout)
-    assert Probe(learner.config, learner, rollout).metrics == {}  # where no sample may be old, there is no probe
+    assert Probe(config, learner, Rollout(groups), step=1).metrics == {}  # these are by version 0
 
 
 def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_from_its_answers(moved):
@@ -315,22 +315,19 @@ def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_fro
             Probe(config, learner, rollout)
 
 
-def probe_with_updates(learner, groups, advantages, engines=2):
-    """Return the probe of a step before its update, how many sequences it scored itself, and what completes it."""
-    config = learner.config.model_copy(
-        update={"rollout": learner.config.rollout.model_copy(update={"engines": engines})}
-    )
+def probe_with_updates(learner, groups, advantages):
+    """Return how many sequences the probe of a step has scored itself, and what runs the step's updates."""
     batch = Kept(groups, Credit(torch.ones(len(advantages), dtype=torch.bool), torch.tensor(advantages)))
     deal = scatter(learner, batch, to_learn=True)
     with mock.patch.object(learner, "score", wraps=learner.score) as scoring:
-        probe = Probe(config, learner, Rollout(groups), batch, deal.plan)
+        probe = Probe(learner.config, learner, Rollout(groups), batch, deal.plan)
 
     def complete():
         for share in learner.updates(learner.annotate(deal, defer_first=True)):
-            probe.complete(learner.update(share, 0))
+            learner.update(share, 0, check=probe.complete)
         return probe.metrics
 
-    return config, sum(len(call.args[0].batch) for call in scoring.call_args_list), complete
+    return sum(len(call.args[0].batch) for call in scoring.call_args_list), complete
 
 
 @pytest.fixture
@@ -342,29 +339,28 @@ def in_minibatches(qwen2, mesh):
 
 
 @pytest.mark.parametrize(
-    ("advantages", "engines", "itself"),
-    [([1.0] * 6, 1, 0), ([1.0] * 6, 2, 2), ([0.0] + [1.0] * 5, 2, 3), ([0.0] * 2 + [1.0] * 4, 2, 4)],
+    ("advantages", "tokens", "itself"),
+    [([1.0] * 6, 11, 0), ([1.0] * 6, 12, 2), ([0.0] + [1.0] * 5, 12, 3), ([0.0] * 2 + [1.0] * 4, 12, 4)],
 )
-def test_the_probe_takes_from_the_first_update_what_that_computes(in_minibatches, advantages, engines, itself):
+def test_the_probe_takes_from_the_first_update_what_that_computes(
+    in_minibatches, monkeypatch, advantages, tokens, itself
+):
+    """The first group has 11 tokens."""
     learner, groups = in_minibatches
+    monkeypatch.setattr("megarl.learner.agreement.PROBE_TOKENS", tokens)
     for i, sample in enumerate(sample for group in groups for sample in group.samples):
         sample.rollout_logprobs = sample.rollout_logprobs + np.float32(1e-4 * (i + 1))
-    config, scored_itself, complete = probe_with_updates(learner, groups, advantages, engines)
-    alone = Probe(config, learner, Rollout(groups)).metrics
+    scored_itself, complete = probe_with_updates(learner, groups, advantages)
+    alone = Probe(learner.config, learner, Rollout(groups)).metrics
     assert scored_itself == itself and complete() == pytest.approx(alone, abs=2e-6)
 
 
-@pytest.mark.parametrize("wrong", range(4))
-def test_any_wrong_response_of_the_probe_is_refused_whoever_scores_it(in_minibatches, wrong):
+@pytest.mark.parametrize("error", [0.1, np.nan])
+@pytest.mark.parametrize("wrong", range(6))
+def test_any_wrong_response_is_refused_with_its_engine_before_a_weight_changes(in_minibatches, wrong, error):
     learner, groups = in_minibatches
-    sample = groups[wrong // 2].samples[wrong % 2]
-    sample.rollout_logprobs = sample.rollout_logprobs + np.float32(0.1)
-    with pytest.raises(MismatchError):
-        probe_with_updates(learner, groups, [0.0] + [1.0] * 5)[2]()
-
-
-def test_a_nan_of_the_engine_is_refused_before_any_update(in_minibatches):
-    learner, groups = in_minibatches
-    groups[0].samples[0].rollout_logprobs[0] = np.nan
-    with pytest.raises(MismatchError, match="NaN"):
-        probe_with_updates(learner, groups, [1.0] * 6)
+    sample, before = groups[wrong // 2].samples[wrong % 2], [weight.clone() for weight in learner.policy.weights]
+    sample.rollout_logprobs, sample.engine = sample.rollout_logprobs + np.float32(error), 5
+    with pytest.raises(MismatchError, match="engine 5 are NaN" if error != error else "engine 5 differ .* by 0.1 "):
+        probe_with_updates(learner, groups, [0.0] + [1.0] * 5)[1]()
+    assert all(map(torch.equal, before, learner.policy.weights))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ class Expected:
     logprobs: Tensor  # f64[N, vocabulary], at the temperature, before truncation
     gaps: list[Tensor]  # of the choices of experts
     of_fp8: Tensor | None = None  # f64[N]: transformers' errors in nats, if it is quantized as the engine is
+    support: Tensor | None = None  # bool[N, vocabulary]: the recorded sampling masks
 
     def errors(self, rollout, slack: float) -> Tensor:
         """f64[N], in nats. The boundary of top-k or top-p may lie wherever errors of `slack` nats can put it."""
@@ -43,7 +44,14 @@ class Expected:
             totals.append(ranked.masked_fill(~kept, -torch.inf).logsumexp(1))
         outside = (ranked.masked_fill(~kept, torch.inf).amin(1) - own) / 2  # positive if it can't have been sampled
         nearest = self.recorded.clamp(own - totals[1], own - totals[0])
-        return torch.maximum((self.recorded - nearest).abs(), outside)
+        errors = torch.maximum((self.recorded - nearest).abs(), outside)
+        if self.support is None:
+            return errors
+        # A mask is the set that the log-prob was normalised over, and holds the likeliest tokens.
+        inside, others = (self.logprobs.masked_fill(cut, -torch.inf) for cut in (~self.support, self.support))
+        lowest = self.logprobs.masked_fill(~self.support, torch.inf).amin(1)
+        of_mask = (self.recorded - own + inside.logsumexp(1)).abs() / 2
+        return torch.stack([errors, of_mask, (others.amax(1) - lowest) / 2]).amax(0)
 
     def rounding(self, rounded: Expected) -> float:
         """The largest error of the same in lower precision: of the sampled tokens and their likeliest rivals."""
@@ -54,10 +62,13 @@ class Expected:
 @torch.no_grad()
 def expected(network: Network, config, versions: dict[int, Weights], step: int, sampled: list[Drawn]) -> list[Expected]:
     """Raises Inconsistent if a token is from weights that the step must not learn from."""
-    kinds = sorted({(version, s.index == "greedy") for s in sampled for version in s.of_own(s.versions)})
+    # New weights route the earlier tokens anew, and a response records one route of each.
+    sampled = [replace(s, routes=None) if len({*s.of_own(s.versions)}) > 1 else s for s in sampled]
+    kinds = sorted({(version, s.index == "greedy", not s.routes) for s in sampled for version in s.of_own(s.versions)})
     found = []
-    for version, is_greedy in kinds:
-        responses = [s for s in sampled if version in s.of_own(s.versions) and (s.index == "greedy") == is_greedy]
+    for version, is_greedy, is_free in kinds:
+        alike = (s for s in sampled if (s.index == "greedy", not s.routes) == (is_greedy, is_free))
+        responses = [s for s in alike if version in s.of_own(s.versions)]
         if not step - config.schedule.max_staleness <= version <= step or version not in versions:
             raise Inconsistent(f"{responses[0].name} has tokens of weight version {version}")
         run = network(versions[version], responses)
@@ -81,6 +92,7 @@ def expected(network: Network, config, versions: dict[int, Weights], step: int, 
                 logprobs,
                 run.gaps,
                 of_fp8,
+                run.is_kept(logprobs.size(1))[chosen] if run.support else None,
             )
         )
     return found

@@ -28,10 +28,17 @@ class Pass:
     routers: list[Tensor] = field(default_factory=list)  # [T, experts] each: probabilities
     row: Tensor | None = None  # i64[T], which response each token is of
     position: Tensor | None = None  # i64[T]
+    support: list[list[int]] = field(default_factory=list)  # of each of the N, with sampling masks
 
     def logprobs(self, weights: Weights, temperature: float) -> Tensor:  # [N, vocabulary]
         logits = self.hidden @ weights.get(HEAD, weights[EMBEDDING]).T
         return (at_least_float32(logits) / temperature).log_softmax(-1)
+
+    def is_kept(self, vocabulary: int) -> Tensor:  # bool[N, vocabulary]
+        kept = torch.zeros(len(self.targets), vocabulary, dtype=torch.bool)
+        for row, tokens in enumerate(self.support):
+            kept[row, tokens] = True
+        return kept
 
 
 class Network:
@@ -66,6 +73,7 @@ class Network:
             [gap[real] for gap in seen.gaps],
             [probabilities[real] for probabilities in self._routers],
             *is_real.nonzero().T,
+            [tokens for s in responses for tokens in s.support or ()],
         )
 
     def _engines_routes(self, responses: list[Drawn], width: int) -> list[Tensor]:

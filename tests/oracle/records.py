@@ -88,6 +88,7 @@ class Run:
             valid=row["status"] not in NO_VERDICT,
             truncated=row["finish_reason"] == "length",
             routes=response.get("routes"),
+            support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
         )
 
     def _journal(self, step: int) -> dict[int, dict]:
@@ -95,6 +96,11 @@ class Run:
         linked = self.folder.with_name(f"{self.folder.name}.journal").glob(f"{name}.*")
         files = [*sorted(linked, key=lambda file: int(file.suffix[1:])), *self.folder.glob(f"rollouts/{name}")]
         return {seed: response for file in files for seed, response in responses_in(file)}
+
+
+def supports_of(response: dict) -> list[list[int]]:
+    ids = iter(response["support_ids"] or ())
+    return [[next(ids) for _ in range(size)] for size in response["support_sizes"] or () if size]
 
 
 def responses_in(file: Path):

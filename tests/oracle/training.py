@@ -223,6 +223,9 @@ class Stage:
     def _scores(self, run: Pass, weights: Weights) -> tuple[Tensor, Tensor]:
         """The log-prob and the entropy at each sampled token."""
         logprobs = run.logprobs(weights, self.config.rollout.temperature)
+        if run.support:
+            kept = run.is_kept(logprobs.size(1))
+            logprobs = logprobs.masked_fill(~kept, -torch.inf).log_softmax(-1).masked_fill(~kept, 0.0)
         return logprobs.gather(1, run.targets[:, None])[:, 0], -(logprobs.exp() * logprobs).sum(1)
 
     def _values(self, batch: MiniBatch) -> tuple[Tensor, Pass]:
@@ -233,7 +236,7 @@ class Stage:
     def _reference_logprobs(self, batch: MiniBatch) -> list[float]:
         """A teacher reads its last row in place of a token that it lacks."""
         last = len(self.reference[EMBEDDING]) - 1
-        read = [replace(s, context=[min(i, last) for i in s.context], routes=None) for s in batch.drawn]
+        read = [replace(s, context=[min(i, last) for i in s.context], routes=None, support=None) for s in batch.drawn]
         run = self.teacher(self.reference, read)
         self.trace.margins[EXPERTS] += run.gaps
         logprobs, _ = self._scores(replace(run, targets=run.targets.clamp(max=last)), self.reference)

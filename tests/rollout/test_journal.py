@@ -1,6 +1,7 @@
 """What was generated before a run was killed isn't generated again, and nothing that was damaged is learned from."""
 
 import pickle
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -143,8 +144,24 @@ def test_generated_ahead_by_common_weights_it_is_as_good(tmp_path):
         request, answer = sampled(step, step - 2)
         kept.of([request], 1)
         kept.keep(request, answer)
+    shutil.copytree(tmp_path / "rollouts", tmp_path / "killed/rollouts")
+    kept.complete(7)  # so step 6 has checked its engines
     again = KeptResponses(tmp_path, print)
     assert learn(again, range(5, 10), ahead=2) == {5: True, 6: True, 7: True, 8: True, 9: False}
+    again = KeptResponses(tmp_path / "killed", print)
+    assert learn(again, range(5, 10), ahead=2) == {5: True, 6: True, 7: True, 8: False, 9: False}
+
+
+def test_skipping_other_prompts_gives_other_weights(tmp_path):
+    learn(KeptResponses(tmp_path, print, skipped=["a"]), range(5, 8))
+    assert learn(KeptResponses(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
+
+
+@pytest.mark.parametrize(("most_bytes", "kept_steps"), [(2**31, 60), (100, 51)])
+def test_only_a_large_journal_drops_steps_before_a_checkpoint(tmp_path, monkeypatch, most_bytes, kept_steps):
+    monkeypatch.setattr("megarl.rollout.journal.MOST_BYTES", most_bytes)
+    learn(KeptResponses(tmp_path, print), range(60))
+    assert len([*tmp_path.glob("rollouts/step_*")]) == kept_steps
 
 
 def test_an_evaluation_keeps_nothing(tmp_path):

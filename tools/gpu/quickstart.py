@@ -18,7 +18,7 @@ from megarl.learner.agreement import LIMITS
 from megarl.run.metrics_file import read_metrics
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs/quickstart.yaml"
-STEPS, NEEDED = 30, 100
+STEPS, FEW_STEPS, NEEDED = 30, 4, 100
 ONE_DEVICE = ("learner.world_size=1", "learner.tensor_model_parallel_size=1", "rollout.enforce_eager=true")
 TOY = (
     "run.steps=2",
@@ -55,6 +55,15 @@ def check_run(report: Report, what: str, precision: str, layout: tuple[str, ...]
             report.holds(f"{what}: it learns", after > before + 0.05, f"{before:.3f} -> {after:.3f}")
 
 
+def check_agreement(report: Report, what: str, settings: tuple[str, ...]) -> None:
+    """Train a few steps in bf16 with these overrides, and report whether engines and learner agree."""
+    with report.attempt(what):
+        ended, rows = _train(report, what, "bf16", settings, FEW_STEPS)
+        report.holds(f"{what}: it ran to its end", ended)
+        mismatch = max(row.get(name, 0) for row in rows for name in ("mismatch/mean", "mismatch/probe"))
+        report.at_most(f"{what}: engine against learner", mismatch, LIMITS["bf16"], "nats")
+
+
 def _memory(report: Report, what: str, precision: str, rows: list[dict[str, Any]]) -> None:
     """Report device memory by phase, and whether engine and learner free memory for each other."""
     for name in (key for key in rows[-1] if key.startswith("memory/gpu_")):
@@ -66,11 +75,13 @@ def _memory(report: Report, what: str, precision: str, rows: list[dict[str, Any]
         report.holds(f"{what}: the engine sleeps during updates", updating < generating / 2)
 
 
-def _train(report: Report, what: str, precision: str, layout: tuple[str, ...]) -> tuple[bool, list[dict[str, Any]]]:
+def _train(
+    report: Report, what: str, precision: str, layout: tuple[str, ...], steps: int = STEPS
+) -> tuple[bool, list[dict[str, Any]]]:
     """Train; return whether the run succeeded in the time that is left, and the metrics that it wrote."""
     folder = report.folder / f"quickstart_{what.replace(' ', '_')}"
     shutil.rmtree(folder, ignore_errors=True)
-    size = TOY if report.toy else (f"run.steps={STEPS}",)
+    size = TOY if report.toy else (f"run.steps={steps}",)
     command = [sys.executable, "-m", "megarl.cli", "train", str(CONFIG), *layout, *size]
     lends = "all" if precision == "bf16" else "none"
     command += [f"run.dir={folder}", f"model.precision={precision}", f"learner.offload={lends}"]

@@ -1,7 +1,7 @@
 """LoRA: train only small matrices beside the frozen linear layers (Hu et al., arXiv 2106.09685).
 
-W x becomes W x + alpha / rank * B A x, under tensor and sequence parallelism as well. Engines and exports get the
-merged weight W + alpha / rank * B A.
+W x becomes W x + alpha / rank * B A x, under tensor and sequence parallelism as well. Exports get the merged weight
+W + alpha / rank * B A; so do engines, unless they apply the adapters themselves.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from torch import Tensor
 from megarl.config import LoraConfig
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, is_value_head, name_in_chunk
-from megarl.learner.weights import global_name
+from megarl.learner.weights import global_name, named_weights
+from megarl.models.adapters import factor_rows, is_servable
 from megarl.models.family import Architecture
 from megarl.models.storage.export import exporting, save_tensors
-from megarl.models.weights import Layout, join, lora_target, weight_table
+from megarl.models.weights import Layout, Weight, join, lora_target, weight_table
 from megarl.models.wrappers import IN_MEMORY, wrapper_of
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
@@ -82,6 +83,9 @@ class Adapter(torch.nn.Module):
             low = (scatter if self.sequence_parallel else add)(low)
         return self.scale * torch.matmul(low, self.b.t())
 
+    def scaled_b(self) -> Tensor:
+        return self.scale * self.b.detach().float()
+
     def merged(self) -> Tensor:
         """Return this rank's shard of the layer's weight with the adapter merged into it."""
         weight = self.layer[0].weight.detach()
@@ -128,6 +132,22 @@ def merged(model: Stage) -> Callable[[Tensor], Tensor]:
     """Return a function: parameter -> its value, with its adapter, if it has one, merged into it."""
     adapters = {adapter.layer[0].weight: adapter for adapter in model.modules() if isinstance(adapter, Adapter)}
     return lambda param: adapters[param].merged() if param in adapters else param.data
+
+
+def unmerged(model: Stage, arch: Architecture) -> tuple[Callable[[Tensor], Tensor], list[tuple[Weight, Tensor]]]:
+    """Return the arguments of LiveShards for engines that apply adapters: a function like that of `merged`, which
+    merges only those that they can't, and the matrices of the others. It scales B."""
+    of_layer = {adapter.layer[0].weight: adapter for adapter in model.modules() if isinstance(adapter, Adapter)}
+    values: dict[Tensor, Callable[[], Tensor]] = {}
+    factors: list[tuple[Weight, Tensor]] = []
+    for row, param in named_weights(model, arch):
+        if (adapter := of_layer.get(param)) and is_servable(row):
+            of_a, of_b = factor_rows(row, len(adapter.a))
+            factors += [*((one, adapter.a) for one in of_a), (of_b, adapter.b)]
+            values[adapter.b] = adapter.scaled_b
+        elif adapter:
+            values[param] = adapter.merged
+    return lambda param: values[param]() if param in values else param.data, factors
 
 
 def trained_state(model: Stage) -> dict[str, Any]:

@@ -16,8 +16,20 @@ import numpy as np
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.types import Sample
 
 FIRST = -1  # the `due` of requests that start before those of any training step
+# The fields that a Response and a Sample have in common.
+OF_SAMPLES = (
+    "finish_reason",
+    "weight_versions",
+    "sampled",
+    "context_ids",
+    "routes",
+    "support_sizes",
+    "support_ids",
+    "engine",
+)
 
 
 @dataclass(frozen=True)
@@ -30,6 +42,7 @@ class Sampling:
     max_tokens: int
     stop: tuple[str, ...] = ()  # texts that also end a response
     ignore_eos: bool = False  # whether no token ends a response
+    keeps_support: bool = False  # whether responses list the tokens that top_p and top_k kept
 
 
 @dataclass(frozen=True)
@@ -57,6 +70,13 @@ class Response:
     # the engine has run, which excludes the last one
     routes: np.ndarray | None = None
     context_ids: np.ndarray | None = None  # i32[P + R], of an episode: see Sample.context_ids
+    support_sizes: np.ndarray | None = None  # i32[R], with Sampling.keeps_support: see Sample.support_sizes
+    support_ids: np.ndarray | None = None
+    engine: int = 0  # that generated it, or the last turn of an episode
+
+    def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
+        shared = {name: getattr(self, name) for name in OF_SAMPLES}
+        return Sample(index, self.token_ids, self.logprobs, text, **shared, **verdict)
 
     @property
     def truncated(self) -> bool:

@@ -16,6 +16,7 @@ from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
 from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.latent_attention import latent_options
+from megarl.rollout.engines.logprobs import listed_tokens
 from megarl.rollout.engines.quantization import quantization_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.machine import has_bf16_products
@@ -27,6 +28,7 @@ PREFILL_TOKENS = 8192  # prompt tokens that an engine on a CPU processes at a ti
 CPU_BLOCK_TOKENS = 128  # vLLM's default
 SPARE_BLOCKS = 4  # for vLLM's null block, and windows that straddle blocks
 SMALLEST_CACHE = GIB // 16
+LARGE_MASKS = 4 * GIB  # of a step
 # Arguments that only change speed on GPUs. The rejection sampler of every speculative method divides logits by
 # uninitialised memory on CPUs: its fallback for Triton's kernel writes the temperatures into an integer copy.
 WRONG_ON_CPUS = ("speculative_config",)
@@ -94,6 +96,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
     given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
+    if rollout.sampling_mask:
+        given["max_logprobs"] = listed_tokens(rollout.top_k)
     return options | {"hf_overrides": engine_overrides(model, changes)} | given | quantization_options(rollout)
 
 
@@ -120,6 +124,13 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
     for section, given in (("rollout", rollout.temperature), ("eval", config.eval.temperature)):
         if (used := used_temperature(given)) != given:
             warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}", f"{section}.temperature")
+    tokens = config.schedule.prompts_per_step * config.schedule.samples_per_prompt * rollout.max_response_tokens
+    if rollout.sampling_mask and rollout.top_p == 1 and (size := 4 * rollout.top_k * tokens) > LARGE_MASKS:
+        warn(
+            f"rollout.sampling_mask=true with top_k={rollout.top_k} and no top_p: a step's masks take up to "
+            f"{size / GIB:.0f} GiB, on rank 0 and in the journal; lower rollout.top_p or rollout.top_k",
+            "rollout.sampling_mask",
+        )
     if on_gpu:
         return
     for name in filter(rollout.vllm.get, WRONG_ON_CPUS):

@@ -82,13 +82,16 @@ class RolloutPool:
         receivers = self.supervisor.receivers(State.STALE) if only_stale else self.supervisor.receivers()
         number, every = next(self._updates), self.config.rollout.verify_every
         patience = 0 if self.config.rollout.weight_update == "in_flight" else self.config.schedule.partial_rollouts
+        only_adapters = self._manifest.is_frozen and not any(one.state is State.STALE for one in receivers)
         try:
             self._command(receivers, CallEngine("wake", {"for_weights": True}), "wake")
             self._command(receivers, StartUpdate(number, patience), "pause")
-            yield PausedEngines(self.supervisor, self.background, receivers)
-            if every and number % every == 0:
+            yield PausedEngines(self.supervisor, self.background, receivers, only_adapters)
+            is_due = bool(every) and number % every == 0
+            stays = self._manifest.is_frozen and not only_adapters and not self.config.engines_sleep  # for good
+            if is_due or (every and stays):
                 self._command(receivers, CallWorkers("remember"), "verify")
-                self._to_verify |= receivers
+            self._to_verify |= receivers if is_due else {}
             self._command(receivers, CallEngine("finish_update", {"update": number, "version": version}), "finish")
         except BaseException:
             self.version = None

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -62,6 +62,7 @@ class EngineReplica:
     lives: int = 0  # processes started so far
     deaths: int = 0  # since it last finished a response
     last_error: str = ""
+    killed_for: str = ""  # what to report in place of the signal
 
     def describe(self, what: object) -> str:
         return f"rollout engine {self.index}: {what} (log: {self.log_path})"
@@ -121,7 +122,8 @@ class EngineReplica:
                 f"{self.tokens} tokens at its last report (log: {self.log_path})"
             )
 
-    def kill(self) -> None:
+    def kill(self, reason: str = "") -> None:
+        self.killed_for = reason
         if self.engine:
             self.engine.kill()
 
@@ -170,8 +172,9 @@ class EngineReplica:
                 self._receive(await self.engine.receive())
                 on_message()
         except WorkerDied as died:
+            self.last_error = self.describe(self.killed_for or died)
             self.kill()
-            self.engine, self.state, self.last_error = None, State.STARTING, self.describe(died)
+            self.engine, self.state = None, State.STARTING
             self.busy_before, self.usage.is_full = self.busy, False
             if self.reply:
                 self.reply.set_exception(died)
@@ -195,7 +198,7 @@ class EngineReplica:
                 self.usage.add(usage)
                 for number, response in responses:
                     if (pending := self.in_flight.pop(number, None)) and not pending.response.done():
-                        pending.response.set_result(response)
+                        pending.response.set_result(replace(response, engine=self.index))
             case Refused(number, reason) if number in self.in_flight:
                 self.in_flight.pop(number).fail(RolloutError(self.describe(reason)))
             case Progress(tokens, busy, usage):

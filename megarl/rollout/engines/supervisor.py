@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
+from megarl.rollout.engines.adapters import adapter_options
 from megarl.rollout.engines.engine import EngineLauncher, SingleNodeLauncher, start_waves
 from megarl.rollout.engines.messages import CallEngine, Done, Start
 from megarl.rollout.engines.nodes import Nodes
@@ -119,6 +120,15 @@ class Supervisor:
 
     # Starts and restarts.
 
+    async def restart(self, index: int, reason: str) -> None:
+        """Kill an engine, and wait until it gets no more requests. It is restarted as after any death."""
+        replica = self.replicas[index]
+        life = replica.lives
+        if replica.state not in (State.STARTING, State.DEAD):
+            replica.kill(reason)
+        while replica.lives == life and replica.state not in (State.STARTING, State.DEAD):
+            await asyncio.sleep(POLL_SECONDS)
+
     async def _first_start(self, replica: EngineReplica) -> None:
         """Start an engine, in two attempts: vLLM picks ports before it binds them, and kernel builds can collide."""
         for is_last in (False, True):
@@ -130,7 +140,7 @@ class Supervisor:
                 self.say(f"{replica.describe(died)}; trying once more")
 
     async def _start_process(self, replica: EngineReplica) -> None:
-        config, options = self.config, engine_options(self.config, self._on_gpu)
+        config, options = self.config, engine_options(self.config, self._on_gpu) | adapter_options(self._start.manifest)
         beside_learner = config.rollout.placement == "colocated" and not config.engines_sleep
         if self._on_gpu and beside_learner and replica.usage.cache_bytes:
             # vLLM would size the cache by profiling the GPU's free memory, which the learner changes meanwhile.

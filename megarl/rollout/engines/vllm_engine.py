@@ -15,6 +15,8 @@ import psutil
 import torch
 
 from megarl.models.weights import Manifest
+from megarl.rollout.engines.adapters import ADAPTER_ID
+from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
@@ -50,6 +52,7 @@ class Engine:
         import_vllm()
         use_scratch()
         from vllm import LLM, EngineArgs
+        from vllm.lora.request import LoRARequest
         from vllm.platforms import current_platform
 
         if current_platform.is_cpu():
@@ -60,8 +63,11 @@ class Engine:
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
         self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
+        self._logprobs: dict[int, TokenLogprobs] = {}  # likewise
         self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
         self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
+        # Every sync registers the adapter. If vLLM ever lost it, its loader would fail on this path.
+        self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
         self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
@@ -162,7 +168,7 @@ class Engine:
         running = numbers & self._running.keys()
         self.llm.llm_engine.abort_request([str(number) for number in running])
         for number in running:
-            del self._running[number]
+            del self._running[number], self._logprobs[number]
             del self._interruptions[self._scheduled.pop(number)[0].request_id]
         self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
 
@@ -205,13 +211,15 @@ class Engine:
         from vllm.inputs import tokens_input
         from vllm.sampling_params import RequestOutputKind
 
+        vocabulary = self.llm.llm_engine.model_config.get_vocab_size()
+        ranked = min(listed_tokens(sampling.top_k), vocabulary) if sampling.keeps_support else 0
         params = SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
             top_k=sampling.top_k,
             max_tokens=sampling.max_tokens,
             seed=request.seed,
-            logprobs=0,
+            logprobs=ranked,
             stop=list(sampling.stop),
             stop_token_ids=[] if sampling.ignore_eos else list(self.ends),
             ignore_eos=sampling.ignore_eos,
@@ -222,8 +230,10 @@ class Engine:
             routed_experts_prompt_start=request.routes_from,
             skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
         )
-        internal = self.llm.llm_engine.add_request(str(number), tokens_input(request.prompt_ids), params)
-        _keep_bare_logprobs(self.llm.llm_engine.output_processor.request_states[internal].logprobs_processor)
+        prompt = tokens_input(request.prompt_ids)
+        internal = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
+        processor = self.llm.llm_engine.output_processor.request_states[internal].logprobs_processor
+        self._logprobs[number] = _keep_bare_logprobs(processor, TokenLogprobs(ranked))
         self._scheduled[number] = self._core.scheduler.requests[internal], request
         assert self.version is not None
         self._running[number] = [(0, self.version)]
@@ -242,7 +252,7 @@ class Engine:
 
     def _response(self, output: Any) -> Response:
         completion = output.outputs[0]
-        logprobs, count = np.array(completion.logprobs, dtype=np.float32), len(completion.token_ids)
+        count = len(completion.token_ids)
         versions = np.empty(count, np.int32)
         for first, version in self._running.pop(int(output.request_id)):
             versions[first:] = version
@@ -252,18 +262,18 @@ class Engine:
         self._usage.cached_tokens += output.num_cached_tokens or 0
         return Response(
             token_ids=np.array(completion.token_ids, dtype=np.int32),
-            logprobs=logprobs,
+            **self._logprobs.pop(int(output.request_id)).arrays(),
             finish_reason=completion.finish_reason,
             weight_versions=versions,
             routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
         )
 
 
-def _keep_bare_logprobs(processor: Any) -> None:
-    """Have vLLM's LogprobsProcessor of a request list one float per token. By itself it also records each token's id
-    and rank, and with stop strings it decodes each token a second time."""
-    values = processor.logprobs = list[float]()
-    processor._update_sample_logprobs = lambda new: values.extend(new.logprobs[:, 0].tolist())  # 0: the sampled token
+def _keep_bare_logprobs(processor: Any, kept: TokenLogprobs) -> TokenLogprobs:
+    """Have vLLM's LogprobsProcessor of a request pass its arrays on. By itself it makes an object of every listed
+    token, and with stop strings it decodes each a second time."""
+    processor._update_sample_logprobs = lambda new: kept.add(new.logprob_token_ids, new.logprobs)
+    return kept
 
 
 def routes_of(request: Request, completion: Any) -> np.ndarray:

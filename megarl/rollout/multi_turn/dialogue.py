@@ -126,10 +126,13 @@ class Dialogue:
         count = len(token_ids)
         sampled, logprobs = np.zeros(count, bool), np.zeros(count, np.float32)
         versions = np.full(count, self._turns[0][1].weight_versions[0] if self._turns else version, np.int32)
+        sizes = np.zeros(count, np.int32)
         for start, turn in self._turns:
             part = slice(start, start + len(turn.token_ids))
             sampled[part], logprobs[part] = True, turn.logprobs
             versions[part], versions[part.stop :] = turn.weight_versions, turn.weight_versions[-1]
+            sizes[part] = 0 if turn.support_sizes is None else turn.support_sizes
+        supports = [turn.support_ids for _, turn in self._turns if turn.support_ids is not None]
         routes = [turn.routes for _, turn in self._turns if turn.routes is not None]
         is_usual = not self._turns or self._context == [*self._request.prompt_ids, *token_ids]
         return Response(
@@ -142,6 +145,9 @@ class Dialogue:
             failure=end.reason if isinstance(end, Failed) else None,
             routes=np.concatenate(routes) if routes else None,
             context_ids=None if is_usual else np.array(self._context, np.int32),
+            support_sizes=sizes if supports else None,
+            support_ids=np.concatenate(supports) if supports else None,
+            engine=self._turns[-1][1].engine if self._turns else 0,
         )
 
     def _called(self, result: Turn) -> str:

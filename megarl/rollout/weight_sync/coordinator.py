@@ -7,14 +7,15 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from megarl.config.rollout import RolloutConfig
+from megarl.models.adapters import is_factor
 from megarl.models.weights import Manifest
-from megarl.resharding.boxes import Source, whole_boxes
+from megarl.resharding.boxes import Shards, Source, whole_boxes
 from megarl.resharding.checksum import Checksum, totals
 from megarl.resharding.plan import ALIGNMENT, ReshardPlan, Worker, make_plan
 from megarl.resharding.steps import Step, steps_of
@@ -40,8 +41,11 @@ Results = dict[int, list[Any]]  # engine -> a value for each of its workers
 class PausedEngines:
     """Rank 0's hold on the engines that are paused for a sync. An engine that dies drops out of it."""
 
-    def __init__(self, supervisor: Supervisor, background: Background, receivers: Receivers) -> None:
+    def __init__(
+        self, supervisor: Supervisor, background: Background, receivers: Receivers, only_adapters: bool = False
+    ) -> None:
         self._supervisor, self._background, self._receivers = supervisor, background, receivers
+        self.only_adapters = only_adapters  # whether all of them still hold the frozen weights
         self.config, self.say = supervisor.config.rollout, supervisor.say
 
     @property
@@ -76,6 +80,10 @@ class _Setup:
     config: RolloutConfig
     engines: dict[int, list[WorkerLayout]] | None  # None: as connected already
     ipc: bool
+    only_adapters: bool
+
+    def of_sync(self, shards: Shards) -> Shards:
+        return {name: box for name, box in shards.items() if is_factor(name) or not self.only_adapters}
 
     @property
     def seconds(self) -> float:
@@ -129,9 +137,9 @@ class WeightSync:
         clock, setup = self._clock, None
         with clock.during("plan"):
             if update:
-                needed = update.processes, update.config, source.device
+                needed = update.processes, update.config, source.device, update.only_adapters
                 engines = None if needed == self._connected else update.call("describe").result()
-                setup = _Setup(update.config, engines, self._ipc)
+                setup = _Setup(update.config, engines, self._ipc, update.only_adapters)
             setup = self._ranks.broadcast(setup)
             if setup.engines is not None:
                 self._connect(source, update, setup)
@@ -162,15 +170,18 @@ class WeightSync:
         """Plan the sync of these engines, and set up the inboxes and the group that it needs."""
         assert setup.engines is not None
         self.close()
-        ranks, workers = self._ranks, [worker for engine in setup.engines.values() for worker in engine]
-        places, shards = zip(*ranks.gather((Place.of(source.device), source.boxes)), strict=True)
+        ranks, tensors = self._ranks, setup.of_sync(self._tensors)
+        workers = [
+            replace(one, shards=setup.of_sync(one.shards)) for engine in setup.engines.values() for one in engine
+        ]
+        places, shards = zip(*ranks.gather((Place.of(source.device), setup.of_sync(source.boxes))), strict=True)
         endpoints = assign_endpoints(places, [w.place for w in workers], setup.config.placement == "colocated")
         members = [*places, *(w.place for w, at in zip(workers, endpoints, strict=True) if at >= len(places))]
         dtypes, numbers = _dtypes(workers), iter(range(len(workers)))
         numbered = {index: [next(numbers) for _ in engine] for index, engine in setup.engines.items()}
         itemsizes = {name: dtype.itemsize for name, dtype in dtypes.items()}
         engines = [[Worker(workers[i].shards, itemsizes, endpoints[i]) for i in one] for one in numbered.values()]
-        plan = make_plan(self._tensors, shards, engines, [m.node for m in members], setup.config.bucket_mib * 2**20)
+        plan = make_plan(tensors, shards, engines, [m.node for m in members], setup.config.bucket_mib * 2**20)
         steps = steps_of(plan, range(len(members)) if update else [ranks.rank])
         self.plan = plan if update else None
 
@@ -190,7 +201,7 @@ class WeightSync:
             def assignment(i: int) -> Assignment:
                 at = endpoints[i]
                 via = rendezvous if rendezvous and at >= len(places) else addresses[at][i]
-                return Assignment(i, at, [step.of_worker(i) for step in steps[at]], via)
+                return Assignment(i, at, [step.of_worker(i) for step in steps[at]], via, setup.only_adapters)
 
             connecting = update.call("connect", {index: [*map(assignment, one)] for index, one in numbered.items()})
         rendezvous = ranks.broadcast(rendezvous)

@@ -26,6 +26,7 @@ class Assignment:
     endpoint: int
     steps: list[Step]
     via: Address | Rendezvous
+    only_adapters: bool = False
 
 
 class Receiver:
@@ -33,6 +34,7 @@ class Receiver:
 
     def __init__(self, model: EngineModel, assignment: Assignment) -> None:
         self._model, self._worker, self._steps = model, assignment.worker, assignment.steps
+        self.only_adapters = assignment.only_adapters
         via, device = assignment.via, model.device
         self._link = (
             InboxReader(via, device) if isinstance(via, Address) else SyncGroup(via, assignment.endpoint, device)
@@ -40,7 +42,7 @@ class Receiver:
 
     def receive(self) -> Receipt:
         model, link = self._model, self._link
-        with model.loading():
+        with model.loading(self.only_adapters):
             if isinstance(link, SyncGroup):
                 self._receive_from_group(link)
             else:

@@ -16,13 +16,21 @@ ROTARY = "cos_sin_cache"
 
 
 class WeightVerifier:
-    def __init__(self, model: nn.Module, dtype: torch.dtype, device: torch.device) -> None:
-        self._model, self._dtype, self._device = model, dtype, device
+    def __init__(
+        self, model: nn.Module, dtype: torch.dtype, device: torch.device, adapters: dict[str, Tensor] | None = None
+    ) -> None:
+        self._model, self._dtype, self._device, self._adapters = model, dtype, device, adapters or {}
         self._expected: dict[str, int] = {}
 
+    def forget(self, only_adapters: bool) -> None:
+        """A sync is about to write the weights. None writes rotary tables."""
+        written = self._adapters if only_adapters else [name for name in self._expected if not name.endswith(ROTARY)]
+        for name in written:
+            self._expected.pop(name, None)
+
     def remember(self) -> None:
-        """Take the weights as they are now to be right. No sync writes rotary tables, so their first values stand."""
-        self._expected = self._checksums() | {k: v for k, v in self._expected.items() if k.endswith(ROTARY)}
+        """Take the weights as they are now to be right. Earlier values stand unless a sync has written others."""
+        self._expected = self._checksums() | self._expected
 
     def damaged(self) -> list[str]:
         """Return the names of the tensors that have changed since."""
@@ -40,11 +48,12 @@ class WeightVerifier:
 
     def _tensors(self) -> Iterator[tuple[str, Tensor]]:
         yield from ((name, param.data) for name, param in self._model.named_parameters() if param.numel())
+        yield from self._adapters.items()
         for name, buffer in self._model.named_buffers():
             if name.endswith(ROTARY):
                 yield name, buffer.to(self._dtype)  # vLLM converts it at its first use
         for name, layer in self._model.named_modules():
-            if hasattr(layer, "cpu_linear"):
+            if "cpu_linear" in vars(layer):  # a LoRA layer passes on its base layer's attributes
                 yield f"{name}.weight (packed)", self._product(layer)
 
     def _product(self, layer: Any) -> Tensor:

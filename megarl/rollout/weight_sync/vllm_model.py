@@ -25,6 +25,7 @@ from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import materialize_layer, restore_layer_on_meta
 from vllm.model_executor.model_loader.reload.utils import get_layer_params_buffers
 
+from megarl.models.adapters import is_factor
 from megarl.models.weights import Manifest
 from megarl.resharding.boxes import Box, unstacked, whole_boxes
 from megarl.resharding.checksum import Checksums
@@ -32,6 +33,7 @@ from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.recycling import RecycledMemory
 from megarl.rollout.weight_sync.tracing import Route, Target, storage_key, trace
 from megarl.rollout.weight_sync.transfer import WeightTransferError, listed, synchronize
+from megarl.rollout.weight_sync.vllm_adapters import EngineAdapters
 
 UNQUANTIZED = (UnquantizedLinearMethod, UnquantizedEmbeddingMethod, UnquantizedFusedMoEMethod)
 PLAIN_MOE_BACKENDS = ("TRITON", "BATCHED_TRITON")
@@ -42,7 +44,18 @@ class EngineModel:
 
     def __init__(self, model: nn.Module, manifest: Manifest, dtype: torch.dtype, device: torch.device) -> None:
         self.model, self.device, self._dtype, self._manifest = model, device, dtype, manifest
-        self.checksums, self.clock = Checksums(), Clock()
+        self.checksums, self.clock, self.adapters = Checksums(), Clock(), EngineAdapters(model)
+        with self.adapters.unwrapped():
+            self._find_routes()
+        self._missing: dict[str, int] = {}  # elements of each tensor that this sync has yet to bring
+        self._incomplete: dict[str, list[str]] = {}  # staged layer -> its tensors, until it is processed
+        self._open: set[str] = set()
+        self._memory = RecycledMemory()
+        self._whole: dict[str, Tensor] = {}  # tensors that are being assembled for vLLM's loader
+
+    def _find_routes(self) -> None:
+        """Learn where each tensor goes, and which layers have to be staged."""
+        model, manifest, dtype, device = self.model, self._manifest, self._dtype, self.device
         layers: dict[str, Any] = {name: layer for name, layer in model.named_modules() if _is_processed(layer)}
         self._modules = dict(model.named_modules(remove_duplicate=False))
         live = dict(model.named_parameters(remove_duplicate=False))
@@ -64,6 +77,7 @@ class EngineModel:
         finally:
             for layer in layers.values():
                 _restore(layer)
+        routes |= self.adapters.routes(manifest, routes)
         self._routes = {name: route for name, route in routes.items() if route.box}
         self.shards = {name: route.box for name, route in routes.items() if route.box}
         self.dtypes = {name: loaded[min(r.parameters)].dtype if r.parameters else dtype for name, r in routes.items()}
@@ -76,35 +90,28 @@ class EngineModel:
             for name, route in self._routes.items()
         }
         self._padded = self._check_coverage(routes, {n: param for n, param in loaded.items() if n not in shared})
-        self._missing: dict[str, int] = {}  # elements of each tensor that this sync has yet to bring
-        self._incomplete: dict[str, list[str]] = {}  # staged layer -> its tensors, until it is processed
-        self._open: set[str] = set()
-        self._memory = RecycledMemory()
-        self._whole: dict[str, Tensor] = {}  # tensors that are being assembled for vLLM's loader
 
     @contextmanager
-    def loading(self) -> Iterator[None]:
+    def loading(self, only_adapters: bool = False) -> Iterator[None]:
         """A sync, in which every slice is written once. Raises WeightTransferError if one is missing."""
         self.checksums, self.clock = Checksums(), Clock()
-        self._missing = {name: box.numel for name, box in self.shards.items()}
+        self._missing = {name: box.numel for name, box in self.shards.items() if is_factor(name) or not only_adapters}
         self._incomplete = defaultdict(list)
-        for name, layers in self._layers_of.items():
-            for layer in layers:
+        for name in self._missing:
+            for layer in self._layers_of[name]:
                 self._incomplete[layer].append(name)
         try:
-            with torch.no_grad():
-                for layer in self._padded.keys() - self.staged.keys():
+            with torch.no_grad(), self.adapters.unwrapped():
+                self.adapters.clear()
+                for layer in () if only_adapters else self._padded.keys() - self.staged.keys():
                     self._clear_padding(layer)
                 yield
                 if missing := [name for name, count in self._missing.items() if count]:
                     raise WeightTransferError(f"slices are missing or repeated in {listed(missing)}")
-                for name in self._routes:
+                for name in self._missing:
                     self._checksum(name, None)
-                with self.clock.during("repack"):
-                    for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
-                        embedding.quant_method.process_weights_after_loading(embedding)
-                for attention in filter(is_deferred_attention_layer, self.model.modules()):
-                    attention.process_weights_after_loading(self._dtype)  # type: ignore[operator]
+                if not only_adapters:
+                    self._derive()
         finally:
             self._whole.clear()
             while self._open:
@@ -132,12 +139,21 @@ class EngineModel:
             if not any(self._missing[tensor] for tensor in self._incomplete[layer]):
                 self._process(layer)
 
+    def _derive(self) -> None:
+        """Renew what vLLM computes from weights that were written in place."""
+        with self.clock.during("repack"):
+            for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
+                embedding.quant_method.process_weights_after_loading(embedding)
+        for attention in filter(is_deferred_attention_layer, self.model.modules()):
+            attention.process_weights_after_loading(self._dtype)  # type: ignore[operator]
+
     def _trace(self, loaded: dict[str, Any]) -> dict[str, Route]:
         keys = {storage_key(param): name for name, param in loaded.items()}
         shapes = self._manifest.shapes
         return {
             name: trace(self._load, name, whole, shapes[unstacked(name, 0)], self._dtype, keys)
             for name, whole in whole_boxes(self._manifest).items()
+            if not is_factor(name)
         }
 
     def _load(self, tensors: list[tuple[str, Tensor]]) -> None:
@@ -170,7 +186,9 @@ class EngineModel:
     def _view(self, target: Target, box: Box) -> Tensor:
         layer, _, name = target.parameter.rpartition(".")
         with torch._C.DisableTorchFunctionSubclass():  # a plain tensor: vLLM's class adds Python to every operation
-            return getattr(self._modules[layer], name).data.as_strided(box.shape, target.strides, target.offset)
+            buffer = self.adapters.buffers.get(target.parameter)
+            data = getattr(self._modules[layer], name).data if buffer is None else buffer
+            return data.as_strided(box.shape, target.strides, target.offset)
 
     def _clear_padding(self, layer: str) -> None:
         for name in self._padded.get(layer, []):

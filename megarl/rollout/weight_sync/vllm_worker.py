@@ -13,6 +13,7 @@ from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
+from megarl.rollout.weight_sync.vllm_adapters import keep_expert_kernels
 from megarl.rollout.weight_sync.vllm_model import EngineModel
 from megarl.runtime.distributed.rank import end_with_parent
 
@@ -24,6 +25,7 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
 
 # vLLM imports this module before it builds the model.
 torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
+keep_expert_kernels()
 
 
 class Extension:
@@ -40,7 +42,7 @@ class Extension:
         model, dtype = self.get_model(), self.vllm_config.model_config.dtype
         with set_current_vllm_config(self.vllm_config):
             self._sync_model = EngineModel(model, Manifest(**manifest), dtype, self.device)
-        self._sync_verifier = WeightVerifier(model, dtype, self.device)
+        self._sync_verifier = WeightVerifier(model, dtype, self.device, self._sync_model.adapters.buffers)
 
     def call_sync(self, method: str, arguments: list[Any] | None) -> Any:
         """Call a `sync_` method with this worker's argument. A failed sync is returned, not raised: vLLM would take
@@ -63,6 +65,7 @@ class Extension:
 
     def sync_receive(self) -> Receipt:
         assert self._sync_receiver, "connect comes first"
+        self._sync_verifier.forget(self._sync_receiver.only_adapters)
         receipt = self._sync_receiver.receive()
         if self.device.type == "cuda":
             torch.cuda.empty_cache()  # the KV cache is about to need what staging took
@@ -77,7 +80,7 @@ class Extension:
     def discard_weights_on_cpu(self) -> None:
         """On a CPU vLLM's sleep does nothing. Lose the weights as a GPU does, so that a missing sync shows here too."""
         if self.device.type == "cpu":
-            for param in self.get_model().parameters():
+            for param in (*self.get_model().parameters(), *self._sync_model.adapters.buffers.values()):
                 if param.is_floating_point():
                     param.data.fill_(torch.nan)
 

@@ -82,3 +82,16 @@ def install():
     from vllm.v1.sample.ops import topk_topp_sampler as sampler
 
     sampler.apply_top_k_top_p_triton = sampler.apply_top_k_top_p_pytorch  # the interpreter takes seconds for a row
+
+    from vllm.lora.ops.triton_ops import lora_expand_op, lora_shrink_op
+
+    def in_one_program(op_type, **_):
+        """vLLM's own LoRA kernels run, but not split over the 64 programs that keep an H100 busy."""
+        blocks = {
+            "block_m": 64,
+            "block_n": 16 if op_type == "shrink" else 256,
+            "block_k": 128 if op_type == "shrink" else 16,
+        }
+        return blocks | {"split_k": 1, "group_size_m": 8, "num_warps": 4, "num_ctas": 1, "num_stages": 2}
+
+    lora_expand_op.get_lora_op_configs = lora_shrink_op.get_lora_op_configs = in_one_program

@@ -1,0 +1,67 @@
+"""LoRA adapters as rows of the weight table, for engines that compute W x + B A x as the learner does."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from megarl.models.architecture import Architecture
+from megarl.models.weights import Layout, Manifest, Weight, lora_target, manifest, weight_table
+
+ABSORBED = "linear_kv_up_proj"  # vLLM's MLA decodes with this layer's weight folded into queries and outputs
+
+
+def adapted_rows(arch: Architecture, targets: Collection[str]) -> list[Weight]:
+    """Return the rows of the linear layers that get an adapter."""
+    rows = (row for row in weight_table(arch) if row.megatron.endswith(".weight") and ".experts." not in row.megatron)
+    return [row for row in rows if lora_target(row.megatron.removesuffix(".weight")) in targets]
+
+
+def is_servable(row: Weight) -> bool:
+    """Whether vLLM applies an adapter of this layer."""
+    return not row.megatron.endswith(f"{ABSORBED}.weight")
+
+
+def factor_name(weight: str, factor: str) -> str:
+    """Return PEFT's name for matrix A or B of a Hugging Face weight's adapter."""
+    return f"{weight.removesuffix('.weight')}.lora_{factor}.weight"
+
+
+def factor_rows(row: Weight, rank: int) -> tuple[list[Weight], Weight]:
+    """Return the rows of a layer's A, one for each of the Hugging Face tensors that share it, and the row of its B."""
+    cuts_inputs, shapes = row.layout is Layout.ROW, dict(zip(row.hf, row.shapes, strict=True))
+    of_a, of_b = (Layout.ROW, Layout.REPLICATED) if cuts_inputs else (Layout.REPLICATED, row.layout)
+    a = [Weight.of(row.megatron, {factor_name(name, "A"): (rank, shape[1])}, of_a) for name, shape in shapes.items()]
+    return a, Weight.of(
+        row.megatron, {factor_name(name, "B"): (shape[0], rank) for name, shape in shapes.items()}, of_b
+    )
+
+
+def manifest_of(rows: Iterable[Weight]) -> Manifest:
+    shapes, sections = dict[str, tuple[int, ...]](), dict[str, tuple[int, ...]]()
+    for row in rows:
+        shapes |= dict(zip(row.hf, row.shapes, strict=True))
+        sections |= {row.hf[0]: row.layout.sections} if row.layout.sections else {}
+    return Manifest(shapes, {}, sections)
+
+
+def with_adapters(arch: Architecture, rank: int, targets: Collection[str]) -> Manifest:
+    """Return the manifest of the frozen model and of all adapters that vLLM can apply. B includes alpha / rank."""
+    base, rows = manifest(arch), adapted_rows(arch, targets)
+    served = [row for row in rows if is_servable(row)]
+    factors = manifest_of(one for row in served for a, b in [factor_rows(row, rank)] for one in (*a, b))
+    return replace(
+        base,
+        shapes=base.shapes | factors.shapes,
+        sections=base.sections | factors.sections,
+        adapted=tuple(name for row in served for name in row.hf),
+        is_frozen=len(served) == len(rows),
+    )
+
+
+def is_factor(name: str) -> bool:
+    return ".lora_A." in name or ".lora_B." in name
+
+
+def adapter_rank(tensors: Manifest) -> int:
+    return tensors.shapes[factor_name(tensors.adapted[0], "A")][0]

@@ -1,0 +1,60 @@
+"""Whether engines apply LoRA adapters themselves or get them merged into their weights, and vLLM's arguments for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from megarl.config import Config
+from megarl.models.adapters import adapted_rows, adapter_rank, is_servable, with_adapters
+from megarl.models.family import Architecture
+from megarl.models.weights import Manifest, manifest
+from megarl.runtime.terminal import note
+from megarl.types import UserError
+
+RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # for which vLLM has buffers
+ADAPTER_ID = 1  # that every request names
+
+
+def serves_adapters(config: Config) -> bool:
+    lora, asked = config.learner.lora, config.rollout.lora
+    is_wanted = config.model.precision != "fp32" if asked == "auto" else asked == "adapters"
+    return bool(lora and is_wanted and lora.rank <= RANKS[-1])
+
+
+def policy_manifest(config: Config, arch: Architecture) -> Manifest:
+    """Return the tensors that a training run sends its engines."""
+    lora = config.learner.lora
+    return with_adapters(arch, lora.rank, lora.targets) if lora and serves_adapters(config) else manifest(arch)
+
+
+def adapter_options(tensors: Manifest) -> dict[str, Any]:
+    """Return further arguments of vllm.LLM; none without adapters."""
+    if not tensors.adapted:
+        return {}
+    return {
+        "enable_lora": True,
+        "max_loras": 1,
+        "max_cpu_loras": 1,
+        "max_lora_rank": next(rank for rank in RANKS if rank >= adapter_rank(tensors)),
+        "lora_dtype": "auto",
+        "fully_sharded_loras": False,
+        "lora_target_modules": sorted({name.split(".")[-2] for name in tensors.adapted}),
+    }
+
+
+def check_adapters(config: Config, arch: Architecture, on_gpu: bool) -> None:
+    """Say which adapters have to be merged, where that loses something. Raises UserError."""
+    lora, is_exact = config.learner.lora, config.model.precision == "fp32"
+    if not lora or config.rollout.lora == "merged":
+        return
+    if is_exact and on_gpu and serves_adapters(config):
+        raise UserError("rollout.lora=adapters: vLLM's LoRA kernels for GPUs don't take model.precision=fp32; use auto")
+    loss = "" if is_exact else ", which rounds off small updates in bf16"
+    merged = [row.hf[0].split(".")[-2] for row in adapted_rows(arch, lora.targets) if not is_servable(row)]
+    if lora.rank > RANKS[-1] and (loss or config.rollout.lora == "adapters"):
+        words = f"learner.lora.rank={lora.rank}: vLLM serves ranks up to {RANKS[-1]}, so engines get merged weights"
+        note(words + loss, "learner.lora")
+    elif merged and serves_adapters(config):
+        note(
+            f"learner.lora: vLLM can't apply an adapter of {merged[0]}, so engines get it merged{loss}", "learner.lora"
+        )

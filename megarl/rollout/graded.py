@@ -1,0 +1,75 @@
+"""A step's rollout as a file, from which it is learned again without the data set, the engines or the reward.
+
+graded_000041 begins with a line of JSON: the groups with their prompts, and the verdict of each sample with the seed by
+which step_000041 has its response. Responses that the journal lacks, those of probes, follow as its records do.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from megarl.rollout.engines.messages import OF_SAMPLES, Response
+from megarl.rollout.journal import record_of, responses_in
+from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+
+KINDS = ("groups", "replaced", "probe")
+
+
+def files_of(folder: Path, step: int) -> tuple[Path, Path]:
+    """Return the files of a step, from 0: that of its verdicts, and that of its responses."""
+    return folder / f"graded_{step + 1:06d}", folder / f"step_{step + 1:06d}"
+
+
+def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
+    records: list[bytes] = []
+
+    def of_sample(sample: Sample, is_journaled: bool) -> list[Any]:
+        seed = sample.seed if is_journaled else None
+        if seed is None:
+            seed, shared = -1 - len(records), {name: getattr(sample, name) for name in OF_SAMPLES}
+            records.append(record_of(seed, Response(sample.response_ids, sample.rollout_logprobs, **shared)))
+        return [seed, sample.index, sample.status, sample.score]
+
+    def of_group(group: SampleGroup, is_journaled: bool) -> dict[str, Any]:
+        lists = {"samples": group.samples, "unused": group.unused, "greedy": [group.greedy] if group.greedy else []}
+        prompt = {"id": group.prompt.id, "source": group.prompt.source, "tokens": group.prompt.token_ids.tolist()}
+        return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
+
+    groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
+    file = files_of(folder, step)[0]
+    file.unlink(missing_ok=True)  # an incident may hold a link to it
+    file.write_bytes(b"".join([json.dumps(groups, default=float).encode(), b"\n", *records]))
+
+
+def read_graded(folder: Path, step: int) -> Rollout:
+    """Return a step's samples, without their texts. Raises UserError."""
+    graded, journaled = files_of(folder, step)
+
+    def sample(seed: int, index: int, status: str, score: float | None) -> Sample:
+        return responses[seed].as_sample(index, status=RewardStatus(status), score=score)
+
+    def group(stored: dict[str, Any]) -> SampleGroup:
+        prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"])
+        samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
+        return SampleGroup(prompt, samples, unused, *greedy)
+
+    try:
+        with graded.open("rb") as file:
+            groups, responses = json.loads(file.readline()), responses_in(file)
+        if groups["groups"]:
+            with journaled.open("rb") as file:
+                responses |= responses_in(file)
+        learned, replaced, probe = ([group(one) for one in groups[kind]] for kind in KINDS)
+        return Rollout(learned, replaced, probe)
+    except OSError as error:
+        raise UserError(
+            f"{error.filename} can't be read: {error.strerror}; a checkpoint may have replaced it"
+        ) from None
+    except (ValueError, LookupError, TypeError):
+        raise UserError(
+            f"{graded} is damaged, or {journaled.name} lacks its responses; replay an earlier --step"
+        ) from None

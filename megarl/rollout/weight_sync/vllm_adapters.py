@@ -1,0 +1,104 @@
+"""The buffers of vLLM's LoRA layers as the destination of slices: its own loader takes only paths."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import accumulate
+from typing import Any
+
+import torch.nn.functional as F
+from torch import Tensor, nn
+from vllm.lora.lora_model import LoRAModel
+from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
+
+from megarl.models.adapters import adapter_rank, factor_name
+from megarl.models.weights import Manifest
+from megarl.resharding.boxes import Box, section_of
+from megarl.rollout.engines.adapters import ADAPTER_ID
+from megarl.rollout.weight_sync.tracing import Route, Target
+
+
+class EngineAdapters:
+    """The one adapter of a worker's model; none if vLLM runs without LoRA."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._manager: Any = getattr(model, "lora_manager", None)
+        self._layers: dict[str, Any] = {} if self._manager is None else dict(self._manager.modules)
+        wrappers = set(self._layers.values())
+        self._places: list[tuple[nn.Module, str, Any]] = [
+            (parent, name, child)
+            for parent in model.modules()
+            for name, child in parent.named_children()
+            if child in wrappers
+        ]
+        self.buffers: dict[str, Tensor] = {
+            f"{name}.lora_{factor}.{i}": stacked[0, 0]
+            for name, layer in self._layers.items()
+            for factor, slices in (("A", layer.lora_a_stacked), ("B", layer.lora_b_stacked))
+            for i, stacked in enumerate(slices)
+        }
+        for layer in self._layers.values():
+            if layer.device.type == "cpu":
+                layer.punica_wrapper.add_lora_linear = _add_on_cpu
+
+    @contextmanager
+    def unwrapped(self) -> Iterator[None]:
+        """Within the block the model has its plain layers, under the names that its loaders know."""
+        try:
+            for parent, name, layer in self._places:
+                parent._modules[name] = layer.base_layer
+            yield
+        finally:
+            for parent, name, layer in self._places:
+                parent._modules[name] = layer
+
+    def routes(self, manifest: Manifest, weights: Mapping[str, Route]) -> dict[str, Route]:
+        """Return where the adapters' tensors go: B has the rows of its weight's shard, and A the columns.
+
+        Raises ValueError if a weight with an adapter lies in a layer without one.
+        """
+        found: dict[str, Route] = {}
+        adapted, targets_of_a = set(manifest.adapted), defaultdict[str, list[Target]](list)
+        for name, route in weights.items():
+            (weight, section), box, targets = section_of(name), route.box, route.targets
+            if weight not in adapted or box is None:
+                continue
+            layer = targets[0].parameter.removesuffix(".weight") if len(targets) == 1 else None
+            if layer not in self._layers:
+                raise ValueError(f"vLLM applies no adapter to {weight}; set rollout.lora=merged")
+            ranks, row = range(adapter_rank(manifest)), targets[0].offset // len(box.columns)
+            starts = list(accumulate(self._layers[layer].output_slices, initial=0))
+            part = max(i for i, start in enumerate(starts) if start <= row)
+            if row + len(box.rows) > starts[part + 1]:
+                raise ValueError(f"vLLM splits the adapter of {weight} unlike its weight; set rollout.lora=merged")
+            a, b = (f"{layer}.lora_{factor}.{part}" for factor in "AB")
+            of_a, of_b = factor_name(weight, "A"), factor_name(weight, "B") + f"#{section}" * (section is not None)
+            targets_of_a[of_a].append(self._target(a, 0))
+            found[of_a] = Route(Box(box.experts, ranks, box.columns), targets_of_a[of_a], set())
+            found[of_b] = Route(Box(box.experts, box.rows, ranks), [self._target(b, row - starts[part])], set())
+        return found
+
+    def clear(self) -> None:
+        """Register the adapter with zeros in its buffers. Sleep has discarded those, and the kernels' token indices."""
+        if (manager := self._manager) is not None:
+            manager.remove_all_adapters()
+            manager._registered_adapters[ADAPTER_ID] = LoRAModel(ADAPTER_ID, manager.lora_config.max_lora_rank, {})
+            manager.activate_adapter(ADAPTER_ID)
+
+    def _target(self, name: str, row: int) -> Target:
+        buffer = self.buffers[name]
+        return Target(name, int(buffer.storage_offset()) + row * buffer.stride(0), (0, buffer.stride(0), 1))
+
+
+def _add_on_cpu(y: Tensor, x: Tensor, a: tuple[Tensor, ...], b: tuple[Tensor, ...], _: float, sizes: Any) -> None:
+    """y += B A x, for all tokens. vLLM's version for CPUs first copies both matrices for every token."""
+    for part, of_a, of_b in zip(y.split(list(sizes), dim=-1), a, b, strict=True):
+        part.add_(F.linear(F.linear(x, of_a[0, 0]), of_b[0, 0]))
+
+
+def keep_expert_kernels() -> None:
+    """Call this before vLLM builds a model. Under LoRA it would choose kernels that can adapt experts, which CPUs lack
+    and which are slower; experts get no adapters."""
+    FusedMoEConfig.is_lora_enabled = property(lambda _: False, lambda *_: None)  # type: ignore[assignment]
