@@ -199,6 +199,23 @@ FAULTS = [
         "test_a_bit_that_flips_during_the_rollout_is_found_before_anything_is_learned",
     ),
     Fault(
+        "an engine's log-probs differ from the learner's",
+        "it is named and restarted, and its samples are discarded",
+        "tests/replay/test_faults_of_runs.py::test_a_wrong_engine_is_restarted_and_nothing_is_learned_from_its_samples",
+    ),
+    Fault(
+        "engines stay wrong",
+        "the run ends, and a resume never learns from their samples",
+        "tests/replay/test_faults_of_runs.py::"
+        "test_engines_that_stay_wrong_stop_the_run_and_a_resume_never_learns_from_them",
+    ),
+    Fault(
+        "one sample causes a spike",
+        "`megarl replay` names it, and the run resumes without its prompt",
+        "tests/replay/test_faults_of_runs.py::"
+        "test_an_extreme_advantage_is_named_and_the_run_resumes_without_its_prompt",
+    ),
+    Fault(
         "a grader hangs or runs out of memory",
         "it is replaced, and no other verdict is lost",
         "tests/rewards/test_pool.py",

@@ -97,6 +97,12 @@ def _rehearse(options: argparse.Namespace) -> None:
     _on_ranks(loop, options, partial(rehearsal_folder, keep=options.keep))
 
 
+def _replay(options: argparse.Namespace) -> None:
+    from megarl.commands.replay import replay
+
+    replay(options)
+
+
 def _eval(options: argparse.Namespace) -> None:
     prefork(config := _config(options), "eval")
     from megarl.evaluate import evaluate
@@ -183,6 +189,15 @@ def _rehearsal_arguments(parser: Parser) -> None:
     parser.add_argument("--keep", action="store_true", help="keep the rehearsal's folder and logs, beside run.dir")
 
 
+def _replay_arguments(parser: Parser) -> None:
+    parser.add_argument("run", type=path, metavar="RUN", help="the run folder (run.dir)")
+    text = "another layout, e.g. learner.world_size=1"
+    parser.add_argument("overrides", nargs="*", default=[], metavar="learner.key=value", help=text)
+    text = "the last step to replay; default: the latest that the run has kept for a fault, else the journal's last"
+    parser.add_argument("--step", type=int, metavar="N", help=text)
+    parser.add_argument("--out", type=path, metavar="FILE.html", help="default: replay_RUN_step_N.html, here")
+
+
 def _plan_arguments(parser: Parser) -> None:
     from megarl.planner.flops import GPUS
 
@@ -252,6 +267,13 @@ COMMANDS = {
         _rehearse,
         _rehearsal_arguments,
         ("megarl rehearse quickstart", "megarl rehearse my.yaml learner.micro_batch_tokens=8192"),
+        on_ranks=True,
+    ),
+    "replay": Command(
+        "recompute a run's steps since a checkpoint from its journal, and name the cause of NaN, a spike or a mismatch",
+        _replay,
+        _replay_arguments,
+        ("megarl replay runs/x", "megarl replay runs/x --step 42 learner.world_size=1"),
         on_ranks=True,
     ),
     "study": Command(

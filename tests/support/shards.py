@@ -28,9 +28,9 @@ SHARDS = {
         "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
     ),
     "faults": Shard(
-        "e2e/ run/ runtime/ monitoring/ compat/ rehearsal/",
+        "e2e/ run/ runtime/ monitoring/ compat/ rehearsal/ replay/",
         "megarl/train.py megarl/loop/ megarl/run/ megarl/runtime/ megarl/monitoring/ megarl/learner/checkpoint "
-        "megarl/rehearsal/",
+        "megarl/rehearsal/ megarl/replay/",
     ),
     "gpu": Shard(
         "gpu_lane/ emulated_gpu/ planner/ ops/test_compile tools/test_gpu_check tools/test_bench_kernels",

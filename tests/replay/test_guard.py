@@ -1,0 +1,106 @@
+"""When a mismatch costs samples, an engine or the run; and that rounding in a top-2 MoE never costs the last two."""
+
+import math
+from contextlib import nullcontext
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from megarl.config import parse_config
+from megarl.learner.agreement import Mismatch, MismatchError, Probe
+from megarl.learner.learner import Learner
+from megarl.loop.guard import EngineGuard, Suspicion
+from megarl.models.family import read_hf_config
+from megarl.models.weights import manifest
+from megarl.rollout.controller import LARGER_PROBE
+from megarl.rollout.engines.messages import Request, Sampling
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.types import Prompt, Rollout, SampleGroup
+
+LIMIT, FINE = 0.1, Mismatch(0.02, 32, 1)
+
+
+class Checked:
+    """A guard whose source only counts, and whose larger probes give `larger()`."""
+
+    def __init__(self, larger):
+        config = parse_config({"model": {"path": "m", "precision": "bf16"}, "data": {"train": "arithmetic"}})
+        job = SimpleNamespace(config=config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock())
+        self.source, evidence = mock.Mock(), mock.Mock(**{"keep.return_value": ""})
+        self.guard = EngineGuard(job, self.source, evidence)
+        self.guard._measure = lambda learner, groups: larger()
+
+    def step(self, attempt):
+        """`attempt()`: the mismatch of each engine, every time that the step is sampled."""
+        for _ in range(10):
+            try:
+                return self.guard.judge(attempt(), LIMIT)
+            except Suspicion as suspicion:
+                self.guard.resolve(suspicion, None, None)
+        raise AssertionError("the step never ends")
+
+
+@pytest.mark.parametrize(
+    ("mismatch", "steps", "stops"),
+    [
+        (Mismatch(0.19, 32, 1), 3, False),
+        (Mismatch(0.19, 32, 1), 4, True),  # in every step
+        (Mismatch(0.19, 512, 16), 1, True),  # in many prompts
+        (Mismatch(2.0, 32, 1), 1, True),
+        (Mismatch(math.nan, 32, 1), 1, True),
+    ],
+)
+def test_samples_that_differ_although_larger_probes_agree_pass_only_as_far_as_chance_goes(mismatch, steps, stops):
+    checked = Checked(lambda: {1: FINE})
+    with pytest.raises(MismatchError, match="engine 1 .* a restart has not helped") if stops else nullcontext():
+        for _ in range(steps):
+            checked.step(lambda: {0: FINE, 1: mismatch})
+    assert checked.source.restart.call_count == stops
+    assert all(call.args[0] == {1} for call in checked.source.discard.call_args_list)
+
+
+def test_an_engine_that_a_restart_has_cured_may_be_restarted_again():
+    wrong = Mismatch(0.5, 32, 1)
+    checked = Checked(lambda: {0: wrong})
+    for _ in range(3):
+        checked.step(iter([{0: wrong}, {0: FINE}]).__next__)
+    assert checked.source.restart.call_count == 3
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh, tmp_path, without_torchvision):
+    """Each is a prompt with four responses of eight tokens. They are sampled and scored at once, each as an engine."""
+    model, rng, sampling = qwen3_5_moe_text, np.random.default_rng(0), Sampling(1.0, 1.0, 0, 8)
+    config = parse_config(
+        {
+            "model": {"path": str(model), "precision": "bf16"},
+            "data": {"train": "arithmetic", "max_prompt_tokens": 16},
+            "rollout": {"max_response_tokens": 8},
+            "learner": {"micro_batch_tokens": 1024},
+        }
+    )
+    learner = Learner(config, config.recipe, read_hf_config(model), mesh)
+
+    def measured(prompts, samples, apart):
+        asked = [Prompt("", "", rng.integers(2, 16, rng.integers(4, 9), np.int32), "", "") for _ in range(prompts)]
+        requests = [Request(one.token_ids.tolist(), int(rng.integers(2**62))) for one in asked for _ in range(samples)]
+        responses, found = iter(pool.run(pool.generate(requests, sampling, samples))), {}
+        groups = [SampleGroup(one, [next(responses).as_sample(i) for i in range(samples)]) for one in asked]
+        for engine, group in enumerate(groups if apart else ()):
+            for sample in group.samples:
+                sample.engine = engine
+        Probe(config, learner, Rollout([], probe=groups), judge=lambda of_engines, _: found.update(of_engines))
+        return found
+
+    with RolloutPool(config, tmp_path, manifest(learner.arch)) as pool:
+        pool.update_weights(learner.hf_weights(), 0)
+        probes, checked = measured(2000, 4, apart=True), Checked(lambda: measured(LARGER_PROBE, 1, apart=False))
+        for mismatch in probes.values():
+            checked.step({0: mismatch}.copy)  # the same seeds give the same samples again
+    over = sum(mismatch.exceeds(LIMIT) for mismatch in probes.values())
+    print(f"{over} of {len(probes)} probes were over the limit, the largest at {max(probes.values()).mean:.2f}")
+    assert len(probes) == 2000 and over > 0, "no probe would have stopped a run"
+    assert checked.source.larger_probe.call_count == over and not checked.source.restart.called
