@@ -8,16 +8,21 @@ from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from vllm.lora.layers.base_linear import BaseLinearLayerWithLoRA
 from vllm.lora.lora_model import LoRAModel
 from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 
 from megarl.models.adapters import adapter_rank, factor_name
 from megarl.models.weights import Manifest
+from megarl.ops.rounding import add_stochastically
 from megarl.resharding.boxes import Box, section_of
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.weight_sync.tracing import Route, Target
+
+_IN_PLACE = BaseLinearLayerWithLoRA._apply_lora_to_output
 
 
 class EngineAdapters:
@@ -98,7 +103,13 @@ def _add_on_cpu(y: Tensor, x: Tensor, a: tuple[Tensor, ...], b: tuple[Tensor, ..
         part.add_(F.linear(F.linear(x, of_a[0, 0]), of_b[0, 0]))
 
 
-def keep_expert_kernels() -> None:
+def _with_adapter(layer: Any, x: Tensor, output: Tensor) -> Tensor:
+    """vLLM's kernels add B A x to the rounded output, which loses a small update as merging does."""
+    return add_stochastically(output, _IN_PLACE(layer, x, torch.zeros_like(output)))
+
+
+def prepare_vllm() -> None:
     """Call this before vLLM builds a model. Under LoRA it would choose kernels that can adapt experts, which CPUs lack
     and which are slower; experts get no adapters."""
+    BaseLinearLayerWithLoRA._apply_lora_to_output = _with_adapter  # type: ignore[assignment]
     FusedMoEConfig.is_lora_enabled = property(lambda _: False, lambda *_: None)  # type: ignore[assignment]

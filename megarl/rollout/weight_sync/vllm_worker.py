@@ -13,7 +13,7 @@ from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
-from megarl.rollout.weight_sync.vllm_adapters import keep_expert_kernels
+from megarl.rollout.weight_sync.vllm_adapters import prepare_vllm
 from megarl.rollout.weight_sync.vllm_model import EngineModel
 from megarl.runtime.distributed.rank import end_with_parent
 
@@ -25,7 +25,7 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
 
 # vLLM imports this module before it builds the model.
 torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
-keep_expert_kernels()
+prepare_vllm()
 
 
 class Extension:
