@@ -28,6 +28,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
+import megarl.rollout.engines.options as engine_options
 from megarl.batch import build_demonstration_batch
 from megarl.config import Config, parse_config
 from megarl.data.tokenizer import load_tokenizer
@@ -36,7 +37,6 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.modules.lora import save_adapters
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
-from megarl.rollout.engines import options as engine_options
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
