@@ -10,7 +10,6 @@ tolerated, unless it is too much for chance: a probe has no episodes, and its en
 from __future__ import annotations
 
 import math
-from collections import Counter
 
 from megarl.config import Config
 from megarl.learner.agreement import LIMIT_KEY, Mismatch, MismatchError, Probe, mismatch_limit
@@ -22,9 +21,8 @@ from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import listed
 from megarl.types import Rollout, SampleGroup, Untrustworthy
 
-# Too much for chance: a mean that would exceed the limit if it were spread over so many prompts, or so many checks in a
-# row that exceed it.
-ENOUGH_PROMPTS, ENOUGH_CHECKS = 16, 4
+# Too much for chance: checks in a row that exceed the limit, and would if their sum were spread over so many prompts.
+ENOUGH_PROMPTS = 16
 
 
 class Suspicion(Untrustworthy):
@@ -41,7 +39,7 @@ class EngineGuard:
     def __init__(self, job: Job, source: RolloutSource, evidence: Evidence) -> None:
         self._job, self._source, self._evidence = job, source, evidence
         self._cleared: set[int] = set()  # by a larger probe, since samples were last accepted
-        self._tolerated = Counter[int]()  # checks in a row
+        self._tolerated: dict[int, float] = {}  # mean x prompts, summed over the checks in a row that were over
         self._restarted: set[int] = set()  # and not found right since
 
     def judge(self, of_engines: dict[int, Mismatch], limit: float) -> None:
@@ -51,8 +49,8 @@ class EngineGuard:
             raise Suspicion(of_engines, suspects)
         self._cleared = set()
         self._restarted -= of_engines.keys() - over
-        for engine in of_engines:
-            self._tolerated[engine] = self._tolerated[engine] + 1 if engine in over else 0
+        for engine, mismatch in of_engines.items():
+            self._tolerated[engine] = self._summed(engine, mismatch) if engine in over else 0
 
     def resolve(self, suspicion: Suspicion, learner: Learner, rollout: Rollout | None) -> None:
         """Prepare for sampling again what was judged, or raise MismatchError. Only rank 0 has the rollout."""
@@ -89,8 +87,10 @@ class EngineGuard:
         self._source.go_on(job.done)
 
     def _may_be_chance(self, engine: int, mismatch: Mismatch, limit: float) -> bool:
-        is_little = not mismatch.exceeds(limit * ENOUGH_PROMPTS / mismatch.prompts)
-        return engine in self._cleared and is_little and self._tolerated[engine] + 1 < ENOUGH_CHECKS
+        return engine in self._cleared and self._summed(engine, mismatch) <= limit * ENOUGH_PROMPTS
+
+    def _summed(self, engine: int, mismatch: Mismatch) -> float:
+        return self._tolerated.get(engine, 0) + mismatch.mean * mismatch.prompts
 
     def _measure(self, learner: Learner, groups: list[SampleGroup] | None) -> dict[int, Mismatch]:
         found: dict[int, Mismatch] = {}

@@ -45,8 +45,9 @@ class Checked:
 @pytest.mark.parametrize(
     ("mismatch", "steps", "stops"),
     [
-        (Mismatch(0.19, 32, 1), 3, False),
-        (Mismatch(0.19, 32, 1), 4, True),  # in every step
+        (Mismatch(0.19, 32, 1), 8, False),
+        (Mismatch(0.19, 32, 1), 9, True),  # in every step
+        (Mismatch(0.19, 128, 4), 3, True),
         (Mismatch(0.19, 512, 16), 1, True),  # in many prompts
         (Mismatch(2.0, 32, 1), 1, True),
         (Mismatch(math.nan, 32, 1), 1, True),
@@ -98,9 +99,10 @@ def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh,
     with RolloutPool(config, tmp_path, manifest(learner.arch)) as pool:
         pool.update_weights(learner.hf_weights(), 0)
         probes, checked = measured(2000, 4, apart=True), Checked(lambda: measured(LARGER_PROBE, 1, apart=False))
+        means = np.array([mismatch.mean for mismatch in probes.values()])
+        over = (means > LIMIT).sum()
+        print(f"{over} of {len(probes)} probes are over the limit; mean {means.mean():.3f}, largest {means.max():.2f}")
         for mismatch in probes.values():
             checked.step({0: mismatch}.copy)  # the same seeds give the same samples again
-    over = sum(mismatch.exceeds(LIMIT) for mismatch in probes.values())
-    print(f"{over} of {len(probes)} probes were over the limit, the largest at {max(probes.values()).mean:.2f}")
     assert len(probes) == 2000 and over > 0, "no probe would have stopped a run"
     assert checked.source.larger_probe.call_count == over and not checked.source.restart.called
