@@ -49,6 +49,8 @@ class Batch:
     # With sampling masks, a token's log-prob is normalised over support_ids[start:end].
     support_spans: Tensor | None = None  # i64[T, 2], start and end
     support_ids: Tensor | None = None  # i32[N], shared by all parts of a batch
+    teacher_logprobs: Tensor | None = None  # f32[T, 1 + k], as in Sample; NaN in responses without a served teacher
+    teacher_ids: Tensor | None = None  # i32[T, k]
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -155,6 +157,7 @@ class Kept:
             support = _joined([*sizes], np.int32), _joined([*ids], np.int32)
         return Samples(
             support=support,
+            teacher=_taught([sample for _, _, sample in kept]),
             tokens=_joined(parts, np.int32),
             lengths=np.array([len(part) for part in parts], dtype=np.int64),
             prompt_index=self.prompt_index[sequences],
@@ -186,6 +189,7 @@ class Samples:
     routes: list[np.ndarray | None] | None = None  # Sample.routes of each; a rank adds its stage's to the Batch
     inputs: np.ndarray | None = None  # i32[T], what the policy read; None: `tokens`
     support: tuple[np.ndarray, np.ndarray] | None = None  # Sample.support_sizes and support_ids, joined
+    teacher: tuple[np.ndarray, np.ndarray] | None = None  # Sample.teacher_logprobs and teacher_ids, joined
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -202,6 +206,11 @@ class Samples:
             ends = sizes.masked_scatter_(response, torch.from_numpy(self.support[0]).long()).cumsum(0)
             batch.support_spans = torch.stack([ends - sizes, ends], dim=1)
             batch.support_ids = torch.from_numpy(self.support[1])
+        if self.teacher is not None:
+            batch.teacher_logprobs, batch.teacher_ids = (
+                values.new_zeros(len(response), values.size(1)).index_put_((response,), values)
+                for values in map(torch.from_numpy, self.teacher)
+            )
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
         return batch
@@ -234,6 +243,18 @@ def _support(sample: Sample) -> tuple[np.ndarray, np.ndarray]:
         return sample.support_sizes, sample.support_ids
     assert not sample.own_tokens, "a sample lacks the sampling mask that others have"
     return np.zeros(len(sample.response_ids), np.int32), np.zeros(0, np.int32)
+
+
+def _taught(samples: list[Sample]) -> tuple[np.ndarray, np.ndarray] | None:
+    width = next((sample.teacher_ids.shape[1] for sample in samples if sample.teacher_ids is not None), None)
+    if width is None:
+        return None
+    logprobs, ids = [], []
+    for sample in samples:
+        count, has_teacher = len(sample.response_ids), sample.teacher_ids is not None
+        logprobs.append(sample.teacher_logprobs if has_teacher else np.full((count, 1 + width), np.nan, np.float32))
+        ids.append(sample.teacher_ids if has_teacher else np.zeros((count, width), np.int32))
+    return np.concatenate(logprobs), np.concatenate(ids)  # type: ignore[arg-type]
 
 
 def _joined(parts: list[np.ndarray], dtype: type) -> np.ndarray:

@@ -6,6 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -22,25 +23,25 @@ from megarl.models.storage.find_model import find_model, hf_folder
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, mean_estimate, reported_ks
+from megarl.monitoring.scores import part_means
 from megarl.preflight import check_data, check_lengths, check_machine, check_model, check_prompts, check_reward
-from megarl.rollout.multi_turn.episodes import check_environment
+from megarl.preflight.data import check_services
 from megarl.rollout.sampler import Sampler
-from megarl.run.eval_store import EvaluationFolder, Row, check_continues
+from megarl.run.eval_store import EvaluationFolder, Row, check_continues, scores_of
 from megarl.run.models import pinned_models
 from megarl.types import RewardStatus, UserError
 
 
 def evaluate(config: Config) -> None:
     """Evaluate model.path on data.eval into run.dir, continuing after the results already there, and print a table."""
-    if not config.data.eval:
+    if not config.eval_sets:
         raise UserError("data.eval is required: what to evaluate on, e.g. data.eval=arithmetic or data.eval=[math500]")
     config = _with_room(_with_model(config, find_model(pinned_models(config).path)))
     check_continues(config)
     check_machine(config.model_copy(update={"learner": type(config.learner)(world_size=1)}))  # nothing is trained here
     problems = check_data(config, "eval")
     check_reward(config, "eval", problems)
-    if config.environment.name:
-        check_environment(config)
+    check_services(config, "eval", problems)
     with (
         EvaluationFolder(config) as folder,
         hf_folder(Path(config.model.path), folder.folder, folder.say, [folder.lock]) as model,
@@ -93,9 +94,14 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
         for i, (metric, estimated) in enumerate(estimates.items()):
             table.add_row(*("" if i else f"{name} ({details['problems']})", metric, *_numbers(estimated)))
         if name != "mean":
-            samples = details["problems"] * n
+            samples, accuracy = details["problems"] * n, estimates.get(f"avg@{n}")
+            if not accuracy or abs(details["score"] - accuracy.value) > 1e-9 or any("/" in key for key in details):
+                label = "" if accuracy else f"{name} ({details['problems']})"
+                table.add_row(label, "mean score", f"{details['score']:.3f}", "", "")
+            for key in (key for key in details if key.startswith("part/")):
+                table.add_row("", key.removeprefix("part/"), f"{details[key]:.3f}", "", "")
             for status in RewardStatus:
-                if details[status] and status != RewardStatus.CORRECT:
+                if details[status] and status not in (RewardStatus.CORRECT, RewardStatus.SCORED):
                     table.add_row("", status.replace("_", " "), f"{details[status] / samples:.3f}", "", "")
             table.add_row("", "response tokens", f"{details['response_tokens']:.0f}", "", "")
         table.add_section()
@@ -119,9 +125,9 @@ def results(rows: list[Row], n: int) -> dict[str, tuple[dict[str, Estimate], dic
         sets.setdefault(row["set"], []).append(row)
     found = {name: (_estimates(members, n), _details(members)) for name, members in sets.items()}
     if len(found) > 1:
-        metrics = next(iter(found.values()))[0]
-        means = {metric: mean_estimate([estimates[metric] for estimates, _ in found.values()]) for metric in metrics}
-        found["mean"] = (means, {"problems": len(rows)})
+        judged = [estimates for estimates, _ in found.values() if estimates]
+        means = {metric: mean_estimate([one[metric] for one in judged]) for metric in (judged[0] if judged else ())}
+        found["mean"] = (means, {"problems": len(rows), "score": fmean(one["score"] for _, one in found.values())})
     return found
 
 
@@ -139,6 +145,8 @@ def _as_json(found: dict[str, tuple[dict[str, Estimate], dict[str, float]]]) -> 
 
 
 def _estimates(rows: list[Row], n: int) -> dict[str, Estimate]:
+    if any(sample["status"] == RewardStatus.SCORED for row in rows for sample in row["samples"]):
+        return {}
     correct = [row["correct"] for row in rows]
     return {f"avg@{n}": estimate(correct, n, 1)} | {f"pass@{k}": estimate(correct, n, k) for k in reported_ks(n)}
 
@@ -146,8 +154,11 @@ def _estimates(rows: list[Row], n: int) -> dict[str, Estimate]:
 def _details(rows: list[Row]) -> dict[str, float]:
     samples = [sample for row in rows for sample in row["samples"]]
     statuses = Counter(sample["status"] for sample in samples)
+    parts = [sample.get("parts") or {} for sample in samples]
     return {
         "problems": len(rows),
+        "score": fmean([score for row in rows for score in scores_of(row)] or [0.0]),
+        **{f"part/{name.replace(':', '.')}": value for name, value in part_means(parts).items()},
         "response_tokens": sum(sample["tokens"] for sample in samples) / len(samples),
         **{f"{status}": statuses[status] for status in RewardStatus},
     }

@@ -12,11 +12,10 @@ from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
-from megarl.loop.job import Job, checked
+from megarl.loop.job import Job, checked, resolved
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 from megarl.run.data_order import in_order
-from megarl.run.models import with_models
 from megarl.types import Metrics
 
 
@@ -31,9 +30,9 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
     `problems`, or else the config's, are used on rank 0, which sends each rank its demonstrations of a step. Raises
     Stopped after a save because of SIGTERM or a time limit.
     """
-    config = with_models(config, resume)
+    config = resolved(config, "sft", resume)
     with checked(config, "sft", problems, resume) as found, Job(config, resume) as job:
-        mesh, log, legacy = job.mesh, job.log, is_legacy(job.checkpoint)
+        config, mesh, log, legacy = job.config, job.mesh, job.log, is_legacy(job.checkpoint)
         chosen, held_out, ends = _load(job, found, legacy) if mesh.rank == 0 else (None, None, None)
         ends, validates = mesh.broadcast((ends or set(), held_out is not None))
         learner = Learner(_without_reference(config), SFT, read_hf_config(config.model.path), mesh)

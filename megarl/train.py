@@ -17,7 +17,7 @@ from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.loop.evidence import Evidence, unusual
 from megarl.loop.guard import EngineGuard, Suspicion
-from megarl.loop.job import Job, checked
+from megarl.loop.job import Job, checked, resolved
 from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
 from megarl.monitoring.logger import RunLog, summary
@@ -27,7 +27,6 @@ from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.journal import KeptResponses
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.source import RolloutSource
-from megarl.run.models import with_models
 from megarl.types import Metrics, Rollout
 
 
@@ -38,11 +37,11 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
     of SIGTERM or a time limit.
     """
     given, resume = (None, problems) if isinstance(problems, bool) else (problems, resume)
-    config = with_models(config, resume)
+    config = resolved(config, "train", resume)
     with checked(config, "train", given, resume) as found:
         job = Job(config, resume)
         state = TrainState.read(job.checkpoint)
-        if job.start == config.run.steps and state.unevaluated is None:
+        if job.start == job.config.run.steps and state.unevaluated is None:
             return _export_again(job)
         with job, Trainer(job, state, found) as trainer:
             run_steps(job, trainer, resume)
@@ -109,7 +108,7 @@ class Trainer:
             self.learner.kl_coef = state.kl_coef
         self.source.placement.wait_ready()
         self.sync_weights()
-        if not job.checkpoint and config.data.eval:
+        if not job.checkpoint and config.eval_sets:
             state.evaluations["before"] = self.evaluate()
             self.log.step(0, state.evaluations["before"])
         if state.unevaluated is not None:
@@ -124,8 +123,7 @@ class Trainer:
     def advantages(self, rollout: Rollout | None) -> Kept | None:
         if not rollout:
             return None
-        limit = self.config.rollout.max_response_tokens
-        return Kept(rollout.groups, credit_groups(self.config.recipe, rollout.groups, limit))
+        return Kept(rollout.groups, credit_groups(self.config.recipe, rollout.groups, self.config.response_limits))
 
     def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
         """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps.
@@ -163,7 +161,7 @@ class Trainer:
         """Return the evaluation's metrics, if any, and end the learner's step. A run that is being stopped leaves both
         to its resume."""
         job, state, evaluated = self.job, self.state, Metrics()
-        if self.config.data.eval and job.is_due(self.config.run.evaluate_every):
+        if self.config.eval_sets and job.is_due(self.config.run.evaluate_every):
             if not job.stop.reason:
                 evaluated = state.evaluations["after"] = self.evaluate()
             state.unevaluated = metrics | evaluated if job.stop.reason else None
@@ -202,7 +200,7 @@ class Trainer:
                 self.guard.resolve(suspicion, self.learner, judged)
                 continue
             self.log.samples(f"eval_{self.job.done:06d}", groups or [])
-            return (evaluation_metrics(groups, len(self.config.data.eval_sets)) if groups else {}) | probed
+            return (evaluation_metrics(groups, self.config.eval_sets) if groups else {}) | probed
         return {}
 
 

@@ -1,17 +1,18 @@
 """Records that travel through the loop: Prompt -> Sample -> SampleGroup -> Rollout. megarl.batch has those of tensors.
 
-Graders' processes import this file and must start fast: no torch here.
+Graders' processes import this file and must start fast, maybe in an interpreter without numpy: no torch here.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import StrEnum
-from typing import Any
-
-import numpy as np
+from enum import Enum
+from typing import TYPE_CHECKING, Any
 
 from megarl._compat.arguments import also_weight_version
+
+if TYPE_CHECKING:
+    import numpy as np
 
 Metrics = dict[str, float]  # metric -> value, of one step
 
@@ -24,16 +25,20 @@ class Untrustworthy(RuntimeError):
     """Samples may be wrong. A run that ends with this error learns from none of them when it is resumed."""
 
 
-class RewardStatus(StrEnum):
+class RewardStatus(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
     """The verifier's conclusion. The last three say nothing about the answer, so such samples are masked out."""
 
     CORRECT = "correct"
     WRONG = "wrong"
+    SCORED = "scored"  # with reward.correct_at=null
     NO_ANSWER = "no_answer"
     TRUNCATED = "truncated"
     TIMEOUT = "timeout"
     ERROR = "error"
     ABSTAINED = "abstained"  # a user's function returned None
+
+    def __str__(self) -> str:
+        return self.value
 
     @property
     def is_verdict(self) -> bool:
@@ -60,6 +65,9 @@ class Prompt:
     row: dict[str, Any] = field(default_factory=dict)
     tools: tuple[dict[str, Any], ...] = ()
     reply: tuple[dict[str, Any], ...] = ()
+    task: str = ""
+    data_source: str = ""
+    fields: dict[str, str] = field(default_factory=dict)
 
 
 @also_weight_version
@@ -90,6 +98,9 @@ class Sample:
     support_ids: np.ndarray | None = None  # i32[sum of the sizes]
     engine: int = 0  # that generated it
     seed: int | None = None  # of its request, by which the journal has it
+    # By a served teacher: f32[R, 1 + k], the log-probs of each token and of the teacher's k likeliest, and i32[R, k]
+    teacher_logprobs: np.ndarray | None = None
+    teacher_ids: np.ndarray | None = None
 
     @property
     def own_tokens(self) -> int:
@@ -99,7 +110,9 @@ class Sample:
     @property
     def turns(self) -> int:
         """The number of turns that the policy took."""
-        return 1 if self.sampled is None else int((np.diff(self.sampled.astype(int), prepend=0) > 0).sum())
+        if self.sampled is None:
+            return 1
+        return int(self.sampled[:1].sum() + (self.sampled[1:] & ~self.sampled[:-1]).sum())
 
     @property
     def truncated(self) -> bool:
@@ -122,6 +135,7 @@ class SampleGroup:
     samples: list[Sample]  # the samples to learn from
     unused: list[Sample] = field(default_factory=list)  # drawn by adaptive sampling beyond the group's size
     greedy: Sample | None = None  # the response at temperature 0, if the recipe uses its reward as the baseline
+    has_correctness: bool = True  # false with reward.correct_at=null
 
     @property
     def drawn(self) -> list[Sample]:

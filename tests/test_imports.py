@@ -31,7 +31,7 @@ LAYERS = [  # of parts, the lowest first; parts of one layer don't know each oth
     {"preflight"},
     {"loop"},
     {"evaluate", "sft", "study", "train"},
-    {"rehearsal", "replay", "report"},
+    {"migration", "rehearsal", "replay", "report"},
     {"commands"},
     {"cli"},
     {"__main__"},

@@ -7,8 +7,6 @@ from functools import wraps
 from numbers import Integral
 from typing import Any, TypeVar
 
-import numpy as np
-
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 REJECTIONS = {"seq_reject": "sequence", "geo_reject": "geometric"}
 
@@ -34,6 +32,8 @@ def also_weight_version(sample: Decorated) -> Decorated:
             named["weight_versions"] = named.pop("weight_version")
         init(self, *arguments, **named)
         if isinstance(self.weight_versions, Integral):
+            import numpy as np
+
             self.weight_versions = np.full(len(self.response_ids), self.weight_versions, np.int32)
 
     cls.__init__, cls.weight_version = either, property(lambda self: int(self.weight_versions.max(initial=0)))

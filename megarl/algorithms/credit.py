@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TypeVar
 
 import torch
@@ -10,7 +11,7 @@ from torch import Tensor
 from megarl.algorithms.custom import own_advantages
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Credit
-from megarl.types import Sample, SampleGroup, UserError
+from megarl.types import Sample, SampleGroup
 
 ROUNDING = 1e-9  # largest standard deviation of advantages that differ by rounding only
 
@@ -29,14 +30,14 @@ def credit(
     used: Tensor | None = None,
     pool_rewards: Tensor | None = None,
     greedy_rewards: Tensor | None = None,
-    max_response_tokens: int | None = None,
+    max_response_tokens: int | Tensor | None = None,
 ) -> Credit:
     """Select samples and assign advantages from verified answers.
 
     Args:
         prompt_ids: i64[S], which prompt each sample answers; samples of one prompt form its group.
-        rewards: [S], 1 for a correct answer, 0 for a wrong one, or a number between; `recipe.wrong_reward` says what 0
-            is worth. If wrong_reward is 0, any numbers are allowed.
+        rewards: [S], 1 for a correct answer, 0 for a wrong one, or any finite score; an affine map takes 0 to
+            `recipe.wrong_reward` and 1 to 1.
         correct: bool[S], which samples count as correct in filters, pairs and sample_filter. Default: reward 1.
         valid: bool[S], False for samples without a verdict. They are always removed and take no part in any
             statistics. Default: all valid.
@@ -46,7 +47,7 @@ def credit(
         used: i64[S], tokens that count towards the response limit, including an environment's. Default: `lengths`.
         pool_rewards: [S], mean reward of all samples drawn for the prompt. Default: the mean of its group.
         greedy_rewards: [S], reward of the prompt's greedy response; needed by baseline=greedy.
-        max_response_tokens: the response limit; needed by overlong=soft.
+        max_response_tokens: the response limit, or i64[S], that of each sample; needed by overlong=soft.
 
     With baseline=critic the advantages are the rewards, which `gae` spreads over the tokens. They are also the rewards
     if a KL is subtracted before batch_token_std, which `token_advantages` then applies. With objective=dpo they are 1
@@ -59,16 +60,6 @@ def credit(
     bonus of 0.5, and for correct answers only.
     """
     scores = rewards.double()
-    if recipe.wrong_reward and not ((scores >= 0) & (scores <= 1)).all():
-        raise UserError(
-            f"a reward is {scores[(scores - 0.5).abs().argmax()]:g}, but recipe {recipe.name} takes 0 to 1 and maps "
-            f"0 to recipe.wrong_reward={recipe.wrong_reward:g}; set recipe.wrong_reward=0 to use rewards unscaled"
-        )
-    if recipe.scale == "group_mean" and (scores < 0).any():
-        raise UserError(
-            f"a reward is {scores.min():g}, but recipe {recipe.name} divides by the mean of a group, which must not be "
-            "negative (recipe.scale=group_mean); use non-negative rewards, or another scale"
-        )
     valid = torch.ones_like(scores, dtype=torch.bool) if valid is None else valid
     masked = torch.zeros_like(valid) if masked is None else masked
     groups = Groups(prompt_ids, valid)
@@ -92,7 +83,7 @@ def credit(
         reward = reward - recipe.length_penalty * groups.excess(_given(lengths, "lengths").double(), correct)
 
     penalty = reward - worth(scores)  # for baselines that are made of scores alone
-    dropped = filtered_groups(recipe, groups, correct)
+    dropped = filtered_groups(recipe, groups, correct, scores)
     if recipe.sample_filter == "positive":
         dropped = dropped | ~correct
     learned = valid & ~masked & ~dropped
@@ -120,7 +111,7 @@ def credit(
     if recipe.scale == "group_std":
         advantages = advantages / (groups.std(reward, recipe.std_ddof) + recipe.scale_eps)
     elif recipe.scale == "group_mean":
-        advantages = advantages / (groups.mean(reward) + recipe.scale_eps)
+        advantages = advantages / (groups.mean(reward.abs()) + recipe.scale_eps)
     elif recipe.scale in ("batch_std", "batch_token_std") and not recipe.whitens:
         weights = learned.double() if recipe.scale == "batch_std" else _given(tokens, "lengths") * learned
         _, std = _mean_and_std(advantages, weights, recipe.std_ddof)
@@ -134,8 +125,13 @@ def credit(
     return Credit(keep=keep, advantages=torch.where(learned, advantages, 0.0), rewards=reward)
 
 
-def credit_groups(recipe: Recipe, groups: list[SampleGroup], max_response_tokens: int | None = None) -> Credit:
-    """Apply `credit` to the sample groups of a step; the result has all samples in the order of the groups."""
+def credit_groups(
+    recipe: Recipe, groups: list[SampleGroup], max_response_tokens: int | Mapping[str, int] | None = None
+) -> Credit:
+    """Apply `credit` to the sample groups of a step; the result has all samples in the order of the groups.
+
+    `max_response_tokens`: the response limit, or that of each task.
+    """
     samples = [sample for group in groups for sample in group.samples]
     greedy = [group.greedy for group in groups if group.greedy is not None]
 
@@ -144,6 +140,7 @@ def credit_groups(recipe: Recipe, groups: list[SampleGroup], max_response_tokens
             [value for value, group in zip(values, groups, strict=True) for _ in group.samples], dtype=torch.float64
         )
 
+    limits = max_response_tokens
     return credit(
         recipe,
         prompt_ids=torch.tensor([i for i, group in enumerate(groups) for _ in group.samples], dtype=torch.int64),
@@ -158,7 +155,9 @@ def credit_groups(recipe: Recipe, groups: list[SampleGroup], max_response_tokens
         used=torch.tensor([len(sample.response_ids) for sample in samples], dtype=torch.int64),
         pool_rewards=of_groups([_mean_reward(group) for group in groups]),
         greedy_rewards=of_groups([answer.reward for answer in greedy]) if len(greedy) == len(groups) else None,
-        max_response_tokens=max_response_tokens,
+        max_response_tokens=of_groups([limits[group.prompt.task] for group in groups]).long()
+        if isinstance(limits, Mapping)
+        else limits,
     )
 
 
@@ -172,7 +171,8 @@ def is_filtered(recipe: Recipe, group: SampleGroup) -> bool:
     valid = torch.tensor([sample.status.is_verdict for sample in group.samples], dtype=torch.bool)
     correct = torch.tensor([sample.correct for sample in group.samples], dtype=torch.bool)
     groups = Groups(torch.zeros(len(group.samples), dtype=torch.int64), valid)
-    return not valid.any() or bool(filtered_groups(recipe, groups, correct).all())
+    scores = torch.tensor([sample.reward for sample in group.samples], dtype=torch.float64)
+    return not valid.any() or bool(filtered_groups(recipe, groups, correct, scores).all())
 
 
 class Groups:
@@ -214,8 +214,10 @@ class Groups:
         return torch.where(chosen & (span > 0), (values - least) / span, 0.0)
 
 
-def filtered_groups(recipe: Recipe, groups: Groups, correct: Tensor) -> Tensor:
-    """bool[S]: whether `recipe.group_filter` drops the sample's group."""
+def filtered_groups(recipe: Recipe, groups: Groups, correct: Tensor, scores: Tensor | None = None) -> Tensor:
+    """bool[S]: whether `recipe.group_filter` drops the sample's group. `scores`: f64[S]; default: 1 if correct."""
+    if recipe.group_filter == "zero_variance":
+        return groups.sum(groups.excess(correct.double() if scores is None else scores, groups.valid)) == 0
     right, count = groups.sum(correct), groups.sum(torch.ones_like(correct))
     dropped = torch.zeros_like(correct)
     if recipe.group_filter in ("all_wrong", "both"):
@@ -225,10 +227,11 @@ def filtered_groups(recipe: Recipe, groups: Groups, correct: Tensor) -> Tensor:
     return dropped
 
 
-def overlong_penalty(lengths: Tensor, limit: int, cache: int | None) -> Tensor:
+def overlong_penalty(lengths: Tensor, limit: int | Tensor, cache: int | None) -> Tensor:
     """f64[S]: a penalty that falls from 0 to -1 over the last `cache` tokens of the limit (DAPO, equation 13)."""
-    cache = cache or max(limit // 5, 1)
-    return ((limit - cache - lengths.double()) / cache).clamp(-1, 0)
+    limit = torch.as_tensor(limit)
+    ramp = limit.clamp(max=cache) if cache else (limit // 5).clamp(min=1)
+    return ((limit - ramp - lengths.double()) / ramp).clamp(-1, 0)
 
 
 def _first_pairs(groups: Groups, correct: Tensor, eligible: Tensor) -> Tensor:

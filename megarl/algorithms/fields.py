@@ -45,7 +45,7 @@ class RecipeFields(BaseModel):
     )
 
     # Rewards. A correct answer gets 1.
-    wrong_reward: Literal[0.0, -1.0] = Field(0.0, description="reward of a wrong answer")  # type: ignore[valid-type]
+    wrong_reward: Literal[0.0, -1.0] = Field(0.0, description="reward of a wrong answer; -1 maps a score s to 2 s - 1")  # type: ignore[valid-type]
     overlong: Literal["none", "mask", "soft"] = Field(
         "none", description="mask: no loss on truncated responses; soft: DAPO's overlong penalty"
     )
@@ -60,8 +60,10 @@ class RecipeFields(BaseModel):
     )
 
     # Which samples.
-    group_filter: Literal["none", "all_wrong", "all_correct", "both"] = Field(
-        "none", description="drop zero-variance groups"
+    group_filter: Literal["none", "all_wrong", "all_correct", "both", "zero_variance"] = Field(
+        "none",
+        description="drop groups; all_wrong, all_correct, both: by their count of correct responses, whatever their "
+        "scores; zero_variance: if all scores are equal",
     )
     backfill: Literal["none", "resample", "adaptive", "adaptive_positive", "budget"] = Field(
         "none",
@@ -208,6 +210,11 @@ class RecipeFields(BaseModel):
         "k3",
         description="Schulman's estimators; k3_ratio: importance-weighted (DeepSeek-V3.2)",
     )
+    kl_top_k: int | None = Field(
+        None,
+        ge=1,
+        description="in the loss, the exact KL over a served teacher's k likeliest tokens and the rest as one",
+    )
     kl_target: float | None = Field(
         None,
         gt=0,
@@ -234,6 +241,19 @@ class RecipeFields(BaseModel):
             "length_penalty": self.length_penalty > 0,
         }
         return [f"{field}={getattr(self, field)}" for field, does in compares.items() if does]
+
+    @property
+    def correctness_fields(self) -> list[str]:
+        """The fields that count correct responses, and not their scores."""
+        counts = {
+            "group_filter": self.group_filter not in ("none", "zero_variance"),
+            "sample_filter": self.sample_filter != "none",
+            "backfill": self.backfill not in ("none", "resample"),
+            "retire_at": self.retire_at is not None,
+            "length_penalty": self.length_penalty > 0,
+            "objective": self.objective == "dpo",
+        }
+        return [f"{field}={getattr(self, field)}" for field, does in counts.items() if does]
 
     @property
     def samples_on(self) -> bool:

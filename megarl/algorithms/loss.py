@@ -33,6 +33,7 @@ def loss(
     rollout_logprobs: Tensor | None = None,
     prompt_ids: Tensor | None = None,
     max_response_tokens: int | None = None,
+    top_k_kl: Tensor | None = None,
 ) -> Tensor:
     """Return the loss of one mini-batch, to differentiate in a notebook; the learner runs the same code in parts.
 
@@ -45,6 +46,7 @@ def loss(
         entropy: [B, L], nats; needed when entropy_coef is not 0 or entropy_share less than 1.
         prompt_ids: i64[B], which prompt each row answers; needed by objective=dpo and prompt_mean_token_mean.
         max_response_tokens: the constant divisor of seq_mean_token_sum_norm.
+        top_k_kl: [B, L], from `distillation.top_k_kl`; needed by kl_top_k.
 
     Raises ValueError with the names of the arguments that the recipe needs and that are missing.
     """
@@ -52,6 +54,7 @@ def loss(
     needs = {
         "entropy": (recipe.entropy_coef != 0 or recipe.entropy_share < 1) and entropy is None,
         "ref_logprobs": recipe.needs_reference and ref_logprobs is None,
+        "top_k_kl": recipe.kl_top_k is not None and top_k_kl is None,
         "rollout_logprobs": rollout_logprobs is None
         and (
             recipe.corrects_mismatch
@@ -104,6 +107,7 @@ def loss(
             ref_logprobs=None if ref_logprobs is None else ref_logprobs.reshape(-1),
             correction=correction,
             held=held,
+            top_k_kl=None if top_k_kl is None else top_k_kl.reshape(-1),
             sampled_logprobs=None if rollout_logprobs is None else rollout_logprobs.reshape(-1),
         ),
     )
@@ -193,7 +197,10 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     total = total - own
     if recipe.proximal != "none":
         total = total + recipe.proximal_coef * _proximal(recipe, tokens, log_ratio)
-    if recipe.kl_estimator == "k3_ratio" and recipe.kl_coef:
+    if recipe.kl_top_k:
+        assert tokens.top_k_kl is not None, "kl_top_k needs the teacher's likeliest tokens"
+        total = total + recipe.kl_coef * (tokens.on_mask(tokens.top_k_kl) * weights).sum()
+    elif recipe.kl_estimator == "k3_ratio" and recipe.kl_coef:
         assert tokens.ref_logprobs is not None
         kl = kl_estimate("k3", logprobs, tokens.on_mask(tokens.ref_logprobs))
         ratio = log_ratio.clamp(max=LOG_RATIO_LIMIT).exp() * (1 if correction is None else correction)
@@ -204,7 +211,8 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
 def token_rule(recipe: Recipe) -> Rule:
     """Return the constants of a token's loss."""
     rule = Rule(**{name: getattr(recipe, name) for name in Rule._fields if name in Recipe.model_fields})
-    return rule if recipe.kl_in == "loss" and recipe.kl_estimator != "k3_ratio" else rule._replace(kl_coef=0.0)
+    is_fused = recipe.kl_in == "loss" and recipe.kl_estimator != "k3_ratio" and not recipe.kl_top_k
+    return rule if is_fused else rule._replace(kl_coef=0.0)
 
 
 def ratio_of(recipe: Recipe, log_ratio: Tensor, advantages: Tensor, mask: Tensor, sequence: Tensor) -> Tensor:

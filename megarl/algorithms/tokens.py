@@ -31,6 +31,7 @@ class Tokens:
     correction: Tensor | None = None  # of `mismatch_weights`
     held: Tensor | None = None  # 1 on tokens with a proximal term, if it is per token; None: on all
     sampled_logprobs: Tensor | None = None  # by the engine, for off_policy_limit; None: old_logprobs
+    top_k_kl: Tensor | None = None  # of `distillation.top_k_kl`, differentiable; needed by kl_top_k
 
     def on_mask(self, values: Tensor) -> Tensor:
         """Return the values on response tokens, and 0 elsewhere, so that arbitrary values there can't become NaN."""

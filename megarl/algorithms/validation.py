@@ -62,8 +62,8 @@ ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
         "a proximal term of proximal_level=token",
         lambda r: r.proximal != "none" and r.proximal_level == "token",
     ),
-    **{field: ("kl_coef > 0", lambda r: r.kl_coef != 0) for field in ("kl_in", "kl_target")},
-    "kl_estimator": ("kl_coef > 0 in the loss", lambda r: r.kl_coef != 0 and r.kl_in == "loss"),
+    **{field: ("kl_coef > 0", lambda r: r.kl_coef != 0) for field in ("kl_in", "kl_target", "kl_top_k")},
+    "kl_estimator": ("kl_coef > 0 in the loss", lambda r: r.kl_coef != 0 and r.kl_in == "loss" and not r.kl_top_k),
     **{field: ("objective=dpo", lambda r: r.objective == "dpo") for field in ("dpo_beta", "label_smoothing")},
 }
 
@@ -125,7 +125,7 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     centred = (*CENTRED, "batch_token_mean") if r.scale.startswith("batch") else CENTRED
     if r.baseline == "critic" and r.scale != "none":
         yield f"recipe.baseline=critic whitens advantages, so recipe.scale={r.scale} is redundant; use scale=none"
-    elif r.scale != "none" and r.baseline not in centred and r.group_filter != "both":
+    elif r.scale != "none" and r.baseline not in centred and r.group_filter not in ("both", "zero_variance"):
         yield (
             f"recipe.scale={r.scale} divides by zero when all rewards are equal; use baseline={' or '.join(centred)}, "
             "or group_filter=both, with it"
@@ -150,7 +150,9 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     if r.whitens and r.advantage_clip:
         own = "baseline=critic" if r.baseline == "critic" else "scale=batch_token_std with kl_in=reward"
         yield f"recipe.{own} whitens token advantages, so recipe.advantage_clip={r.advantage_clip:g} can't apply"
-    if r.reward_coef == 0 and (r.kl_coef == 0 or r.kl_in == "loss"):
+    if r.kl_top_k and r.kl_in != "loss":
+        yield f"recipe.kl_top_k={r.kl_top_k} is a term of the loss, but recipe.kl_in={r.kl_in}; use recipe.kl_in=loss"
+    if r.reward_coef == 0 and (r.kl_coef == 0 or r.kl_in == "loss" and not r.kl_top_k):
         yield "recipe.reward_coef=0 leaves nothing to learn; use it with kl_coef > 0 and kl_in=advantage or reward"
     if r.length_penalty and r.scale == "group_mean":
         yield "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another"

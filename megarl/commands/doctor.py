@@ -352,10 +352,16 @@ def engine_kernels() -> Finding:
 def check_config(config: Config, weights: bool = True) -> Finding:
     """Report what `megarl train` would refuse or warn about."""
     from megarl.preflight import check_run
+    from megarl.run.resume import held_by
 
-    found = findings_of(lambda: check_run(config, "train", resume=False, weights=weights))
+    resume = held_by(Path(config.run.dir)) == "train"
+    found = findings_of(lambda: check_run(config, "train", resume=resume, weights=weights))
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
-    return Finding("\n".join(map(str, found)), "warning", key=keys) if found else Finding("megarl train would start")
+    return (
+        Finding("\n".join(map(str, found)), "warning", key=keys)
+        if found
+        else Finding("megarl train --resume would continue" if resume else "megarl train would start")
+    )
 
 
 def checkpoints_gib(config: Config) -> float:

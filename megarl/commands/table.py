@@ -16,6 +16,7 @@ from megarl.config import Config, load_config
 from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
 from megarl.preflight import check_run
+from megarl.run.epochs import counted_epochs
 from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
@@ -59,11 +60,13 @@ def _on_ranks(
     with ExitStack() as held:
         config = held.enter_context(within(config))
         if not is_rank or os.environ["RANK"] == "0":
+            config = counted_epochs(config, options.command)
             check = partial(check_run, config, options.command, options.resume)
             problems = found_by_launch() if launched_by_megarl() else check()
             if not is_rank:
                 found = {key: getattr(config.model, key) for key in ("path", "reference")}  # ranks need no hub
                 fetched = [f"model.{k}={v}" for k, v in found.items() if v != getattr(named.model, k)]
+                fetched += [f"run.steps={config.run.steps}"] if named.run.epochs else []
                 launch(config, [*options.arguments, *fetched], problems)
                 return
             held.enter_context(run_folder(config, options.command, options.resume, problems))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
@@ -16,7 +16,10 @@ from megarl.config.reward import RewardConfig
 from megarl.config.rollout import EvalConfig, RolloutConfig
 from megarl.config.run import RunConfig
 from megarl.config.section import Controlled, Section, TrainingOnly
+from megarl.config.tasks import TaskConfig, sections_of, with_first_data
+from megarl.config.teacher import TeacherConfig
 from megarl.config.training import CriticConfig, OptimConfig, ScheduleConfig
+from megarl.rewards import needs_rows
 
 DEFAULT_RECIPE = "raft_pp"
 ALONE = 0.9  # share of a GPU for an engine that has it alone
@@ -38,6 +41,48 @@ class Sections(Section):
     environment: Controlled[EnvironmentConfig] = EnvironmentConfig()
     reward: RewardConfig = RewardConfig()
     eval: Controlled[EvalConfig] = EvalConfig()
+    teacher: TrainingOnly[TeacherConfig | None] = Field(None, description="a served KL reference; null: none")
+    tasks: Controlled[dict[str, TaskConfig]] = Field({}, description="name -> task; empty: the sections above are one")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _tasks_have_data(cls, values: Any) -> Any:
+        return with_first_data(values)
+
+    @property
+    def of_tasks(self) -> dict[str, Self]:
+        """For each task, a config that has only it. Without `tasks` that is this one, with an empty name."""
+        own = {name: sections_of(name, task, self) | {"tasks": {}} for name, task in sorted(self.tasks.items())}
+        return {name: self.model_copy(update=sections) for name, sections in own.items()} or {"": self}
+
+    @property
+    def trained_tasks(self) -> dict[str, Self]:
+        return {name: task for name, task in self.of_tasks.items() if not name or self.tasks[name].weight}
+
+    @property
+    def response_limits(self) -> dict[str, int]:
+        """Of each task, by the name that its prompts have."""
+        return {name: task.rollout.max_response_tokens for name, task in self.of_tasks.items()}
+
+    @property
+    def eval_sets(self) -> int:
+        """How many evaluation sets all tasks have."""
+        return sum(len(task.data.eval_sets) for task in self.of_tasks.values())
+
+    @property
+    def has_episodes(self) -> bool:
+        return any(task.environment.name for task in self.of_tasks.values())
+
+    @property
+    def reads_rows(self) -> bool:
+        """Whether a reward or an environment can read the whole row of a problem."""
+        return any(task.environment.name or needs_rows(task.reward.name) for task in self.of_tasks.values())
+
+    @property
+    def has_local_reference(self) -> bool:
+        """Whether the learner computes log-probs of a reference, since some task has no teacher."""
+        compares = self.recipe.needs_reference or self.run.track_kl
+        return compares and not all(task.teacher for task in self.trained_tasks.values())
 
     @property
     def updates_per_step(self) -> int:
@@ -54,7 +99,9 @@ class Sections(Section):
 
     @property
     def critic_optim(self) -> OptimConfig:
-        return self.optim.model_copy(update={"lr": self.critic.lr, "warmup_steps": self.critic.warmup_steps})
+        return self.optim.model_copy(
+            update={"lr": self.critic.lr, "warmup_steps": self.critic.warmup_steps, "warmup_ratio": 0.0}
+        )
 
     @property
     def engines_sleep(self) -> bool:
@@ -65,7 +112,7 @@ class Sections(Section):
     def is_reproducible(self) -> bool:
         """Whether runs on CPUs are bitwise equal. Else timing decides which responses an engine computes together."""
         queues = self.rollout.engines > 1 and self.rollout.load_balancing == "queue"
-        return not (self.schedule.max_staleness or self.environment.name or queues)
+        return not (self.schedule.max_staleness or self.has_episodes or queues)
 
     @property
     def engine_share(self) -> float:

@@ -6,32 +6,9 @@ from collections.abc import Iterator
 
 from megarl.algorithms.recipe import Recipe
 from megarl.config.combined import Sections
-from megarl.config.reward import RewardConfig
 from megarl.config.rollout import START_SECONDS, USUAL_TOP_K
-from megarl.plugins.loader import gives_scores, terms
-
-
-def _weights(reward: RewardConfig, recipe: Recipe) -> Iterator[str]:
-    """Contradictions in the weights of a sum of megarl's own rewards, each of which gives 0 to 1."""
-    weights = list(terms(reward.name).values())
-    if len(weights) == 1 and weights[0] == 1 or ":" in reward.name:
-        return
-    most, least = sum(weight for weight in weights if weight > 0), sum(weight for weight in weights if weight < 0)
-    name, at = f"reward.name={reward.name}", f"reward.correct_at={reward.correct_at:g}"
-    if round(most, 9) < reward.correct_at:
-        yield f"{name} gives {most:g} at most, so that nothing would be correct with {at}; lower that"
-    elif round(most - max(weights), 9) >= reward.correct_at:
-        yield (
-            f"{name}: a response is correct from {at} on, even without the largest term; raise that, or lower "
-            "the other weights"
-        )
-    if least and not reward.grade_truncated:
-        yield f"{name} may give {least:g}, less than a truncated response; set reward.grade_truncated=true"
-    if recipe.wrong_reward and (most > 1 or least):
-        yield (
-            f"{name} gives {least:g} to {most:g}, but recipe {recipe.name} takes 0 to 1 and maps 0 to "
-            f"recipe.wrong_reward={recipe.wrong_reward:g}; make the weights add up to 1, or set recipe.wrong_reward=0"
-        )
+from megarl.config.scores import score_contradictions
+from megarl.config.tasks import about
 
 
 def contradictions(config: Sections) -> Iterator[str]:
@@ -74,25 +51,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"{longest}.max_response_tokens{')' if sequences == 2 else ''} = "
             f"{sequences * config.max_sequence_tokens}; use at least that"
         )
-    if config.data.chat_template_kwargs and not config.data.chat_template:
-        yield "data.chat_template_kwargs are for the chat template; set data.chat_template=true"
-    if config.rollout.stop and config.environment.name:
-        yield "rollout.stop is for single-turn responses; remove it, and have the environment pass stop in each turn"
-    reward = config.reward
-    if reward.correct_at != 1 and not gives_scores(reward.name) and not config.environment.name:
-        yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"
-    others = [played for played in (config.data.train, config.data.eval) if played not in ("arithmetic", None)]
-    if config.environment.name == "calculator" and others:
-        yield (
-            "environment.name=calculator knows only the problems of data.train=arithmetic and "
-            "data.eval=arithmetic; use a custom environment"
-        )
-    yield from _weights(reward, recipe)
-    if recipe.reward_coef == 0 and config.model.reference is None:
-        yield (
-            f"recipe {recipe.name} learns from model.reference alone, which is null: the policy itself; name a "
-            "teacher's folder"
-        )
+    yield from _tasks(config)
     if config.model.reference and not recipe.needs_reference and not config.run.track_kl:
         yield (
             f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use recipe.kl_coef "
@@ -127,6 +86,63 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"schedule.minibatch_prompts={m} is more than schedule.prompts_per_step="
             f"{config.schedule.prompts_per_step}; use at most that"
         )
+
+
+def _tasks(config: Sections) -> Iterator[str]:
+    trained, most = config.trained_tasks, config.rollout.max_response_tokens
+    if not trained:
+        yield "tasks: every weight is 0, which leaves nothing to train on; raise one"
+    for name, task in config.of_tasks.items():
+        if (limit := task.rollout.max_response_tokens) > most:
+            yield (
+                f"tasks.{name}.max_response_tokens={limit} is more than that of the run; set "
+                f"rollout.max_response_tokens={limit}"
+            )
+        lines = [*_of_task(task), *score_contradictions(task, name in trained)]
+        yield from (about(name, line) for line in (*lines, *(_taught(task) if name in trained else ())))
+    if trained and all(task.teacher for task in trained.values()):
+        if config.model.reference:
+            yield f"model.reference={config.model.reference} has no use beside teacher.url; remove one"
+        if every := config.schedule.reference_every:
+            yield f"schedule.reference_every={every}: teacher.url stays the reference; use reference_every=0"
+
+
+def _of_task(config: Sections) -> Iterator[str]:
+    if config.data.chat_template_kwargs and not config.data.chat_template:
+        yield "data.chat_template_kwargs are for the chat template; set data.chat_template=true"
+    if config.rollout.stop and config.environment.name:
+        yield "rollout.stop is for single-turn responses; remove it, and have the environment pass stop in each turn"
+    others = [played for played in (config.data.train, config.data.eval) if played not in ("arithmetic", None)]
+    if config.environment.name == "calculator" and others:
+        yield (
+            "environment.name=calculator knows only the problems of data.train=arithmetic and "
+            "data.eval=arithmetic; use a custom environment"
+        )
+
+
+def _taught(config: Sections) -> Iterator[str]:
+    recipe, rollout = config.recipe, config.rollout
+    if not config.teacher:
+        if recipe.kl_top_k:
+            yield f"recipe.kl_top_k={recipe.kl_top_k} needs a served teacher; set teacher.url and teacher.model"
+        if recipe.reward_coef == 0 and config.model.reference is None:
+            yield (
+                f"recipe {recipe.name} learns from model.reference alone, which is null: the policy itself; name a "
+                "teacher's folder, or set teacher.url"
+            )
+        return
+    if not recipe.needs_reference and not config.run.track_kl:
+        yield (
+            f"teacher.url is set, but recipe {recipe.name} has no KL to it; use recipe=on_policy_distillation, "
+            "recipe.kl_coef above 0, or run.track_kl=true to measure it"
+        )
+    if rollout.temperature != 1:
+        yield (
+            f"rollout.temperature={rollout.temperature:g}: vLLM gives the log-probs of teacher.url at temperature 1; "
+            "use rollout.temperature=1, or name the teacher's folder in model.reference"
+        )
+    if recipe.kl_top_k and rollout.sampling_mask:
+        yield f"recipe.kl_top_k={recipe.kl_top_k} compares untruncated distributions; use rollout.sampling_mask=false"
 
 
 def _renewed(config: Sections) -> Iterator[str]:

@@ -16,12 +16,14 @@ from megarl.config.section import Section, TrainingOnly, place
 class DataConfig(Section):
     """Problems and how they become prompts."""
 
-    train: TrainingOnly[str | dict[str, float]] = Field(
+    train: TrainingOnly[str | list[str] | dict[str, float]] = Field(
         description="a JSONL, JSON, CSV, TSV, Parquet or Arrow file | a folder or pattern (data/*.jsonl) | a hub data"
-        " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | {SOURCE: its share of every step}"
+        " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | a list of these, concatenated"
+        " | {SOURCE: its share of every step}"
     )
     train_split: TrainingOnly[str] = Field("train", description="split of a hub data set or folder to train on")
     train_limit: TrainingOnly[int | None] = Field(None, ge=1, description="use the first N problems of each source")
+    shuffle: TrainingOnly[bool] = Field(True, description="a new order in every epoch; false: that of the source")
     eval: str | list[str] | dict[str, str] | None = Field(
         None,
         description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"
@@ -48,7 +50,9 @@ class DataConfig(Section):
     columns: list[str] = Field(
         [], description="columns that every training row must have; a reward or environment gets a.b as b"
     )
-    prompt_template: str = Field("{problem}", description="text of the user message")
+    prompt_template: str = Field(
+        "{problem}", description="text of the user message, with {problem} and any {row.COLUMN}"
+    )
     system_prompt: str | None = Field(
         None,
         description="text of the system message, for rows without their own; without a chat template it precedes the "
@@ -66,6 +70,8 @@ class DataConfig(Section):
     @property
     def train_shares(self) -> dict[str, float]:
         """The sources of training problems, each with its share of every step."""
+        if isinstance(self.train, list):
+            return {" + ".join(self.train): 1.0}
         return self.train if isinstance(self.train, dict) else {self.train: 1.0}
 
     @property
@@ -78,9 +84,11 @@ class DataConfig(Section):
     def _sources_have_shares(cls, value: Any) -> Any:
         if isinstance(value, str):
             return place(value)
+        if isinstance(value, list) and value and all(isinstance(source, str) for source in value):
+            return [*map(place, value)]
         shares = value.values() if isinstance(value, dict) else ()
         if not shares or not all(isinstance(x, int | float) and not isinstance(x, bool) and x > 0 for x in shares):
-            raise ValueError("expected a data set, or {source: its share of a step, a number above 0}")
+            raise ValueError("expected a data set, a list of them, or {source: its share of a step, a number above 0}")
         return {place(str(source)): float(share) for source, share in value.items()}
 
     @field_validator("validation")
@@ -132,8 +140,8 @@ class DataConfig(Section):
     @field_validator("prompt_template")
     @classmethod
     def _template_has_problem(cls, template: str) -> str:
-        if "{problem}" not in template:
-            raise ValueError("must contain {problem}")
+        if "{problem}" not in template and "{row." not in template:
+            raise ValueError("must contain {problem}, or a column as {row.NAME}")
         if any(unicodedata.category(character) == "Cc" and character not in "\n\r\t" for character in template):
             raise ValueError("has a control character; YAML reads \\b in double quotes as one: use single quotes")
         return template

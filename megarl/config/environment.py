@@ -6,7 +6,7 @@ import re
 
 from pydantic import Field, field_validator
 
-from megarl.config.section import Runtime, Section
+from megarl.config.section import PathText, Runtime, Section
 from megarl.plugins.loader import FUNCTION
 
 ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
@@ -19,6 +19,9 @@ class EnvironmentConfig(Section):
         None,
         description="module:function of yours, `async def play(episode)` | calculator (for the built-in arithmetic) | "
         "null: responses have one turn",
+    )
+    python: Runtime[PathText | None] = Field(
+        None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
     )
     seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes are masked out")
     tool_parser: str = Field(

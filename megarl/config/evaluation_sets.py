@@ -23,7 +23,10 @@ def expanded(text: str) -> str:
 
 
 def eval_sets(value: str | list[str] | dict[str, str] | None) -> list[EvalSet]:
-    """Return the sets that data.eval names. A bare name that can't be a file or hub data set is that of a known set."""
+    """Return the sets that data.eval names. A bare name that can't be a file or hub data set is that of a known set.
+
+    Files of one name, such as gsm8k/test.parquet and math/test.parquet, are named by their folders.
+    """
     if isinstance(value, dict):
         return [EvalSet(name, source, True) for name, source in value.items()]
     sets = []
@@ -35,7 +38,9 @@ def eval_sets(value: str | list[str] | dict[str, str] | None) -> list[EvalSet]:
             sets.append(EvalSet(text, text, text != "arithmetic"))
         else:
             sets.append(EvalSet(set_name(text), text, False))
-    return sets
+    names = [one.name for one in sets]
+    alike = [one for one in sets if names.count(one.name) > 1 and not one.is_named and Path(one.source).parent.name]
+    return [one._replace(name=Path(one.source).parent.name) if one in alike else one for one in sets]
 
 
 def set_name(source: str) -> str:

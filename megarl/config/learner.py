@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from megarl.config.section import Changeable, Checkpointed, Section
 from megarl.types import UserError
@@ -13,16 +13,29 @@ from megarl.types import UserError
 MegatronFields = dict[str, bool | int | float | str | list[int] | list[str] | None]
 
 
+LoraTarget = Literal[
+    "linear_qkv", "linear_proj", "linear_fc1", "linear_fc2",
+    "q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "gate_up_proj",
+    "q_b_proj", "kv_b_proj", "in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj",
+]  # fmt: skip
+
+
 class LoraConfig(Section):
     """LoRA: a weight is W + alpha / rank * B A, and only A and B are trained."""
 
     rank: int = Field(32, ge=1, description="LoRA rank")
     alpha: float = Field(32, gt=0, description="adapters are scaled by alpha / rank")
-    targets: list[Literal["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"]] = Field(
+    targets: list[LoraTarget] = Field(
         ["linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"],
         min_length=1,
-        description="Megatron linear layers that get an adapter",
+        description="layers that get an adapter, by Megatron's or Hugging Face's names; the parts of a fused layer "
+        "share their A",
     )
+
+    @field_validator("targets", mode="before")
+    @classmethod
+    def _all_linear(cls, targets: Any) -> Any:
+        return cls.model_fields["targets"].default if targets in ("all-linear", ["all-linear"]) else targets
 
     @property
     def scale(self) -> float:

@@ -16,7 +16,11 @@ from megarl.algorithms.recipe import BOUNDS_OF, Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import yaml12
 from megarl.config.sections import DEFAULT_RECIPE, Config
+from megarl.config.tasks import SECTIONS as OF_TASKS
+from megarl.config.tasks import TaskConfig
 from megarl.types import UserError
+
+LENGTHS = {"steps": "epochs", "epochs": "steps"}  # an override of one key of `run` replaces the other
 
 
 def apply_overrides(values: dict[str, Any], overrides: Iterable[str], model: type[BaseModel] = Config) -> None:
@@ -61,6 +65,8 @@ def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> Non
         if value != node.get(last, getattr(base, last)):
             for bound in BOUNDS_OF[last]:
                 node.pop(bound, None)
+    if parents == ["run"] and last in LENGTHS and value is not None:
+        node.pop(LENGTHS[last], None)
     node[last] = value
 
 
@@ -73,6 +79,8 @@ def declared(model: Any, key: list[str]) -> Any:
     if section is not None:
         if key[0] == "recipe" and len(key) == 1 or key == ["recipe", "base"]:
             return str | dict[str, Any]  # a name, or fields
+        if section is TaskConfig and key[0] in OF_TASKS and key[1:]:
+            return declared(Config, key)
         field = section.model_fields.get(key[0])
         return declared(field.annotation, key[1:]) if field else str
     of_values = next((get_args(part)[1] for part in options if get_origin(part) is dict), None)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from typing import Literal
-from urllib.parse import urlsplit
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from megarl.config.section import Controlled, Runtime, Section
+from megarl.config.section import Controlled, PathText, Runtime, Section
+from megarl.config.teacher import check_server
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
 from megarl.types import UserError
@@ -39,14 +39,7 @@ class JudgeConfig(Section):
 
     @model_validator(mode="after")
     def _is_usable(self) -> JudgeConfig:
-        url = urlsplit(self.url)  # these messages repeat no value: it may be a key
-        if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
-            raise UserError(
-                "reward.judge.url must be like http://judge:8000/v1, without credentials or a query; the key belongs "
-                "in the environment (reward.judge.api_key_variable)"
-            )
-        if not re.fullmatch(r"[A-Z_][A-Z0-9_]*", self.api_key_variable):
-            raise UserError("reward.judge.api_key_variable is the name of a variable, such as JUDGE_KEY, not the key")
+        check_server("reward.judge", self.url, self.api_key_variable)
         if self.prompt is not None and "{response}" not in self.prompt:
             raise UserError("reward.judge.prompt lacks {response}; add it")
         if self.api == "classify" and (self.prompt or self.pattern or self.max_score != 1):
@@ -78,11 +71,23 @@ class RewardConfig(Section):
     name: Controlled[str] = Field(
         "math", description=f"{' | '.join(REWARDS)} | your module:function | a weighted sum: math + 0.2 * format"
     )
-    correct_at: Controlled[float] = Field(
-        1.0, description="score from which a response counts as correct in filters and pass rates"
+    correct_at: Controlled[float | None] = Field(
+        1.0, description="score from which a response counts as correct in filters and pass rates; null: scores only"
+    )
+    correct_term: Controlled[str | None] = Field(
+        None, description="the term of a sum whose unweighted score decides that; sum or null: the whole sum"
+    )
+    truncated_score: Controlled[float | None] = Field(
+        None, description="score of a truncated response; null: 0, or that of a finished wrong one if it is lower"
     )
     grade_truncated: Controlled[bool] = Field(
-        False, description="score truncated and empty responses too; false: they get 0"
+        False, description="the reward scores truncated and empty responses too, in place of truncated_score"
+    )
+    as_messages: Controlled[bool] = Field(
+        False, description="TRL functions get messages even if the prompt column holds texts"
+    )
+    python: Runtime[PathText | None] = Field(
+        None, description="interpreter that runs your functions, Python 3.10 or later; null: megarl's"
     )
     lenient: Controlled[bool] = Field(False, description="math: without a box, take the last expression")
     workers: Runtime[int | None] = Field(
@@ -115,6 +120,15 @@ class RewardConfig(Section):
             raise UserError(f"reward.lenient=true is for reward.name=math, not for {self.name}; use false")
         if self.grade_truncated and not gives_scores(self.name):
             raise UserError(f"reward.grade_truncated is for a function of yours, not for {self.name}; remove it")
+        if self.correct_term not in (None, "sum", *terms(self.name)):
+            raise UserError(
+                f"reward.correct_term={self.correct_term} is no term of reward.name; use {', '.join(terms(self.name))} "
+                "or sum"
+            )
+        if self.correct_term and self.correct_at is None:
+            raise UserError(f"reward.correct_term={self.correct_term} needs a threshold; set reward.correct_at")
+        if self.grade_truncated and self.truncated_score is not None:
+            raise UserError("reward.truncated_score and reward.grade_truncated=true both score truncation; remove one")
         if "judge" in terms(self.name) and self.judge is None:
             raise UserError(f"reward.name={self.name} needs a server; set reward.judge.url and reward.judge.model")
         for name, is_set in (("judge", self.judge is not None), ("code", self.code != CodeConfig())):

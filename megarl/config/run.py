@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
+from megarl.types import UserError
 
 
 class RunConfig(Section):
@@ -17,10 +18,14 @@ class RunConfig(Section):
     )
     seed: int = Field(0, ge=0, lt=1 << 32, description="seeds the prompt order and every rollout")
     steps: Controlled[Runtime[int]] = Field(100, ge=1, description="training steps, each on one batch of rollouts")
+    epochs: Runtime[float | None] = Field(
+        None, gt=0, description="passes over the training prompts, in place of steps; the run records the steps"
+    )
     checkpoint_every: Runtime[int] = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
     keep_checkpoints: Runtime[int] = Field(2, ge=1, description="latest checkpoints to keep")
     keep_best: Runtime[str | None] = Field(
-        None, description="also save and keep the best checkpoint by this metric, e.g. eval/avg@8 or validation/loss"
+        None,
+        description="also save and keep the best checkpoint by this metric: eval/avg@8, eval/score, validation/loss",
     )
     keep_every: Runtime[int] = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
     export_every: Runtime[int] = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
@@ -58,6 +63,12 @@ class RunConfig(Section):
         if steps and steps[0] > steps[1]:
             raise ValueError(f"ends before it begins; use {steps[::-1]}")
         return steps
+
+    @model_validator(mode="after")
+    def _has_one_length(self) -> RunConfig:
+        if self.epochs and self.steps != type(self).model_fields["steps"].default:
+            raise UserError(f"run.steps={self.steps} and run.epochs={self.epochs:g} both set the length; remove one")
+        return self
 
     def is_due(self, done: int, every: int) -> bool:
         """Whether something that happens `every` so many steps (0: never) happens after `done` steps."""

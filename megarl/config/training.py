@@ -40,9 +40,14 @@ class OptimConfig(Section):
     """AdamW."""
 
     lr: float = Field(1e-6, ge=0, description="learning rate")
-    lr_schedule: Literal["constant", "cosine"] = Field("constant", description="learning-rate schedule over run.steps")
+    lr_schedule: Literal["constant", "cosine", "linear"] = Field(
+        "constant", description="learning-rate schedule over run.steps"
+    )
     warmup_steps: int = Field(0, ge=0, description="steps of linear warm-up")
-    min_lr_ratio: float = Field(0.0, ge=0, le=1, description="cosine ends at this fraction of lr")
+    warmup_ratio: float = Field(
+        0.0, ge=0, le=1, description="without warmup_steps: their share of run.steps, rounded up"
+    )
+    min_lr_ratio: float = Field(0.0, ge=0, le=1, description="cosine and linear end at this fraction of lr")
     beta1: Checkpointed[float] = Field(0.9, ge=0, lt=1, description="Adam's beta1")
     beta2: Checkpointed[float] = Field(0.999, ge=0, lt=1, description="Adam's beta2")
     eps: Checkpointed[float] = Field(1e-8, gt=0, description="Adam's epsilon")

@@ -134,7 +134,7 @@ class TemplateTargets(Targets):
         return found
 
     def _turns(self, row: Row) -> list[Rendered]:
-        prompt = chat_of(self._data, row.text, row.turns)
+        prompt = chat_of(self._data, row.text, row.turns, row.fields)
         chat = [*prompt, *(row.reply or [{"role": "assistant", "content": row.answer}])]
         first = len(prompt)
         if self._data.assistant_turns == "all":  # but not a greeting that answers nothing

@@ -8,9 +8,11 @@ from functools import partial
 from typing import Literal
 
 from megarl.config import DataConfig
+from megarl.config.evaluation_sets import set_name
 from megarl.data import arithmetic
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
+from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows, is_file_name
 from megarl.runtime.terminal import shortened, warn
@@ -34,7 +36,7 @@ def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resu
         )
     if command == "sft" and data.answer_key is None:
         raise UserError("data.answer_key=null: sft learns from written responses; name their column")
-    for source in data.train_shares:
+    for source in _sources(data):
         if command == "sft" and (known := _known_set(source)):
             raise UserError(
                 f"data.train={source} has reference answers alone, sft learns from solutions: name the hub data set "
@@ -54,10 +56,22 @@ def load_problems(data: DataConfig, split: Split, *, whole_rows: bool = True, st
     Without `whole_rows`, Problem.row stays empty. Raises UserError naming the file and row that can't be read or, if
     `strict`, whose answer has lost a backslash.
     """
-    loader = _Loader(data, split, whole_rows, strict)
-    problems = Problems(loader.evaluation() if split == "eval" else loader.training())
-    problems.revisions = loader.revisions
+    revisions: dict[str, str] = {}
+    problems = Problems(read_problems(data, split, whole_rows, strict, revisions))
+    problems.revisions = revisions
     return problems
+
+
+def read_problems(
+    data: DataConfig, split: Split, whole_rows: bool, strict: bool, revisions: dict[str, str]
+) -> Iterator[Problem]:
+    """Yield what `load_problems` returns, and add the commits of hub data sets to `revisions`."""
+    loader = _Loader(data, split, whole_rows, strict, revisions)
+    return loader.evaluation() if split == "eval" else loader.training()
+
+
+def _sources(data: DataConfig) -> list[str]:
+    return data.train if isinstance(data.train, list) else [*data.train_shares]
 
 
 def _known_set(source: str) -> ProblemSet | None:
@@ -76,12 +90,13 @@ class _Loader:
     revisions: dict[str, str] = field(default_factory=dict)  # source -> commit of its hub data set
 
     def training(self) -> Iterator[Problem]:
-        data, several = self.data, len(self.data.train_shares) > 1
-        for number, source in enumerate(data.train_shares, 1):
+        data, several = self.data, len(_sources(self.data)) > 1
+        joined = next(iter(data.train_shares)) if isinstance(data.train, list) else None  # they are one source
+        for number, source in enumerate(_sources(data), 1):
             known = _known_set(source)
             hub, subset = (known.hub, known.subset) if known else (source, data.subset)
             rows = Rows("data.train", hub, subset, data.train_split)
-            for problem in self._problems(source, rows, data.train_limit, known):
+            for problem in self._problems(joined or source, rows, data.train_limit, known):
                 yield replace(problem, id=f"{number}/{problem.id}") if several else problem
 
     def evaluation(self) -> Iterator[Problem]:
@@ -92,7 +107,8 @@ class _Loader:
             source = known.hub if known and chosen.source == chosen.name else chosen.source
             rows = Rows(f"data.eval.{chosen.name}" if chosen.is_named else "data.eval", source, subset, split)
             for i, problem in enumerate(self._problems(chosen.name, rows, data.eval_limit, known), 1):
-                yield replace(problem, id=f"{chosen.name}:{i}") if chosen.is_named else problem
+                has_own_name = chosen.is_named or chosen.name != set_name(chosen.source)
+                yield replace(problem, id=f"{chosen.name}:{i}") if has_own_name else problem
 
     def validation(self, source: str) -> Iterator[Problem]:
         rows = Rows("data.validation", source, self.data.subset, self.data.eval_split)
@@ -100,10 +116,11 @@ class _Loader:
 
     def _problems(self, source: str, rows: Rows, limit: int | None, known: ProblemSet | None) -> Iterator[Problem]:
         """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""
+        data, templated = self.data, named_columns(self.data)
         if rows.name == "arithmetic":
-            yield from _arithmetic(self.split, source, limit)
+            for problem in _arithmetic(self.split, source, limit):
+                yield replace(problem, fields=fields_of(templated, problem.id, problem.row)) if templated else problem
             return
-        data = self.data
         settings = (" (data.prompt_key)", " (data.answer_key)", "data.answer_pattern")
         own = Layout((data.prompt_key,), data.answer_key, data.answer_pattern, *settings)
         rows.expected = known.columns if known else own.columns
@@ -121,7 +138,18 @@ class _Loader:
             doubts.check(where, problem)
             names = data.columns if self.split == "train" else [name for name in data.columns if has(row, name)]
             columns, kept = further_columns(where, problem.row, names), problem.row if self.whole_rows else {}
-            yield replace(problem, id=rows.id_of(where), source=source, columns=columns, row=kept)
+            for warning in () if count else literal_columns(data, problem.row):
+                warn(warning, warning.partition(":")[0])
+            origin = problem.row.get("data_source")
+            yield replace(
+                problem,
+                id=rows.id_of(where),
+                source=source,
+                columns=columns,
+                row=kept,
+                data_source=origin if isinstance(origin, str) else "",
+                fields=fields_of(templated, where, problem.row),
+            )
             count += 1
             if count == limit:
                 break

@@ -43,6 +43,9 @@ class Problem:
     row: dict[str, Any] = field(default_factory=dict)  # all columns, with their own names and types
     tools: tuple[dict[str, Any], ...] = ()  # the tool definitions of the column `tools`
     reply: tuple[Turn, ...] = ()  # the messages after `turns`, if the answer's column is a conversation
+    task: str = ""  # its name in the config's `tasks`
+    data_source: str = ""  # the row's column of that name, as in verl
+    fields: dict[str, str] = field(default_factory=dict)  # the columns that the templates name, as texts
 
     def as_prompt(self, token_ids: Sequence[int] = ()) -> Prompt:
         return Prompt(token_ids=np.array(token_ids, dtype=np.int32), **vars(self))
@@ -63,6 +66,7 @@ class Problems(Sequence[Problem]):
         self.revisions: dict[str, str] = {}  # source -> commit of its hub data set
         self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, so that ranks don't repeat them
         digests: dict[str, Digest] = defaultdict(Digest)
+        self._tasks: dict[str, range] = {}
         waiting: list[bytes] = []
 
         def write() -> None:
@@ -77,6 +81,8 @@ class Problems(Sequence[Problem]):
                 record = pickle.dumps(tuple(getattr(problem, name) for name in NAMES), -1)
                 self._ends.append(self._ends[-1] + len(record))
                 digests[problem.source].add(problem)
+                start = self._tasks[problem.task].start if problem.task in self._tasks else len(self) - 1
+                self._tasks[problem.task] = range(start, len(self))
                 waiting.append(record)
                 if len(waiting) == BLOCK or self._ends[-1] - self._ends[-1 - len(waiting)] >= BLOCK_BYTES:
                     write()
@@ -101,6 +107,13 @@ class Problems(Sequence[Problem]):
     def __iter__(self) -> Iterator[Problem]:
         for block in self.blocks():
             yield from self._read(block.start, block.stop)
+
+    def of_task(self, task: str) -> Problems:
+        """Return a view of a task's problems."""
+        rows, view = self._tasks.get(task, range(0)), object.__new__(Problems)
+        vars(view).update(vars(self), _ends=self._ends[rows.start : rows.stop + 1], derived={})
+        view._hold(os.dup(self._file))
+        return view
 
     def blocks(self) -> Iterator[range]:
         """Yield the indices of all problems, in blocks that are small enough to hold in memory."""
@@ -162,12 +175,15 @@ class Digest:
         self._count += 1
         if problem.turns or problem.tools or problem.reply:
             self._further["messages"].update(_CANONICAL([problem.turns, problem.tools, problem.reply]).encode())
+        if problem.fields:
+            self._further["template"].update(_CANONICAL(problem.fields).encode())
         if problem.row:
             self._further["columns"].update(_CANONICAL(problem.row).encode())
 
     @property
     def further(self) -> dict[str, str]:
-        """Digests of what the main one leaves out, where problems have it: whole `messages`, and all `columns`."""
+        """Digests of what the main one leaves out, where problems have it: whole `messages`, all `columns`, and
+        those of the `template`."""
         return {name: f"sha256 {found.hexdigest()}" for name, found in self._further.items()}
 
     def __str__(self) -> str:

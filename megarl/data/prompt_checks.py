@@ -70,7 +70,7 @@ def check_prompts(
     changes: dict[str, bool] = {}  # the tokenizer's change to a row -> whether it remains under NFKC
     for row, text, ids in zip(rows, texts, prompts, strict=True):
         _check_row(data, row, text, ids, tokenizer, vocabulary)
-        chat = chat_of(data, row.text, row.turns)
+        chat = chat_of(data, row.text, row.turns, row.fields)
         if data.chat_template and not check_written(data, tokenizer, chat, row.id, row.tools):
             without_tools.append(f"{row.id}: {LOST_TOOLS}")
         if change := _change(data, row, text, _read(tokenizer, ids), "NFC"):
@@ -86,7 +86,7 @@ def check_prompts(
     first: dict[tuple[int, ...], Problem] = {}
     for row, ids in zip(rows, prompts, strict=True):
         same = first.setdefault(tuple(ids), row)
-        if _asked(same) != _asked(row):
+        if _asked(same) != _asked(row) and "{problem}" in data.prompt_template:
             raise UserError(f"{same.id} and {row.id} are different problems, but become the same prompt")
     return told + without_tools[:1] + _warnings(data, problems, texts[0], prompts[0], tokenizer)
 
@@ -152,7 +152,7 @@ def _check_switches(data: DataConfig, tokenizer: Any) -> None:
 
 def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokenizer: Any, vocabulary: int) -> None:
     """Check that a prompt's text has all messages (white space around them may go) and that its tokens add nothing."""
-    turns, left = chat_of(data, row.text, row.turns), text
+    turns, left = chat_of(data, row.text, row.turns, row.fields), text
     contents = [_expected(turn, text) for turn in turns]
     for i in sorted(range(len(turns)), key=lambda i: -len(contents[i])):  # a short message may be part of a longer one
         if contents[i] not in left:
@@ -189,7 +189,7 @@ def _check_row(data: DataConfig, row: Problem, text: str, ids: list[int], tokeni
 def _change(data: DataConfig, row: Problem, text: str, decoded: str, form: Literal["NFC", "NFKC"]) -> str | None:
     """Describe the first message that the text of the tokens lacks, both normalised to `form`; None if it has all."""
     said = normalize(form, decoded)
-    for turn in chat_of(data, row.text, row.turns):
+    for turn in chat_of(data, row.text, row.turns, row.fields):
         if (content := normalize(form, _expected(turn, text)).strip()) not in said:
             return f"{row.id}: this model's tokenizer changes the prompt: {_difference(content, said)}"
     return None

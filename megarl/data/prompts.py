@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import Any, NamedTuple, overload
 
 import numpy as np
@@ -23,9 +24,12 @@ from megarl.data.loading import Splits as Splits
 from megarl.data.loading import load_problems as load_problems
 from megarl.data.loading import load_splits as load_splits
 from megarl.data.problems import BLOCK, Problem, Problems
+from megarl.data.tasks import train_shares
 from megarl.data.templates import chat_of, render_all
 from megarl.data.token_counts import TokenCounter
 from megarl.types import Prompt, UserError
+
+Tasks = Mapping[str, DataConfig] | None  # the section of each task, for its templates
 
 
 class Part(NamedTuple):
@@ -46,6 +50,7 @@ class PromptSet:
     dropped_of: Mapping[str, int] = field(default_factory=dict)  # of each source, also if it has lost none
     emptied: tuple[str, ...] = ()  # the sources that have lost all
     first_step: int = 0  # at which their order begins; later in a stage with a new order
+    shuffles: bool = True
 
     @property
     def dropped_by_source(self) -> str:
@@ -56,14 +61,16 @@ class PromptSet:
     def at_step(self, step: int, count: int, seed: int, retired: Set[str] = frozenset()) -> list[Prompt]:
         """Return the prompts of a training step: a pure function of its arguments, so resuming needs no cursor.
 
-        Every epoch is a fresh shuffle; its last few prompts, too few for a step, wait for the next one. No prompt is in
-        a step twice. Each of several sources has its own epochs. Prompts whose ids are `retired` are replaced by
-        others, as long as there are any.
+        Every epoch is a fresh shuffle, if the set `shuffles`; its last few prompts, too few for a step, are left out.
+        No prompt is in a step twice. Each of several sources has its own epochs. Prompts whose ids are `retired` are
+        replaced by others, as long as there are any.
         """
         chosen: list[int] = []
         for places, size in self._shared_out(count):
             epoch, position = divmod(step - self.first_step, len(places) // size)
-            order = _epoch_order(len(places), seed, self.first_step + epoch)  # a shuffle that no earlier stage had
+            order: Sequence[int] = range(len(places))
+            if self.shuffles:
+                order = _epoch_order(len(places), seed, self.first_step + epoch)  # a shuffle that no earlier stage had
             chosen += [places[i] for i in order[position * size : (position + 1) * size]]
         if self.parts:  # otherwise a mini-batch would have one source
             random.Random(stable_hash(seed, "mixture", step)).shuffle(chosen)
@@ -110,9 +117,12 @@ class PromptSet:
             if not places:
                 raise UserError(f"{part.source} has no {what}; raise the limit, or remove it from data.train")
             if not 0 < size <= len(places):
+                enough = math.ceil(round(sum(one.share for one in self.parts) / part.share, 9))
                 raise UserError(
                     f"schedule.prompts_per_step={count}: {part.source}, of which there are {len(places)} {what}, would "
-                    f"have {size} of them; change its share in data.train"
+                    f"have {size} of them; change its share in data.train, or its task's weight"
+                    + f", or use schedule.prompts_per_step={enough}"
+                    * (not size)
                 )
 
     def _shared_out(self, count: int) -> list[tuple[range, int]]:
@@ -135,7 +145,7 @@ def _chosen(prompts: Sequence[Prompt], places: Sequence[int]) -> list[Prompt]:
     return prompts.at(places) if isinstance(prompts, Prompts) else [prompts[place] for place in places]
 
 
-@lru_cache(maxsize=8)  # for up to 8 sources
+@lru_cache(maxsize=64)  # for up to 64 sources
 def _epoch_order(count: int, seed: int, epoch: int) -> list[int]:
     order = list(range(count))
     random.Random(stable_hash(seed, "prompt order", epoch)).shuffle(order)
@@ -145,7 +155,10 @@ def _epoch_order(count: int, seed: int, epoch: int) -> list[int]:
 class Prompts(Sequence[Prompt]):
     """The prompts of a split's problems in these `rows`; each is tokenised when it is asked for."""
 
-    def __init__(self, data: DataConfig, problems: Sequence[Problem], rows: np.ndarray, tokenizer: Any) -> None:
+    def __init__(
+        self, data: DataConfig, problems: Sequence[Problem], rows: np.ndarray, tokenizer: Any, tasks: Tasks = None
+    ) -> None:
+        self._tasks = tasks
         self._data, self._problems, self._rows, self._tokenizer = data, problems, rows, tokenizer  # rows: i64[N]
 
     def __len__(self) -> int:
@@ -164,7 +177,7 @@ class Prompts(Sequence[Prompt]):
     def at(self, places: Sequence[int]) -> list[Prompt]:
         """Return the prompts at these places, tokenised together."""
         problems = [self._problems[int(self._rows[place])] for place in places]
-        encoded = encode_prompts(self._data, problems, self._tokenizer)
+        encoded = encode_prompts(self._data, problems, self._tokenizer, self._tasks)
         assert all(0 < len(ids) <= self._data.max_prompt_tokens for ids in encoded), "counted otherwise"
         return [problem.as_prompt(ids) for problem, ids in zip(problems, encoded, strict=True)]
 
@@ -178,22 +191,29 @@ def load_prompts(
     *,
     known_as: Hashable = None,
     setting: str = "",
+    tasks: Tasks = None,
+    shares: dict[str, float] | None = None,
 ) -> PromptSet:
     """Return the prompts of a split, made from `problems` if given.
 
     Prompts over max_prompt_tokens, and those of problems for which `fits` is false, are dropped and counted. With
     `known_as`, which stands for the tokenizer and `fits`, the problems remember which those are. Errors name `setting`,
-    by default the split's.
+    by default the split's. `shares`: of the sources, if the problems are of several `tasks`.
     """
     problems = load_problems(data, split) if problems is None else problems
     known, key = problems.derived if known_as else {}, (known_as, data.model_dump_json())
     if key not in known:
-        known[key] = _fitting(data, setting or f"data.{split}", tokenizer, problems, fits)
+        known[key] = _fitting(data, setting or f"data.{split}", tokenizer, problems, fits, tasks)
     rows, kept, lost = known[key]
-    prompts, emptied = Prompts(data, problems, rows, tokenizer), tuple(source for source in lost if not kept[source])
+    prompts, emptied = (
+        Prompts(data, problems, rows, tokenizer, tasks),
+        tuple(source for source in lost if not kept[source]),
+    )
     if split == "eval":
         return PromptSet(prompts[:], lost.total(), (), lost, emptied)  # an evaluation uses all of them
-    return PromptSet(prompts, lost.total(), _parts(data.train_shares, kept), lost, emptied)
+    return PromptSet(
+        prompts, lost.total(), _parts(shares or data.train_shares, kept), lost, emptied, shuffles=data.shuffle
+    )
 
 
 def _fitting(
@@ -202,6 +222,7 @@ def _fitting(
     tokenizer: Any,
     problems: Sequence[Problem],
     fits: Callable[[list[Problem]], list[bool]] | None,
+    tasks: Tasks = None,
 ) -> tuple[np.ndarray, Counter[str], Counter[str]]:
     """Return the rows of the problems that fit, i64[N], and how many of each source do and don't."""
     count, limit = TokenCounter(tokenizer, not data.chat_template), data.max_prompt_tokens
@@ -211,7 +232,7 @@ def _fitting(
     small = (range(start, start + BLOCK) for start in range(0, len(problems), BLOCK))
     for places in problems.blocks() if isinstance(problems, Problems) else small:
         start, block = places.start, problems[places.start : places.stop]
-        counts = np.array(count(prompt_texts(data, block, tokenizer), limit))
+        counts = np.array(count(prompt_texts(data, block, tokenizer, tasks), limit))
         if not counts.all():
             problem = block[int(counts.argmin())]
             raise UserError(f"{problem.id} ({setting}) has no tokens; this model's tokenizer drops all of its text")
@@ -233,7 +254,10 @@ def _fitting(
 
 def checked_prompts(config: Config, split: Split, tokenizer: Any, problems: Problems) -> PromptSet:
     """Return the prompts to sample from with the config's model. Raises UserError if they are too few for a step."""
-    prompts = load_prompts(config.data, split, tokenizer, problems, known_as=config.model.path)
+    tasks = {name: task.data for name, task in config.of_tasks.items() if name}
+    prompts = load_prompts(
+        config.data, split, tokenizer, problems, known_as=config.model.path, tasks=tasks, shares=train_shares(config)
+    )
     if split == "train":
         prompts.check_step(config.schedule.prompts_per_step, "prompts of data.train that fit data.max_prompt_tokens")
     return prompts
@@ -250,19 +274,27 @@ def _parts(shares: dict[str, float], counts: Counter[str]) -> tuple[Part, ...]:
 
 
 @formerly(problems="texts")
-def encode_prompts(data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any) -> list[list[int]]:
+def encode_prompts(
+    data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any, tasks: Tasks = None
+) -> list[list[int]]:
     """Return the token ids of each prompt, with templates applied."""
-    texts = prompt_texts(data, problems, tokenizer)
+    texts = prompt_texts(data, problems, tokenizer, tasks)
     return tokenizer(texts, add_special_tokens=not data.chat_template)["input_ids"] if texts else []
 
 
-def prompt_texts(data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any) -> list[str]:
+def prompt_texts(data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any, tasks: Tasks = None) -> list[str]:
     """Return the text of each prompt, with templates applied."""
     rows = [Problem("", row, "", "") if isinstance(row, str) else row for row in problems]
+    if tasks:
+        return [
+            text
+            for task, own in groupby(rows, lambda row: row.task)
+            for text in prompt_texts(tasks[task], [*own], tokenizer)
+        ]
     if data.chat_template:
-        chats = [chat_of(data, row.text, row.turns) for row in rows]
+        chats = [chat_of(data, row.text, row.turns, row.fields) for row in rows]
         return render_all(data, tokenizer, chats, [row.id for row in rows], [row.tools for row in rows])
-    return ["\n".join(turn["content"] for turn in chat_of(data, row.text, row.turns)) for row in rows]
+    return ["\n".join(turn["content"] for turn in chat_of(data, row.text, row.turns, row.fields)) for row in rows]
 
 
 def stable_hash(*parts: Any) -> int:

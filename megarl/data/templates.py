@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from os.path import commonprefix
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from megarl.config import DataConfig
 from megarl.data.conversations import Turn
+from megarl.data.placeholders import filled
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.types import UserError
 
@@ -44,21 +45,23 @@ class Frame(NamedTuple):
     closing: str
 
 
-def chat_of(data: DataConfig, text: str, turns: Sequence[Turn] = ()) -> list[Turn]:
+def chat_of(
+    data: DataConfig, text: str, turns: Sequence[Turn] = (), fields: Mapping[str, str] | None = None
+) -> list[Turn]:
     """Return the conversation that the model is to continue: the row's own `turns`, or the problem's `text`.
 
-    The last user message is put into data.prompt_template.
+    The last user message is put into data.prompt_template. `fields`: the columns that the templates name.
     """
     chat = list(turns) or [{"role": "user", "content": text}]
     for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][-1:]:
-        chat[i] = chat[i] | {"content": fill(data, chat[i]["content"])}
+        chat[i] = chat[i] | {"content": fill(data, chat[i]["content"], fields)}
     if data.system_prompt and not any(turn["role"] == "system" for turn in chat):
-        chat.insert(0, {"role": "system", "content": data.system_prompt})
+        chat.insert(0, {"role": "system", "content": filled(data.system_prompt, fields or {})})
     return chat
 
 
-def fill(data: DataConfig, text: str) -> str:
-    return data.prompt_template.replace("{problem}", text)
+def fill(data: DataConfig, text: str, fields: Mapping[str, str] | None = None) -> str:
+    return filled(data.prompt_template, fields or {}, text)
 
 
 def reasoning_of(turn: Turn) -> str:

@@ -20,7 +20,7 @@ class Episode:
 
     def __init__(self, begin: Begin, send: Callable[[Any], None]) -> None:
         self.problem, self.answer = begin.problem, begin.answer
-        self.source, self.columns = begin.source, begin.columns  # from the row; data.columns names the columns
+        self.source, self.columns = begin.source, begin.columns  # the row's, as rewards get them
         self.conversation = begin.conversation  # messages that the policy is to continue, each with role and content
         self.tools = begin.tools  # that the prompt describes, as JSON schemas: the row's column `tools`
         self.template_kwargs = begin.template_kwargs  # data.chat_template_kwargs

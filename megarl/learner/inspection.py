@@ -40,8 +40,8 @@ class InspectedLearner(Learner):
         self.token_gradients = torch.zeros(len(share.batch.tokens))
         return super().backward(share, routes)
 
-    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture) -> Head:
-        head = super()._policy_head(module, batch, arch)
+    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0) -> Head:
+        head = super()._policy_head(module, batch, arch, top_k)
 
         def note(tokens: Tensor, gradient: Tensor) -> None:
             self.token_gradients[tokens[tokens >= 0]] = gradient.float().square().sum(-1).cpu()[tokens >= 0]

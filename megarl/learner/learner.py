@@ -15,6 +15,7 @@ import torch
 from megatron.core.distributed import finalize_model_grads
 from torch import Tensor
 
+from megarl.algorithms.distillation import top_k_kl
 from megarl.algorithms.gae import gae, value_loss, whiten
 from megarl.algorithms.loss import Tokens, next_kl_coef, policy_loss, sequence_weights
 from megarl.algorithms.mismatch import accepted, mismatch_weights
@@ -47,7 +48,7 @@ from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.storage.hugging_face import export_model
 from megarl.models.weights import to_store
-from megarl.ops.linear import linear_logprob
+from megarl.ops.linear import listed_logprobs
 from megarl.ops.transfer import upload
 from megarl.types import Metrics
 
@@ -97,7 +98,7 @@ class Learner:
             module = build(hf_config, transformer(), mesh)
             load_hf_weights(module, self.arch, mesh, config.model.path)
             if config.learner.lora:
-                add_adapters(module, config.learner.lora, mesh)
+                add_adapters(module, config.learner.lora, mesh, self.arch)
             return Trainable(module, optim, shard_optimizer, config.learner)
 
         self.policy = trainable(build_model, config.optim)
@@ -106,7 +107,8 @@ class Learner:
         self.token_multiple = token_multiple(self.policy.module.config)
         self.critic = trainable(build_critic, config.critic_optim) if recipe.needs_critic else None
         self.reference, self.reference_arch = None, self.arch
-        compares = recipe.needs_reference or config.run.track_kl
+        self.is_taught = any(task.teacher for task in config.trained_tasks.values())
+        compares = config.model_copy(update={"recipe": recipe}).has_local_reference
         if compares and config.model.reference:
             other = read_hf_config(config.model.reference)
             settings, self.reference_arch = transformer(other), architecture(other)
@@ -190,6 +192,8 @@ class Learner:
             batch = deal.batch
         if self.reference is not None:
             batch.ref_logprobs, _ = self.score(deal.whole(), reference=True)
+        if self.is_taught:
+            batch.ref_logprobs = _with_teachers(batch)
         if self.critic:
             (batch.values,), _ = self._run(self.critic.chunks, deal.whole(), _value_head, 1)
             rewards = batch.advantages[batch.cu_seqlens[1:] - 1]
@@ -281,7 +285,7 @@ class Learner:
         weights = share.weights.float()[sequence] * batch.mask
 
         def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
-            logprobs, entropy = outputs
+            logprobs, entropy, *divergence = outputs
 
             def of_token(values: Tensor) -> Tensor:
                 return upload(micro.of_token(values), logprobs.device).flatten()
@@ -305,11 +309,15 @@ class Learner:
                 correction=given(batch.correction),
                 held=given(batch.held),
                 sampled_logprobs=given(batch.rollout_logprobs if self.recipe.off_policy_limit else None),
+                top_k_kl=divergence[0].flatten() if divergence else None,
             )
             return policy_loss(self.recipe, tokens)
 
-        head = self._policy_head(self.policy.module, batch, self.arch)
-        (logprobs, entropy), total = self._run(self.policy.chunks, share, head, 2, loss=loss, routes=routes)
+        top_k = self.recipe.kl_top_k or 0
+        head = self._policy_head(self.policy.module, batch, self.arch, top_k)
+        (logprobs, entropy, *_), total = self._run(
+            self.policy.chunks, share, head, 2 + bool(top_k), loss=loss, routes=routes
+        )
         if share.scores:
             assert batch.old_logprobs is not None
             batch.old_logprobs.copy_(logprobs)  # a view of the deal's, which later epochs and the metrics read
@@ -380,12 +388,14 @@ class Learner:
             rejected[deal.plan.numbers(deal.rank)] = 1 - batch.of_sequences(accepted(recipe, *given)).clamp(max=1)
         return deal.without(mesh.sum(rejected) > 0)
 
-    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture) -> Head:
-        """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere."""
+    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0) -> Head:
+        """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere; with
+        `top_k`, also their KL to the teacher."""
         dtype = torch.float32 if self.config.learner.fp32_logits else torch.bfloat16
 
         def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
-            logprobs, entropy = linear_logprob(
+            ids, teacher = _likeliest(batch, micro, top_k, arch.vocab_size) if top_k else (None, None)
+            logprobs, entropy, listed = listed_logprobs(
                 hidden.flatten(0, 1),
                 output_weight(module),
                 upload(micro.targets, hidden.device).flatten(),
@@ -395,8 +405,10 @@ class Learner:
                 temperature=self.temperature,
                 logits_dtype=dtype,
                 support=batch.support(micro.token.flatten()),
+                listed=ids,
             )
-            return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape)
+            more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
+            return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))
 
         return head
 
@@ -411,3 +423,22 @@ class Learner:
 
 def _value_head(output: Tensor, micro: MicroBatch) -> Outputs:
     return (output.squeeze(-1),)
+
+
+def _with_teachers(batch: Batch) -> Tensor:
+    """Return the reference log-probs: those of a served teacher, where a response has one."""
+    own = torch.zeros(len(batch.tokens)) if batch.ref_logprobs is None else batch.ref_logprobs
+    if batch.teacher_logprobs is None:  # this rank has no such response
+        return own
+    served = batch.teacher_logprobs[:, 0]
+    return torch.where(served.isnan(), own, torch.where(batch.mask > 0, served, 0.0))
+
+
+def _likeliest(batch: Batch, micro: MicroBatch, top_k: int, vocabulary: int) -> tuple[Tensor, Tensor]:
+    """Return the teacher's likeliest tokens and their log-probs, [N, k] each; -inf for one that the policy lacks."""
+    tokens = micro.token.flatten().clamp(min=0)
+    if batch.teacher_ids is None or batch.teacher_logprobs is None:
+        return torch.zeros(len(tokens), top_k, dtype=torch.int64), torch.full((len(tokens), top_k), -torch.inf)
+    ids, counts = batch.teacher_ids[tokens].long(), (micro.of_token(batch.mask) > 0).flatten()[:, None]
+    is_listed = counts & (ids < vocabulary)
+    return ids * is_listed, torch.where(is_listed, batch.teacher_logprobs[tokens, 1:], -torch.inf)

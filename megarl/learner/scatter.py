@@ -30,6 +30,7 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
             needs_advantage=to_learn
             and needs_advantage(learner.recipe)
             and learner.reference is None
+            and not learner.is_taught
             and not config.router_aux_loss,
         )
         plan = make_plan(sequences, rules)

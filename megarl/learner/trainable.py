@@ -122,14 +122,15 @@ class Trainable:
 
 
 def learning_rate(optim: OptimConfig, step: int, steps: int) -> float:
-    """Return a step's learning rate: linear warm-up, then constant or cosine to min_lr_ratio one step past the last."""
-    if step < optim.warmup_steps:
-        return optim.lr * (step + 1) / optim.warmup_steps
+    """Return a step's learning rate: linear warm-up, then constant or a decay to min_lr_ratio one step past the end."""
+    warmup = optim.warmup_steps or math.ceil(round(optim.warmup_ratio * steps, 9))
+    if step < warmup:
+        return optim.lr * (step + 1) / warmup
     if optim.lr_schedule == "constant":
         return optim.lr
-    progress = (step - optim.warmup_steps) / max(steps - optim.warmup_steps, 1)
-    cosine = 0.5 * (1 + math.cos(math.pi * progress))
-    return optim.lr * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * cosine)
+    progress = (step - warmup) / max(steps - warmup, 1)
+    left = 1 - progress if optim.lr_schedule == "linear" else 0.5 * (1 + math.cos(math.pi * progress))
+    return optim.lr * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * left)
 
 
 def _give_placeholder_grad(weight: Tensor) -> Any:

@@ -24,7 +24,9 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
+from megarl.run.epochs import counted_epochs, with_steps
 from megarl.run.incidents import forget_incidents
+from megarl.run.models import with_models
 from megarl.run.resume import run_folder
 from megarl.run.retention import best_step, spared_steps
 from megarl.run.stages import find_origin, inherited, record_origin
@@ -32,6 +34,12 @@ from megarl.run.stopping import Stop
 from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.memory import memory_of_ranks
 from megarl.types import Metrics, Rollout
+
+
+def resolved(config: Config, command: str, resume: bool) -> Config:
+    """Return the config with its models' folders and, on rank 0, the steps of run.epochs."""
+    config = with_models(config, resume)
+    return counted_epochs(config, command) if os.environ.get("RANK", "0") == "0" else config
 
 
 @contextmanager
@@ -53,10 +61,10 @@ class Job:
     alarms: Alarms
 
     def __init__(self, config: Config, resume: bool) -> None:
-        self.config = config
         if config.learner.cpu_threads:
             torch.set_num_threads(config.learner.cpu_threads)
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
+        self.config = config = with_steps(config, self.mesh.broadcast(config.run.steps))  # rank 0 has counted epochs
         self.store.spared = partial(spared_steps, config)
         self.origin: Path | None = None  # another run's checkpoint, until this run has its own
         if config.run.init_from and not self.checkpoint:

@@ -8,13 +8,27 @@ from dataclasses import replace
 from megarl.models.architecture import Architecture
 from megarl.models.weights import Layout, Manifest, Weight, lora_target, manifest, weight_table
 
+FUSED = ("linear_qkv", "linear_proj", "linear_fc1", "linear_fc2")
 ABSORBED = "linear_kv_up_proj"  # vLLM's MLA decodes with this layer's weight folded into queries and outputs
 
 
 def adapted_rows(arch: Architecture, targets: Collection[str]) -> list[Weight]:
     """Return the rows of the linear layers that get an adapter."""
     rows = (row for row in weight_table(arch) if row.megatron.endswith(".weight") and ".experts." not in row.megatron)
-    return [row for row in rows if lora_target(row.megatron.removesuffix(".weight")) in targets]
+    return [row for row in rows if _target(row) in FUSED and any(trained_parts(row, targets))]
+
+
+def trained_parts(row: Weight, targets: Collection[str]) -> list[bool]:
+    """Return, for each Hugging Face tensor of a row, whether the targets name it or its Megatron layer."""
+    return [_target(row) in targets or module_of(name) in targets for name in row.hf]
+
+
+def module_of(weight: str) -> str:
+    return weight.split(".")[-2]
+
+
+def _target(row: Weight) -> str:
+    return lora_target(row.megatron.removesuffix(".weight"))
 
 
 def is_servable(row: Weight) -> bool:

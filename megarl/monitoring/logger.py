@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -176,6 +178,8 @@ class RunLog:
                 for sample in [*group.drawn, *([group.greedy] if group.greedy else [])]:
                     row = {
                         "set": group.prompt.source,
+                        **({"task": group.prompt.task} if group.prompt.task else {}),
+                        **({"data_source": group.prompt.data_source} if group.prompt.data_source else {}),
                         "prompt_id": group.prompt.id,
                         "sample": "greedy" if sample is group.greedy else sample.index,
                         "prompt": group.prompt.text,
@@ -223,12 +227,27 @@ class RunLog:
 
 
 def in_short(metrics: Metrics) -> str:
-    return "  ".join(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)
+    scores = [f"{label} {metrics[name]:.3f}" for name, label in shown_scores(metrics).items()]
+    return "  ".join([*scores, *(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)])
+
+
+def shown_scores(metrics: Metrics, mean: str = "reward/mean", accuracy: str = "reward/pass_rate") -> dict[str, str]:
+    """Return metric -> label of the mean score, unless that is the accuracy, and of its terms and tasks."""
+    section, more = mean.partition("/")[0], {}
+    for name in metrics:
+        if name.startswith(f"{section}/part/"):
+            more[name] = name.removeprefix(f"{section}/part/").rpartition(".")[2]
+        elif found := re.fullmatch(rf"{'eval/' * (section == 'eval')}task/([^/]+)/score", name):
+            more[name] = found[1]
+    is_graded = mean in metrics and (more or abs(metrics[mean] - metrics.get(accuracy, math.inf)) > 1e-9)
+    return {mean: "score"} | more if is_graded else {}
 
 
 def summary(config: Config, before: Metrics, after: Metrics, samples: float, seconds: float, since: int = 0) -> Table:
     """Return what a run prints last: held-out results before and after, samples, and the time since step `since`."""
-    title = Text(f"{config.recipe.name} on {' and '.join(config.data.train_shares)}")  # a file pattern's [ isn't markup
+    title = Text(
+        f"{config.recipe.name} on {' and '.join(config.tasks or config.data.train_shares)}"
+    )  # a file pattern's [ isn't markup
     table = Table(title=title, title_justify="left")
     table.add_column("")
     table.add_column("before", justify="right")
@@ -239,6 +258,12 @@ def summary(config: Config, before: Metrics, after: Metrics, samples: float, sec
             table.add_row(
                 f"{name} on {before['eval/prompts']:.0f} held-out prompts",
                 *(f"{m[f'eval/{name}']:.3f}" for m in (before, after)),
+            )
+    for name, label in shown_scores(after, "eval/score", f"eval/avg@{k}").items():
+        if name in before:
+            table.add_row(
+                Text(f"held-out {label}" if label == "score" else f"  {label}"),
+                *(f"{m[name]:.3f}" for m in (before, after)),
             )
     if before and after:
         table.add_row("response tokens", *(f"{m['eval/response_length']:.1f}" for m in (before, after)))

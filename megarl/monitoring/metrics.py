@@ -18,6 +18,7 @@ from megarl.config.evaluation_sets import set_name
 from megarl.data.batching import Plan, Update
 from megarl.monitoring.pass_at_k import pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
+from megarl.monitoring.scores import pass_rates, score_metrics, split_metrics
 from megarl.types import Metrics, RewardStatus, Rollout, SampleGroup
 
 
@@ -25,24 +26,19 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     """Return rewards, groups, lengths and staleness of all samples, backfill included, and how many the recipe kept."""
     groups = [*rollout.groups, *rollout.replaced]
     samples = [sample for group in groups for sample in group.drawn]
-    right = np.array([np.mean([sample.correct for sample in group.drawn]) for group in groups])
+    right, scores = pass_rates(groups), score_metrics(groups)
     statuses = Counter(sample.status for sample in samples)
     greedy = [group.greedy for group in groups if group.greedy]
     staleness = step - np.concatenate([sample.weight_versions for sample in rollout.samples])
     logprobs = np.concatenate([sample.rollout_logprobs for sample in samples])
     own_tokens = sum(sample.own_tokens for sample in samples)
-    sources = sorted({group.prompt.source for group in groups})
+    sources = sorted({group.prompt.source for group in groups if group.has_correctness})
     names = [set_name(source) for source in sources]
     names = names if len(set(names)) == len(names) else sources
     of_sources = {
-        f"reward/pass_rate/{name}": float(np.mean(right[[g.prompt.source == source for g in groups]]))
+        f"reward/pass_rate/{name}": float(pass_rates([g for g in groups if g.prompt.source == source]).mean())
         for name, source in zip(names, sources, strict=True)
         if len(sources) > 1
-    }
-    parts = {name for sample in samples for name in sample.parts}
-    of_parts = {  # means over the responses that the part has judged
-        f"reward/part/{name.replace(':', '.')}": float(np.mean([s.parts[name] for s in samples if name in s.parts]))
-        for name in sorted(parts)
     }
     logged = defaultdict[str, list[float]](list)
     for sample in samples:
@@ -50,14 +46,15 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
             if isinstance(value, (int, float)):
                 logged[f"reward/extra/{name}"].append(value)
     return {
-        "reward/mean": float(np.mean([sample.reward for sample in samples if sample.status.is_verdict] or [0.0])),
-        "reward/pass_rate": float(np.mean(right)),  # over prompts, however many samples adaptive rounds drew for each
+        "reward/mean": scores.pop("score"),
+        **(_correctness(right) if len(right) else {}),
         **of_sources,
-        **of_parts,
+        **{f"reward/{name}": value for name, value in scores.items()},
+        **split_metrics(groups),
         **{name: float(np.mean(logged[name])) for name in sorted(logged)},
-        "groups/all_correct": float(np.mean(right == 1)),
-        "groups/all_wrong": float(np.mean(right == 0)),
-        "groups/mixed": float(np.mean((right > 0) & (right < 1))),
+        "groups/zero_variance": float(
+            np.mean([len({s.reward for s in g.drawn if s.status.is_verdict}) < 2 for g in groups])
+        ),
         "samples/generated": len(samples) + len(greedy),
         "tokens/generated": own_tokens + sum(sample.own_tokens for sample in greedy),
         "samples/kept": int((plan.responses > 0).sum()),
@@ -76,6 +73,15 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "engines/restarts": rollout.restarts,
         **rollout.engines,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
+    }
+
+
+def _correctness(right: np.ndarray) -> Metrics:
+    return {
+        "reward/pass_rate": float(np.mean(right)),  # over prompts, however many samples adaptive rounds drew for each
+        "groups/all_correct": float(np.mean(right == 1)),
+        "groups/all_wrong": float(np.mean(right == 0)),
+        "groups/mixed": float(np.mean((right > 0) & (right < 1))),
     }
 
 
@@ -162,7 +168,7 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
 
 
 def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metrics:
-    """Return avg@k and pass@k over the problems, with k samples each; for several sets also those of each set.
+    """Return avg@k, pass@k and the mean score, with k samples a problem; for several sets also those of each set.
 
     The values over several sets are means over the sets. A sample without a verdict counts as not right;
     `eval/undecided` is the share of such samples. `configured`: the number of sets, including any without prompts.
@@ -172,9 +178,12 @@ def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metric
         sets.setdefault(group.prompt.source, []).append(group)
     of_sets = {name: _set_metrics(members) for name, members in sets.items()}
     metrics = {
-        f"eval/{name}": (sum if name == "prompts" else np.mean)([values[name] for values in of_sets.values()])
-        for name in next(iter(of_sets.values()))
+        f"eval/{name}": (sum if name == "prompts" else np.mean)(
+            [values[name] for values in of_sets.values() if name in values]
+        )
+        for name in dict.fromkeys(name for values in of_sets.values() for name in values)
     }
+    metrics |= {f"eval/{name}": value for name, value in split_metrics(groups).items()}
     if max(len(sets), configured) > 1:
         metrics |= {f"eval/{s}/{name}": value for s, values in of_sets.items() for name, value in values.items()}
     return {name: value if isinstance(value, int) else float(value) for name, value in metrics.items()}
@@ -184,9 +193,10 @@ def _set_metrics(groups: list[SampleGroup]) -> Metrics:
     k = len(groups[0].samples)
     correct = [sum(sample.correct for sample in group.samples) for group in groups]
     samples = [sample for group in groups for sample in group.samples]
+    accuracy = {f"avg@{k}": float(pass_at_k(correct, k, 1).mean()), f"pass@{k}": float(pass_at_k(correct, k, k).mean())}
     return {
-        f"avg@{k}": float(pass_at_k(correct, k, 1).mean()),
-        f"pass@{k}": float(pass_at_k(correct, k, k).mean()),
+        **(accuracy if groups[0].has_correctness else {}),
+        **score_metrics(groups),
         "prompts": len(groups),
         "response_length": float(np.mean([len(s.response_ids) for s in samples])),
         "truncated": float(np.mean([s.truncated for s in samples])),

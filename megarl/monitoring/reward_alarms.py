@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 
+from megarl.algorithms.recipe import Recipe
 from megarl.monitoring.alarm_rules import FAILED_VERDICTS
 from megarl.plugins.loader import gives_scores
 from megarl.rewards.format import EXAMPLE
 from megarl.rewards.pool import Verdict
-from megarl.types import RewardStatus
+from megarl.rewards.unscored import FINISHED
+from megarl.types import RewardStatus, SampleGroup
 
 EXAMPLE_CHARACTERS = 80
 RECENT = 16  # steps that may be in progress at the same time
@@ -23,7 +25,7 @@ def is_alarming(statuses: Counter[RewardStatus]) -> bool:
 
 
 def nothing_to_reward(
-    name: str, verdicts: Sequence[Verdict], texts: Sequence[str], correct_at: float = 1.0
+    name: str, verdicts: Sequence[Verdict], texts: Sequence[str], correct_at: float | None = 1.0
 ) -> str | None:
     """Return a one-line warning if a run's first responses show that nothing can be learned, else None.
 
@@ -36,13 +38,18 @@ def nothing_to_reward(
             "be learned from them; check that the rows have the columns that it reads"
         )
     best = max((verdict.score or 0.0 for verdict in verdicts), default=0.0)
-    if 0 < best < correct_at:  # scores of the user's function or environment
+    if (
+        correct_at is not None and 0 < best < correct_at and RewardStatus.CORRECT not in asked
+    ):  # scores of the user's function or environment
         return (
             f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong, being "
             f"less than reward.correct_at={correct_at:g}; lower that, or recipes that filter have nothing to learn"
         )
     if name == "format":
-        met, wanted = any(verdict.status is RewardStatus.CORRECT for verdict in verdicts), EXAMPLE.replace("1", "...")
+        met, wanted = (
+            any(verdict.score for verdict in verdicts) or RewardStatus.CORRECT in asked,
+            EXAMPLE.replace("1", "..."),
+        )
     elif gives_scores(name):
         return None  # the form is the user's own, or there are several
     else:
@@ -58,6 +65,26 @@ def nothing_to_reward(
         f"learned from them; ask for it in data.prompt_template, start from a model that knows it, or raise "
         f"rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}"
     )
+
+
+def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
+    """Return a warning if the recipe reads these scores as their author may not expect."""
+    finished = [[sample for sample in group.drawn if sample.status in FINISHED] for group in groups]
+    if recipe.group_filter not in ("none", "zero_variance"):
+        for samples in finished:
+            if len({one.reward for one in samples}) > len({one.correct for one in samples}):
+                return (
+                    f"warning: the reward is graded, but recipe.group_filter={recipe.group_filter} counts only correct "
+                    "responses, and may drop groups whose scores differ; start a run with "
+                    "recipe.group_filter=zero_variance to keep them"
+                )
+    outside = (one.reward for samples in finished for one in samples if not 0 <= one.reward <= 1)
+    if recipe.wrong_reward and (score := next(outside, None)) is not None:
+        return (
+            f"warning: recipe.wrong_reward={recipe.wrong_reward:g} maps the score {score:g} to {2 * score - 1:g}; "
+            "start a run with recipe.wrong_reward=0 to use scores as they are"
+        )
+    return None
 
 
 class Alarm:

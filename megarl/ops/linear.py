@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.ops.implementation import implementation
-from megarl.ops.sampling_masks import SamplingMasks
+from megarl.ops.sampling_masks import Entries, masking
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
 
@@ -54,12 +54,48 @@ def linear_logprob(
     All products of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, if
     the matrix product computes the same bits for a row wherever it stands.
     """
-    slice_ = VocabularySlice(len(weight), tp_group, vocab_size)
-    masks = SamplingMasks(support, keep, slice_.start, slice_.valid)
-    logprob, entropy = _LinearLogprob.apply(
-        hidden, weight, targets, keep, slice_, 1.0 / temperature, logits_dtype, masks
+    return listed_logprobs(
+        hidden,
+        weight,
+        targets,
+        keep=keep,
+        tp_group=tp_group,
+        vocab_size=vocab_size,
+        temperature=temperature,
+        logits_dtype=logits_dtype,
+        support=support,
+    )[:2]
+
+
+def listed_logprobs(
+    hidden: Tensor,
+    weight: Tensor,
+    targets: Tensor,
+    *,
+    keep: Tensor | None,
+    tp_group: dist.ProcessGroup | None,
+    vocab_size: int | None,
+    temperature: float,
+    logits_dtype: torch.dtype,
+    support: tuple[Tensor, Tensor] | None = None,
+    listed: Tensor | None = None,
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the results of `linear_logprob`, and f32[T, K], the log-probs of the `listed` tokens of each row.
+
+    `listed`: i64[T, K], global token ids, on the CPU as `keep` must then be; None: K is 0.
+    """
+    slice_, count = VocabularySlice(len(weight), tp_group, vocab_size), 0 if listed is None else listed.size(1)
+    own = keep, slice_.start, slice_.valid
+    masks = None if support is None else Entries(support, *own)
+    wanted = (
+        None
+        if listed is None
+        else Entries((torch.arange(len(listed)).repeat_interleave(count), listed.flatten()), *own)
     )
-    return logprob, entropy
+    logprob, entropy, above = _LinearLogprob.apply(
+        hidden, weight, targets, keep, slice_, 1.0 / temperature, logits_dtype, masks, wanted, count
+    )
+    return logprob, entropy, logprob[:, None] + above if count else above
 
 
 class VocabularySlice:
@@ -86,8 +122,10 @@ class VocabularySlice:
 
 
 class _LinearLogprob(torch.autograd.Function):
+    """Its third result, the listed tokens' log-probs less the target's, is linear in the logits."""
+
     @staticmethod
-    def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype, masks):  # type: ignore[no-untyped-def]
+    def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype, masks, listed, count):  # type: ignore[no-untyped-def]
         rows = None if keep is None else upload(keep.nonzero().flatten(), hidden.device)
         chosen, ids = _at(hidden, rows), _at(targets, rows)
         logits_dtype = torch.promote_types(logits_dtype, hidden.dtype)
@@ -98,23 +136,32 @@ class _LinearLogprob(torch.autograd.Function):
         columns = list(_cuts(slice_.valid, width)) or [slice(0, 0)]
         stats = torch.empty(len(columns), len(chosen), 4, dtype=exact, device=hidden.device)
         space = _space(height, min(width, slice_.valid), logits_dtype, hidden.device)
-        mask = masks.of_tiles(height, width, hidden.device)
+        mask = masking(masks, height, width, hidden.device)
+        find = listed and listed.of_tiles(height, width, hidden.device)
+        above = stats.new_zeros(len(hidden), count)
         for cut in _cuts(len(chosen), height):
             part, wanted = _padded(chosen[cut], height), _padded(ids[cut], height)
             for i, column in enumerate(columns):
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
                 found = ops.logit_stats(logits, wanted, slice_.start + column.start, inv_temperature)
                 stats[i, cut] = found[: cut.stop - cut.start]
+                if find:
+                    index, numbers = find(cut.start, column.start)
+                    above.view(-1)[numbers] = logits[index].to(exact)
         merged = slice_.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
         logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
+        if find:  # a log-prob is (logit - the largest) / temperature - log_s
+            of_rows = (_at(slice_.sum(above), rows) - merged[:, :1]) * inv_temperature - (log_s + logprob)[:, None]
+            above = _spread(of_rows, rows, len(hidden))
 
+        ctx.listed = listed
         ctx.save_for_backward(hidden, weight, ids, rows, merged[:, 0].clone(), log_s, entropy)
         ctx.slice, ctx.inv_temperature, ctx.logits_dtype, ctx.masks = slice_, inv_temperature, logits_dtype, masks
         ctx.set_materialize_grads(False)
-        return tuple(_spread(value, rows, len(hidden)) for value in (logprob, entropy))
+        return *(_spread(value, rows, len(hidden)) for value in (logprob, entropy)), above
 
     @staticmethod
-    def backward(ctx: Any, by_logprob, by_entropy):  # type: ignore[no-untyped-def]
+    def backward(ctx: Any, by_logprob, by_entropy, by_above):  # type: ignore[no-untyped-def]
         hidden, weight, ids, rows, m, log_s, entropy = ctx.saved_tensors
         chosen = _at(hidden, rows)
         by_logprob = torch.zeros_like(log_s) if by_logprob is None else _at(by_logprob, rows)
@@ -129,7 +176,11 @@ class _LinearLogprob(torch.autograd.Function):
         space = _space(min(height, len(chosen)), min(width, slice_.valid), ctx.logits_dtype, hidden.device)
         # The products of the backward pass take the logits' gradient in the hidden states' type.
         out_space = space if space.dtype == hidden.dtype else torch.empty_like(space, dtype=hidden.dtype)
-        mask = ctx.masks.of_tiles(height, width, hidden.device)
+        mask = masking(ctx.masks, height, width, hidden.device)
+        find = by_above is not None and ctx.listed and ctx.listed.of_tiles(height, width, hidden.device)
+        if find:
+            by_logits = (by_above * ctx.inv_temperature).flatten()
+            by_target = -_at(by_above, rows).sum(1) * ctx.inv_temperature
         for column in _cuts(slice_.valid, width):
             for cut in _cuts(len(chosen), height):
                 part, of_tokens = chosen[cut], (x[cut] for x in (m, log_s, entropy, by_logprob))
@@ -143,12 +194,18 @@ class _LinearLogprob(torch.autograd.Function):
                     ctx.inv_temperature,
                     out_space[: len(logits), : logits.size(1)],
                 )
+                if find:
+                    index, numbers = find(cut.start, column.start)
+                    grad.index_put_(index, by_logits[numbers].to(grad.dtype), accumulate=True)
+                    place = ids[cut] - slice_.start - column.start
+                    of_target = by_target[cut] * ((place >= 0) & (place < grad.size(1)))
+                    grad.scatter_add_(1, place.clamp(0, grad.size(1) - 1)[:, None], of_target[:, None].to(grad.dtype))
                 _add_product(of_hidden[cut], grad, weight[column])
                 if of_weight is not None:
                     _add_product(of_weight[column], grad.t(), part)
         of_hidden = slice_.sum(of_hidden.to(hidden.dtype))
         returned = of_weight.to(weight.dtype) if main_grad is None and of_weight is not None else None
-        return _spread(of_hidden, rows, len(hidden)), returned, None, None, None, None, None, None
+        return _spread(of_hidden, rows, len(hidden)), returned, *[None] * 8
 
 
 def _cuts(length: int, size: int) -> Iterator[slice]:

@@ -129,7 +129,7 @@ def _stage_budgets(
     trained = float(models)
     if lora := learner.lora:
         trained *= adapter_parameters(arch, lora.rank, tuple(lora.targets)) / count.all
-    reference = arch if (recipe.needs_reference or config.run.track_kl) and not lora else None
+    reference = arch if config.has_local_reference and not lora else None
     if config.model.reference:
         reference = architecture(read_hf_config(config.model.reference))
     workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)

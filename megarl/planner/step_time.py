@@ -114,7 +114,7 @@ def _learner_seconds(config: Config, arch: Architecture, gpus: int, gpu: Gpu, le
 
     teacher = config.model.reference
     compared = parameters(architecture(read_hf_config(teacher))).active / parameters(arch).active if teacher else 1.0
-    compared *= recipe.needs_reference or config.run.track_kl
+    compared *= config.has_local_reference
     scored = recipe.needs_old_logprobs(updates) + recipe.needs_critic + compared
     bubble = 1 + (pp - 1) / micro_batches / learner.virtual_pipeline_model_parallel_size
     return forward * scored * bubble, update * (1 + recipe.needs_critic) * config.schedule.epochs * bubble

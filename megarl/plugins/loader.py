@@ -19,25 +19,35 @@ from types import ModuleType
 from typing import Any
 
 FUNCTION = r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*:[A-Za-z_]\w*"  # module:function
-TERM = re.compile(r"(?:(-?\d*\.?\d+) *\* *)?([\w.:]+)")
+NUMBER = r"(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
+TERM = re.compile(rf"\s*([-+]?)\s*(-?)\s*(?:({NUMBER})\s*\*\s*)?([A-Za-z_][\w.:]*)\s*(?:\*\s*(-?{NUMBER})\s*)?")
 
 
 def terms(reward: str) -> dict[str, float]:
     """Return the rewards of a sum such as "math + 0.2 * format", with weights. Raises ValueError for other text."""
     found: dict[str, float] = {}
-    for part in reward.split("+"):
-        match = TERM.fullmatch(part.strip())
-        if match is None or match[2] in found:
-            raise ValueError(
-                f"{part.strip()!r} is an unknown or duplicate reward; a sum is written as math + 0.2 * format"
-            )
-        found[match[2]] = float(match[1] or 1)
+    if path := re.search(r"(?:\./)?([\w.-]*(?:/[\w.-]+)+)\.py:(\w+)", reward):
+        module = "FILE" if path[1].startswith(("/", ".")) else path[1].replace("/", ".")
+        raise ValueError(f"name the module, from the working directory or PYTHONPATH: {module}:{path[2]}")
+    place = 0
+    while place < len(reward) or not found:
+        match = TERM.match(reward, place)
+        weight = float(match[3] or 1) * float(match[5] or 1) if match else math.nan
+        if match is None or match[4] in found or (found and not match[1]) or not math.isfinite(weight):
+            part = reward[place:].strip().removeprefix("+").partition("+")[0].strip()
+            raise ValueError(f"{part!r} is an unknown or duplicate reward; a sum is written as math + 0.2 * format")
+        found[match[4]], place = weight * (-1) ** (match[1] + match[2]).count("-"), match.end()
     return found
+
+
+def is_sum(reward: str) -> bool:
+    """Return whether a reward has several terms, or a weight."""
+    return any(sign in reward for sign in "+-*")
 
 
 def gives_scores(reward: str) -> bool:
     """Return whether a reward may have values other than 0 and 1, as a user's function, a judge or a sum does."""
-    return ":" in reward or "*" in reward or "+" in reward or reward.strip() == "judge"
+    return ":" in reward or is_sum(reward) or reward.strip() == "judge"
 
 
 class Unusable(ValueError):
@@ -51,7 +61,9 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
         module = _import(module_name)
     except (Exception, SystemExit) as error:  # the user's module may raise anything
         if isinstance(error, MemoryError) or "failed to map segment" in str(error):
-            raise Unusable(f"{setting}={name}: importing {module_name} needs more than reward.memory_mib") from None
+            raise Unusable(
+                f"{setting}={name}: importing {module_name} needs more than reward.memory_mib; try 16384"
+            ) from None
         reason = f"{type(error).__name__}: {first_line(error)}"
         package = module_name.partition(".")[0]
         lacks = isinstance(error, ModuleNotFoundError) and error.name == package

@@ -8,10 +8,11 @@ from __future__ import annotations
 from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.data.loading import Splits
-from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward
+from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward, check_services
 from megarl.preflight.machine import check_machine, check_precision
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
+from megarl.run.epochs import counted_epochs
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
@@ -22,6 +23,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
 
     Without `weights`, the models' weight files are not needed.
     """
+    config = counted_epochs(config, command)
     check_run_folder(config, command, resume)
     check_precision(config)
     check_machine(config, generates=command != "sft")
@@ -38,10 +40,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     if config.run.keep_best:
         check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
     check_reward(config, command, problems)
-    if config.environment.name and command != "sft":
-        from megarl.rollout.multi_turn.episodes import check_environment
-
-        check_environment(config)
+    check_services(config, command, problems)
     check_prompts(config, command, problems)
     if resume:
         check_inputs(config, problems)

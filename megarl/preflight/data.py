@@ -2,34 +2,86 @@
 
 from __future__ import annotations
 
+import subprocess
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial, wraps
 from pathlib import Path
 
 from megarl.config import Config
-from megarl.data.loading import Splits, load_splits
+from megarl.config.scores import ambiguity
+from megarl.config.tasks import about, naming
+from megarl.data.loading import Splits
 from megarl.data.problems import Problems
+from megarl.data.tasks import each_task, load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, try_reward
-from megarl.run.fingerprints import rows_are_used
 from megarl.run.resume import held_by
-from megarl.runtime.terminal import note, warn
+from megarl.runtime.terminal import findings_of, note, warn
 from megarl.types import UserError
+
+Check = Callable[[Config, str, Splits], None]  # of a config, for a command
 
 
 def check_data(config: Config, command: str, resume: bool = False) -> Splits:
     """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
-    problems = load_splits(config.data, command, whole_rows=rows_are_used(config), resume=resume)
+    problems = load_tasks(config, command, resume)
     if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
         raise UserError(
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "
-            f"rows of data.train={config.data.train}; use at most that"
+            f"rows of {'the tasks' if config.tasks else f'data.train={config.data.train}'}; use at most that"
         )
     return problems
 
 
+def of_each_task(check: Check) -> Check:
+    """Run a check of one task on each, and name the task in what it says."""
+
+    @wraps(check)
+    def checked(config: Config, command: str, problems: Splits) -> None:
+        if not config.tasks:
+            return check(config, command, problems)
+        for name, task, own in each_task(config, problems):
+            with naming(name):
+                for finding in findings_of(partial(check, task, command, own)):
+                    (warn if finding.severity == "warning" else note)(about(name, finding.message), finding.key)
+
+    return checked
+
+
+@of_each_task
+def check_services(config: Config, command: str, problems: Splits) -> None:
+    """Check that the environment can be loaded, and that the teacher answers."""
+    from megarl.rollout.multi_turn.episodes import check_environment
+    from megarl.rollout.teacher.served import check_teacher
+
+    if config.environment.name and command != "sft":
+        _check_python("environment.python", config.environment.python, config.environment.name)
+        check_environment(config)
+    if config.teacher and command == "train" and "train" in problems:
+        check_teacher(config, load_tokenizer(config.model.path))
+
+
+def _check_python(key: str, python: str | None, name: str) -> None:
+    if python is None:
+        return
+    if ":" not in name:
+        return warn(f"{key} is ignored: it runs only functions of yours", key)
+    try:
+        command = [python, "-c", "import sys; print(sys.version_info >= (3, 10))"]
+        done = subprocess.run(command, capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise UserError(
+            f"{key}={python} can't be run ({error}); name an interpreter, such as VENV/bin/python"
+        ) from None
+    if done.stdout.split()[-1:] != [b"True"]:
+        raise UserError(f"{key}={python} is not Python 3.10 or later; name another interpreter")
+
+
+@of_each_task
 def check_prompts(config: Config, command: str, problems: Splits) -> None:
     """Check what templates and tokenizer make of the problems, and of a response that the reward would accept."""
     from megarl.data import prompt_checks as faithful
@@ -101,6 +153,7 @@ def _check_skipped(config: Config, problems: Problems, fitting: int) -> None:
         )
 
 
+@of_each_task
 def check_reward(config: Config, command: str, problems: Splits) -> None:
     """Check that a worker can import the user's function, as in the run, and that the reward can use the references."""
     from megarl.rewards.countdown import parse_reference
@@ -109,6 +162,9 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
 
     if command == "sft":
         return
+    _check_python("reward.python", config.reward.python, config.reward.name)
+    if doubt := ambiguity(config.reward):
+        warn(doubt, "reward.correct_term")
     compares = set() if config.environment.name else CHECKED.keys() & terms(config.reward.name).keys()
     unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
     if "eval" in unanswered or unanswered and config.learns_from_rewards:

@@ -11,6 +11,7 @@ import torch
 from megarl.config import Config
 from megarl.config.attention import missing_here
 from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
+from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
@@ -116,6 +117,12 @@ def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_pa
 def _check_updates(config: Config, arch: Architecture) -> None:
     """Check the options that apply only to the model that is trained."""
     learner = config.learner
+    modules = [*dict.fromkeys(module_of(name) for row in adapted_rows(arch, FUSED) for name in row.hf)]
+    if learner.lora and (absent := [name for name in learner.lora.targets if name not in (*FUSED, *modules)]):
+        words = f"learner.lora.targets: this model has no {', '.join(absent)} outside of experts"
+        if len(absent) == len(learner.lora.targets):
+            raise UserError(f"{words}; use {', '.join(modules)}")
+        warn(f"{words}; it has {', '.join(modules)}", "learner.lora.targets")
     if learner.lora and not adapter_parameters(arch, learner.lora.rank, tuple(learner.lora.targets)):
         raise UserError(
             f"learner.lora.targets={learner.lora.targets} are only in this model's experts, which get no adapters; "

@@ -87,7 +87,7 @@ def _times(steps: int, *periods: int) -> int:
 
 
 def _evaluations(config: Config) -> int:
-    return 1 + _times(config.run.steps, config.run.evaluate_every) if config.data.eval else 0
+    return 1 + _times(config.run.steps, config.run.evaluate_every) if config.eval_sets else 0
 
 
 def _exports(config: Config) -> int:

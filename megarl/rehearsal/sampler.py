@@ -46,4 +46,8 @@ class WorstCaseSampler(Sampler):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
             groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
+        for sample in (one for group in groups for one in group.samples) if self.config.recipe.kl_top_k else ():
+            shape = len(sample.response_ids), self.config.recipe.kl_top_k or 0  # a teacher isn't asked either
+            sample.teacher_ids = np.zeros(shape, np.int32)
+            sample.teacher_logprobs = np.full((shape[0], 1 + shape[1]), -np.log(1 + shape[1]), np.float32)
         return groups

@@ -87,7 +87,7 @@ class StepReplay:
         if not self._mesh.broadcast(bool(rollout and rollout.groups)):  # an evaluation's incident
             return
         if rollout:
-            credit = credit_groups(config.recipe, rollout.groups, config.rollout.max_response_tokens)
+            credit = credit_groups(config.recipe, rollout.groups, config.response_limits)
             self._batch = Kept(rollout.groups, credit)
         shares = learner.updates(learner.annotate(scatter(learner, self._batch, to_learn=True), defer_first=True))
         max_norm, updates = self._spike if skips_spikes else math.inf, []

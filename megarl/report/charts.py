@@ -33,6 +33,13 @@ SECTIONS = {
         ),
         Chart("Held-out accuracy by set", "The average of each set.", {r"eval/(.+)/avg@\d+": "{}"}, "share"),
         Chart(
+            "Held-out score",
+            "Mean score on held-out problems, and its terms.",
+            {"eval/score": "score", r"eval/part/(.+)": "{}"},
+        ),
+        Chart("Held-out score by set", "The mean of each set.", {r"eval/(?!task/|data_source/|part/)(.+)/score": "{}"}),
+        Chart("Held-out score by data source", "By the column data_source.", {r"eval/data_source/(.+)/score": "{}"}),
+        Chart(
             "Training accuracy",
             "Mean share of correct samples per prompt.",
             {"reward/pass_rate": "right", r"reward/pass_rate/(.+)": "{}"},
@@ -44,8 +51,20 @@ SECTIONS = {
             {"reward/mean": "reward", r"reward/part/(.+)": "{}"},
         ),
         Chart(
+            "Reward by task",
+            "Mean score of each task's samples, and its terms.",
+            {r"task/([^/]+)/score": "{}", r"task/([^/]+)/part/(.+)": "{}: {}"},
+        ),
+        Chart("Reward by data source", "By the column data_source.", {r"data_source/(.+)/score": "{}"}),
+        Chart(
+            "Training accuracy by data source",
+            "By the column data_source.",
+            {r"data_source/(.+)/pass_rate": "{}"},
+            "share",
+        ),
+        Chart(
             "Groups",
-            "A group is all samples of one prompt. Only mixed groups have non-zero group advantages.",
+            "A group is all samples of one prompt. With rewards of 0 and 1, only mixed groups have group advantages.",
             {"groups/all_correct": "all correct", "groups/mixed": "mixed", "groups/all_wrong": "all wrong"},
             "share",
             stacked=True,
@@ -56,6 +75,7 @@ SECTIONS = {
             {
                 "reward/correct": "correct",
                 "reward/wrong": "wrong",
+                "reward/scored": "scored",
                 "reward/no_answer": "no answer",
                 "reward/truncated": "truncated",
                 "reward/abstained": "abstained",
@@ -126,12 +146,12 @@ SECTIONS = {
         Chart(
             "Response length",
             "Tokens, on average.",
-            {"response/length": "training", "eval/response_length": "held out"},
+            {"response/length": "training", "eval/response_length": "held out", r"task/([^/]+)/response_length": "{}"},
         ),
         Chart(
             "Truncated responses",
             "Cut off at rollout.max_response_tokens.",
-            {"response/truncated": "training", "eval/truncated": "held out"},
+            {"response/truncated": "training", "eval/truncated": "held out", r"task/([^/]+)/truncated": "{}"},
             "share",
         ),
         Chart(

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
@@ -38,6 +39,12 @@ def read_eval_status(folder: Path, state: str) -> EvalStatus:
         return EvalStatus(str(folder), state, problems, {}, again)
     results = {
         name: {metric: estimate["value"] for metric, estimate in of_set.items() if "@" in metric}
+        | ({"score": of_set["score"]} if _is_graded(of_set) else {})
         for name, of_set in read_json(summary).get("sets", {}).items()
     }
     return EvalStatus(str(folder), "finished", problems, results, None)
+
+
+def _is_graded(of_set: dict[str, Any]) -> bool:
+    accuracy = next((estimate["value"] for metric, estimate in of_set.items() if metric.startswith("avg@")), None)
+    return "score" in of_set and (accuracy is None or abs(of_set["score"] - accuracy) > 1e-9)

@@ -45,11 +45,17 @@ def add_intervals(run: Run) -> list[Result]:
 def _read(file: Path) -> Answers:
     """Return the answers in a file; none if problems differ in their number of samples: the file isn't complete."""
     answers: dict[str, dict[str, list[bool]]] = defaultdict(lambda: defaultdict(list))
+    graded = set[str]()  # sets without a notion of correctness
     for row in read_lines(file, {"prompt_id", "status"}, []):
+        graded |= {row.get("set", "")} if row["status"] == "scored" else set()
         answers[row.get("set", "")][row["prompt_id"]].append(row["status"] == "correct")
     if len({len(samples) for problems in answers.values() for samples in problems.values()}) != 1:
         return {}
-    return {name: np.array([problems[one] for one in sorted(problems)]) for name, problems in answers.items()}
+    return {
+        name: np.array([problems[one] for one in sorted(problems)])
+        for name, problems in answers.items()
+        if name not in graded
+    }
 
 
 def _estimates(answers: Answers) -> dict[str, Estimate]:

@@ -46,12 +46,14 @@ def _names(runs: list[Run]) -> list[str]:
 
 
 def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
-    data = run.settings.get("data.train")
+    data = dict.fromkeys(key.split(".")[1] for key in run.settings if key.startswith("tasks.")) or run.settings.get(
+        "data.train"
+    )
     return {
         "name": name,
         "recipe": "sft" if is_sft(run) else run.settings.get("recipe.name"),
         "model": run.settings.get("model.path"),
-        "data": " and ".join(data) if isinstance(data, dict) else data,
+        "data": " and ".join(data) if isinstance(data, dict | list) else data,
         "planned": run.settings.get("run.steps"),
         "steps": [int(metrics["step"]) for metrics in run.rows],
         "seconds": [metrics.get("time/step", 0) for metrics in run.rows],

@@ -12,7 +12,7 @@ from statistics import mean
 
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarm_rules import alarms
-from megarl.monitoring.logger import SHOWN, in_short
+from megarl.monitoring.logger import SHOWN, in_short, shown_scores
 from megarl.monitoring.progress import RECENT, span
 from megarl.report.eval_status import read_eval_status
 from megarl.report.held_out import add_intervals
@@ -107,7 +107,9 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
         step_seconds=mean(seconds) if seconds else None,
         seconds_left=left,
         seconds_since_step=since,
-        metrics={name: steps[-1][name] for name in SHOWN if name in steps[-1]} if steps else {},
+        metrics={name: steps[-1][name] for name in (*shown_scores(steps[-1]), *SHOWN) if name in steps[-1]}
+        if steps
+        else {},
         evaluations=[_evaluation(row) for row in run.rows if "eval/prompts" in row],
         checkpoint=str(checkpoint) if checkpoint else None,
         logs=str(folder / ("train.log" if (folder / "train.log").is_file() else "logs")),  # a study writes the first
@@ -129,6 +131,8 @@ def _alarms(run: Run) -> list[str]:
 
 def _evaluation(row: Metrics) -> Metrics:
     results = {name.removeprefix("eval/"): row[name] for name in row if name.startswith(("eval/avg@", "eval/pass@"))}
+    accuracy = next((name for name in row if name.startswith("eval/avg@")), "")
+    results |= {label: row[name] for name, label in shown_scores(row, "eval/score", accuracy).items()}
     return {"step": row["step"], **results}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from megarl.plugins.loader import terms
+from megarl.plugins.loader import is_sum, terms
 from megarl.rewards import code, countdown, extraction, judge, math, user
 from megarl.rewards.format import EXAMPLE, has_layout
 from megarl.rewards.math import guards, plain
@@ -37,7 +37,8 @@ class Reward:
 
     def total(self, scores: dict[str, float]) -> float:
         """Return the sum of its parts' scores, weighted."""
-        return round(sum(self.weights[name] * score for name, score in scores.items()), 9)  # 0.7 + 0.2 + 0.1 is 1
+        exact = sum(self.weights[name] * score for name, score in scores.items())
+        return round(exact, 9) if min(map(abs, self.weights.values())) > 1e-6 else exact  # 0.7 + 0.2 + 0.1 is 1
 
 
 def _undecided(*_: str) -> None:
@@ -92,7 +93,7 @@ def reward_named(name: str, lenient: bool = False) -> Reward:
 
     Only `prepare` and `scorer` import the user's function. Raises UserError for an unknown name.
     """
-    if len(terms(name)) > 1 or "*" in name:
+    if is_sum(name):
         parts = parts_of(name, lenient)
         return replace(
             _SCORED,
@@ -105,7 +106,7 @@ def reward_named(name: str, lenient: bool = False) -> Reward:
             _SCORED,
             slow_verdict=partial(user.score, name),
             prepare=partial(user.load, name),
-            scorer=lambda _: user.scorer(name),
+            scorer=lambda settings: user.scorer(name, settings.get("as_messages", False)),
         )
     if name not in REWARDS:
         raise UserError(

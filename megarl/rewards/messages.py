@@ -15,6 +15,7 @@ class Load:
     name: str
     settings: Settings
     memory_bytes: int
+    module: str | None = None  # whose `scorer(settings)` it runs, if it is no reward
 
 
 @dataclass(frozen=True)

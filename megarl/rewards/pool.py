@@ -13,6 +13,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 from megarl.plugins.snapshot import Snapshot
@@ -75,8 +76,8 @@ class RewardPool:
 
     cpu_seconds: CPU time for one response; more is TIMEOUT. wall_seconds: limit for a call that waits (default 30 times
     the CPU budget). memory_bytes: address space of a worker. recycle_after: calls after which a worker is replaced.
-    settings: the config's section `reward`, for the judge and the code reward. nodes: other nodes for workers. The
-    others are as in that section. `checked` counts the calls that workers were given.
+    settings: the config's section `reward`, for the judge and the code reward. nodes: other nodes for workers. log:
+    the file for what they print. The others are as in that section. `checked` counts the calls that workers were given.
     """
 
     def __init__(
@@ -88,13 +89,16 @@ class RewardPool:
         wall_seconds: float | None = None,
         reward: str = "math",
         lenient: bool = False,
-        correct_at: float = 1.0,
+        correct_at: float | None = 1.0,
         grade_truncated: bool = False,
         *,
         concurrency: int = 256,
         settings: Settings | None = None,
         nodes: Sequence[Node] = (),
         say: Callable[[str], object] = print,
+        correct_term: str | None = None,
+        python: str | None = None,
+        log: Path | None = None,
     ) -> None:
         if min(workers, recycle_after, concurrency) < 1 or cpu_seconds <= 0:
             raise UserError("reward: workers, recycle_after, concurrency and cpu_seconds must be positive")
@@ -102,6 +106,7 @@ class RewardPool:
         self.cpu_seconds, self.wall_seconds = cpu_seconds, wall_seconds or 30 * cpu_seconds
         self.correct_at, self.grade_truncated = correct_at, grade_truncated
         self.checked = 0
+        self._correct_term, self._python, self._log = None if correct_term == "sum" else correct_term, python, log
         self._name, self._reward, self._parts = reward, reward_named(reward, lenient), parts_of(reward, lenient)
         self._memory_bytes, self._settings, self._nodes, self._say = memory_bytes, settings or {}, nodes, say
         self._files = Snapshot(self._parts)
@@ -164,13 +169,7 @@ class RewardPool:
 
     def scored(self, score: float) -> Verdict:
         """Return the verdict for a score that an environment gave."""
-        if score < 0:
-            raise UserError(
-                f"the environment gave {score:g}, less than the 0 of a truncated episode, so the policy would learn to "
-                "run out of tokens; return scores from 0 on"
-            )
-        status = RewardStatus.CORRECT if score >= self.correct_at else RewardStatus.WRONG
-        return Verdict(status, None, "the environment's score", score)
+        return self._of_score(Score(float(score)), "the environment's score")
 
     def _loop(self) -> Background:
         with self._lock:
@@ -179,7 +178,14 @@ class RewardPool:
                 limits = Limits(self.workers, True, self.concurrency, *times, self._memory_bytes, self.recycle_after)
                 for name, part in self._parts.items():
                     load, own = Load(name, self._settings, self._memory_bytes), part.limits(limits, self._settings)
-                    self._workers[name] = Workers(load, own, self._files, self._nodes, self._say)
+                    self._workers[name] = Workers(
+                        load,
+                        own,
+                        self._files,
+                        self._nodes,
+                        self._say,
+                        *((self._python, self._log) if ":" in name else ()),
+                    )
                 self._background = Background("rewards")
             return self._background
 
@@ -229,15 +235,8 @@ class RewardPool:
                 return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
         if self._reward.weights:
             verdicts = await asyncio.gather(*(self._of_part(name, group, index) for name in self._parts))
-            verdict = self._summed(dict(zip(self._parts, verdicts, strict=True)), group.prompt)
-        else:
-            verdict = await self._of_part(next(iter(self._parts)), group, index)
-        if (verdict.score or 0) < 0 and not self.grade_truncated:
-            raise UserError(
-                f"reward.name={self._name} gave {verdict.score:g}, less than the 0 of a truncated or empty response, "
-                "so the policy would learn to write those; set reward.grade_truncated=true to score them too"
-            )
-        return verdict
+            return self._summed(dict(zip(self._parts, verdicts, strict=True)), group.prompt)
+        return await self._of_part(next(iter(self._parts)), group, index)
 
     def _summed(self, verdicts: dict[str, Verdict], prompt: Prompt) -> Verdict:
         """A part that fails leaves the response without a verdict. One that abstains leaves it to the others."""
@@ -245,12 +244,18 @@ class RewardPool:
             if verdict.status.failed:
                 return Verdict(verdict.status, None, f"{name}: {verdict.reason}")
         extra = {key: value for verdict in verdicts.values() for key, value in verdict.extra.items()}
-        parts = {
-            name: _unless_restated(self._parts[name], verdict, prompt).score or 0.0
-            for name, verdict in verdicts.items()
-            if verdict.status.is_verdict
+        decided = {
+            name: _unless_restated(self._parts[name], one, prompt)
+            for name, one in verdicts.items()
+            if one.status.is_verdict
         }
-        return replace(self._of_score(Score(self._reward.total(parts) if parts else None, extra=extra)), parts=parts)
+        parts = {name: verdict.score or 0.0 for name, verdict in decided.items()}
+        total = replace(self._of_score(Score(self._reward.total(parts) if parts else None, extra=extra)), parts=parts)
+        if not (parts and self._correct_term):
+            return total
+        own = decided.get(self._correct_term, Verdict(RewardStatus.WRONG, None, "no verdict"))
+        status = RewardStatus.CORRECT if own.status is RewardStatus.CORRECT else RewardStatus.WRONG
+        return replace(total, status=status, extracted=own.extracted)
 
     async def _of_part(self, name: str, group: Group, index: int) -> Verdict:
         reward, completion = self._parts[name], group.completions[index]
@@ -279,6 +284,8 @@ class RewardPool:
 
     async def _call(self, name: str, argument: Batch | Question, responses: int = 1) -> list[Score]:
         self.checked += 1
+        if self._python and isinstance(argument, Batch):
+            argument = argument.without_numpy()
         return await self._workers[name].call(argument, responses)
 
     async def _compared(self, name: str, answer: str, reference: str) -> Verdict:
@@ -321,6 +328,8 @@ class RewardPool:
         if score.value is None:
             status = RewardStatus.ERROR if score.error else RewardStatus.ABSTAINED
             return Verdict(status, None, score.error or "no verdict", extra=score.extra)
+        if self.correct_at is None:
+            return Verdict(RewardStatus.SCORED, None, reason, float(score.value), extra=score.extra)
         right = score.value if isinstance(score.value, bool) else score.value >= self.correct_at
         status = RewardStatus.CORRECT if right else RewardStatus.WRONG
         return Verdict(status, None, reason, float(score.value), extra=score.extra)
@@ -336,8 +345,9 @@ def _refusal(reward: Reward, answer: str, reference: str) -> str | None:
 
 
 def _unless_restated(reward: Reward, verdict: Verdict, prompt: Prompt) -> Verdict:
-    if verdict.status is not RewardStatus.CORRECT or not verdict.extracted:
+    if not verdict.score or not verdict.extracted:
         return verdict
     if not reward.restates(verdict.extracted, prompt.text, prompt.answer):
         return verdict
-    return Verdict(RewardStatus.WRONG, verdict.extracted, "the problem itself", 0.0)
+    status = RewardStatus.WRONG if verdict.status is RewardStatus.CORRECT else verdict.status
+    return Verdict(status, verdict.extracted, "the problem itself", 0.0)

@@ -11,7 +11,8 @@ import itertools
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from megarl.plugins.snapshot import Snapshot
@@ -73,8 +74,16 @@ class Workers:
     """Runs the calls of one reward. A node on which it can't be loaded is left out, which `say` reports."""
 
     def __init__(
-        self, load: Load, limits: Limits, files: Snapshot, nodes: Sequence[Node], say: Callable[[str], object]
+        self,
+        load: Load,
+        limits: Limits,
+        files: Snapshot,
+        nodes: Sequence[Node],
+        say: Callable[[str], object],
+        python: str | None = None,
+        log: Path | None = None,
     ) -> None:
+        self._spec = replace(SPEC, python=python, log=log and log.absolute())
         self._load, self._limits, self._files, self._say = load, limits, files, say
         self._nodes: list[Node] = [HERE, *(nodes if limits.all_nodes else ())]
         self._workers: list[_Worker] = []
@@ -165,7 +174,7 @@ class Workers:
 
     async def _serve(self, worker: _Worker) -> None:
         try:
-            process = await worker.node.spawn(SPEC)
+            process = await worker.node.spawn(self._spec.on(worker.node))
             self._batched = await load_code(process, self._files, self._load)
         except (UserError, WorkerDied) as error:
             self._not_started(worker.node, error)

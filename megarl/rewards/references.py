@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.extraction import boxed_answer
 from megarl.rewards.math import reference_answer
+from megarl.rewards.math.comparison import _ASCENDING_DIGITS
 from megarl.rewards.math.guards import guard
 from megarl.rewards.pool import RewardPool
 from megarl.types import RewardStatus, UserError
@@ -40,6 +41,7 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
     warnings = []
     with RewardPool(reward=reward) as pool:  # starts a worker only when asked
         for rows in sources.values():
+            warnings += _decimal_commas(split, rows) if reward == "math" else []
             others = [reference for reference in rows if not _NUMBER.fullmatch(reference)]
             size = min(len(others), max(CHECKED[reward] // len(sources), 20))
             sample = [others[place] for place in sorted(random.Random(0).sample(range(len(others)), size))]
@@ -58,6 +60,19 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
                 raise UserError(message)
             warnings.append(message)
     return warnings
+
+
+def _decimal_commas(split: str, rows: dict[str, str]) -> list[str]:
+    """Warn if a source seems to have decimal commas, of which some are read as lists."""
+    commas = [reference for reference in rows if "," in reference]
+    lists = [reference for reference in commas if _ASCENDING_DIGITS.fullmatch(reference)]
+    if not 0 < len(lists) < len(commas) or not all(re.fullmatch(r"-?\d+,\d+", reference) for reference in commas):
+        return []
+    first = lists[0]
+    return [
+        f"{rows[first]} (data.{split}): reward.name=math reads {first} as a list, and {len(lists) - 1} more like it, "
+        f"although other answers have a decimal comma; write {first.replace(',', '.')}"
+    ]
 
 
 def _of_math(reference: str, _: RewardPool) -> str | None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from array import array
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
-
-import numpy as np
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
 from megarl.types import Prompt
+
+if TYPE_CHECKING:
+    import numpy as np
 
 Settings = Mapping[str, Any]  # the config's section `reward` as plain values: workers don't import the config's classes
 
@@ -32,6 +34,9 @@ class Completion:
     text: str
     truncated: bool = False
     token_ids: np.ndarray | None = None  # i32[R]; None: the caller has only the text
+    # Of an episode, whose `text` is only the policy's last turn: all that follows the prompt, and that as messages
+    whole: str | None = None
+    messages: Sequence[dict[str, Any]] = ()
 
 
 @dataclass(frozen=True)
@@ -41,6 +46,14 @@ class Batch:
     prompt: Prompt
     completions: Sequence[Completion]
     state: TrainerState = TrainerState()
+
+    def without_numpy(self) -> Batch:
+        """Return the batch for another interpreter. Python's own arrays have `tolist` too."""
+
+        def plain(holder: Any) -> Any:
+            return holder if holder.token_ids is None else replace(holder, token_ids=array("i", holder.token_ids))
+
+        return Batch(plain(self.prompt), [*map(plain, self.completions)], self.state)
 
 
 @dataclass(frozen=True)
@@ -84,6 +97,8 @@ def reference_of(prompt: Prompt) -> str:
 
 def prompt_of(reference: str) -> Prompt:
     """Undo `reference_of`. Any other text is a plain reference answer."""
+    import numpy as np
+
     try:
         told = json.loads(reference)
         asked, answer, source, columns = (told[key] for key in ("prompt", "answer", "source", "columns"))

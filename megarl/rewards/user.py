@@ -47,12 +47,15 @@ UNAVAILABLE = {  # parameter -> why it isn't passed
 told = reference_of
 
 
-def scorer(name: str) -> Scorer:
+def scorer(name: str, as_messages: bool = False) -> Scorer:
     """Return the scorer of `module:function`. Raises Unusable if there is no function that fits."""
     function = load(name)
     parameters = _parameters(function)
     form = _form(parameters)
-    return Scorer(partial(form, function, parameters), batched=form in (_trl, _verl_batch))
+    scores = partial(form, function, parameters)
+    if as_messages and form is _trl:
+        return Scorer(lambda batch: scores(_as_conversation(batch)), batched=True)
+    return Scorer(scores, batched=form in (_trl, _verl_batch))
 
 
 @cache
@@ -89,9 +92,18 @@ def _form(parameters: Parameters) -> Callable[[Function, Parameters, Batch], Sco
         return _trl
     if "solution_str" in parameters:
         return _verl
-    if "completion_ids" in parameters or first and (first.name == "prompts" or first.kind is first.VAR_KEYWORD):
+    if (
+        {"completion_ids", "environments"} & parameters.keys()
+        or first
+        and (first.name == "prompts" or first.kind is first.VAR_KEYWORD)
+    ):
         return _trl
     return _own
+
+
+def _as_conversation(batch: Batch) -> Batch:
+    turns = batch.prompt.turns or ({"role": "user", "content": batch.prompt.text},)
+    return replace(batch, prompt=replace(batch.prompt, turns=turns))
 
 
 def _own(function: Function, parameters: Parameters, batch: Batch) -> Scores:
@@ -121,6 +133,9 @@ def _verl_arguments(prompt: Prompt, completion: Completion) -> dict[str, Any]:
     extra_info = columns.get("extra_info")
     if "extra_info" not in prompt.columns and isinstance(extra_info, dict | None):
         extra_info = prompt.columns | (extra_info or {})
+    if isinstance(extra_info, dict | None):  # verl counts the prompt and the turns of both sides
+        turns = sum(message["role"] == "assistant" for message in completion.messages) or 1
+        extra_info = (extra_info or {}) | {"num_turns": 2 * turns, "rollout_reward_scores": {}}
     return {
         "data_source": columns.get("data_source", prompt.source),
         "solution_str": completion.text,
@@ -135,7 +150,10 @@ def _trl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
     columns = columns_of(prompt) | {"answer": _answer_column(prompt), "prompts": list(prompt.turns) or prompt.text}
     wanted = _taken(parameters, columns)
     known: dict[str, Any] = {name: [deepcopy(value) for _ in completions] for name, value in wanted.items()}
-    known["completions"] = [[{"role": "assistant", "content": c.text}] if prompt.turns else c.text for c in completions]
+    known["completions"] = [
+        deepcopy([*c.messages]) or [{"role": "assistant", "content": c.text}] if prompt.turns else c.whole or c.text
+        for c in completions
+    ]
     if token_ids := [c.token_ids.tolist() for c in completions if c.token_ids is not None]:
         known["completion_ids"] = token_ids
     known |= {"trainer_state": batch.state, "log_metric": log.metric, "log_extra": log.column}
@@ -151,7 +169,9 @@ def _trl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
         return _then(_called(function, parameters, known), scores)
     except TypeError as error:
         if not prompt.turns and "string indices" in str(error):
-            raise TypeError(f"{error}: completions are texts, as data.prompt_key holds texts") from None
+            raise TypeError(
+                f"{error}: completions are texts, as data.prompt_key holds texts; set reward.as_messages=true"
+            ) from None
         raise
 
 

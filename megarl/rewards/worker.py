@@ -8,6 +8,7 @@ when a call has used up its CPU time.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import inspect
 import logging
 import os
@@ -31,8 +32,11 @@ def load(what: Load) -> tuple[Scorer, bool]:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _, hard = resource.getrlimit(resource.RLIMIT_AS)
     resource.setrlimit(resource.RLIMIT_AS, (what.memory_bytes if hard < 0 else min(what.memory_bytes, hard), hard))
-    logging.disable(logging.CRITICAL)
+    if ":" not in what.name:
+        logging.disable(logging.CRITICAL)
     asyncio.get_event_loop().set_default_executor(ThreadPoolExecutor(max(what.memory_bytes // THREAD_BYTES, 1)))
+    if what.module:
+        return importlib.import_module(what.module).scorer(what.settings), False
     reward = reward_named(what.name)
     if reward.scorer:
         scorer = reward.scorer(what.settings)

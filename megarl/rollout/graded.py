@@ -37,6 +37,7 @@ def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
     def of_group(group: SampleGroup, is_journaled: bool) -> dict[str, Any]:
         lists = {"samples": group.samples, "unused": group.unused, "greedy": [group.greedy] if group.greedy else []}
         prompt = {"id": group.prompt.id, "source": group.prompt.source, "tokens": group.prompt.token_ids.tolist()}
+        prompt["task"] = group.prompt.task
         return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
@@ -53,7 +54,9 @@ def read_graded(folder: Path, step: int) -> Rollout:
         return responses[seed].as_sample(index, status=RewardStatus(status), score=score)
 
     def group(stored: dict[str, Any]) -> SampleGroup:
-        prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"])
+        prompt = Prompt(
+            stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], task=stored.get("task", "")
+        )
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
         return SampleGroup(prompt, samples, unused, *greedy)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState
@@ -65,8 +66,11 @@ class Grading:
         is_graded = group.prompt.answer or not self._only_answered
         if response.failure is None and response.score is None and is_graded:
             # Judge the policy's last turn only: what an environment has said is no answer.
-            judged = text if response.sampled is None else _judged(self._reader, response)
-            return self._rewards.submit(group, place, Completion(judged, response.truncated, response.token_ids))
+            completion = Completion(text, response.truncated, response.token_ids)
+            if response.sampled is not None:
+                judged, messages = _judged(self._reader, response), response.messages or ()
+                completion = replace(completion, text=judged, whole=text, messages=messages)
+            return self._rewards.submit(group, place, completion)
         verdict = Future[Verdict]()
         if response.failure is not None:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))

@@ -7,14 +7,14 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Set
 from dataclasses import replace
 from functools import partial
-
-import torch
+from typing import Any
 
 from megarl.algorithms.credit import is_filtered, is_masked
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
 from megarl.data.prompts import PromptSet, shared_out
-from megarl.rollout.sampler import training_sampling
+from megarl.rewards.unscored import score_unscored
+from megarl.rollout.sampler import all_of, training_sampling
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
 MOST_TIMES = 4
@@ -45,7 +45,7 @@ async def sample_step(
     elif recipe.samples_on:
         await sample_on(recipe, rollout, draw, n)
     elif recipe.backfill == "budget":
-        await spend(recipe, rollout, draw, in_turn=config.is_reproducible and not torch.cuda.is_available())
+        await spend(recipe, rollout, draw, partial(all_of, config))
     if recipe.baseline == "greedy":  # one more response per prompt (ReMax, 2310.10505)
         asked = [group.prompt for group in rollout.groups]
         greedy = await sample(
@@ -53,6 +53,9 @@ async def sample_step(
         )
         for group, answer in zip(rollout.groups, greedy, strict=True):
             group.greedy = answer.samples[0]
+    for name, task in config.of_tasks.items():  # later rounds may have brought lower scores
+        groups = [group for group in (*rollout.groups, *rollout.replaced) if group.prompt.task == name]
+        score_unscored(groups, task.reward.truncated_score)
     rollout.seconds = dict(seconds)
     return rollout
 
@@ -74,12 +77,14 @@ async def resample(
             groups[slot] = group
 
 
-async def spend(recipe: Recipe, rollout: Rollout, draw: Draw, in_turn: bool = False) -> None:
+async def spend(
+    recipe: Recipe, rollout: Rollout, draw: Draw, wait: Callable[..., Any] = lambda draws: asyncio.gather(*draws)
+) -> None:
     """Distribute as many samples as the later rounds would bring over the prompts (GVM-RAFT, arXiv 2505.02391).
 
     A prompt gets more samples the less often it was solved in the first round, at most MOST_TIMES an even share, and
     none if it was never solved. The constants are those of the paper's code; its weighting by gradient norms is left
-    out. All samples are learned from. Unless they are drawn `in_turn`, timing decides which are batched together.
+    out. All samples are learned from. `wait` awaits the draws.
     """
     drawn = len(rollout.groups[0].samples)
     rates = [pass_rate(group) for group in rollout.groups]
@@ -93,7 +98,7 @@ async def spend(recipe: Recipe, rollout: Rollout, draw: Draw, in_turn: bool = Fa
         alike[count].append(group)
     asked = [(groups, count) for count, groups in alike.items() if count]
     draws = (draw([group.prompt for group in groups], n=count, first=drawn) for groups, count in asked)
-    more = [await one for one in draws] if in_turn else await asyncio.gather(*draws)
+    more = await wait(draws)
     for (groups, _), found in zip(asked, more, strict=True):
         for group, added in zip(groups, found, strict=True):
             group.samples += added.samples

@@ -6,22 +6,25 @@ import asyncio
 import itertools
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
-from megarl.config import Config, RewardConfig
+import torch
+
+from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
-from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
-from megarl.plugins.loader import terms
-from megarl.rewards.pool import RewardPool, worker_count
-from megarl.rewards.references import CHECKED
+from megarl.monitoring.reward_alarms import Alarm
+from megarl.rewards.pool import Verdict
+from megarl.rewards.process import NoVerdict
 from megarl.rewards.scoring import TrainerState
+from megarl.rewards.unscored import score_unscored
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
@@ -29,12 +32,13 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.graded import write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import FOLDER, KeptResponses
-from megarl.rollout.multi_turn.episodes import Episodes
+from megarl.rollout.task import Task
+from megarl.rollout.task import reward_pool as reward_pool
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
-from megarl.runtime.cgroups import cores
 from megarl.types import Prompt, Rollout, SampleGroup
-from megarl.workers.process import Node
+
+T = TypeVar("T")
 
 
 class Log(Protocol):
@@ -52,21 +56,17 @@ class Sampler:
         self, config: Config, tokenizer: Any, manifest: Manifest, log: Log, nodes: Nodes | None = None
     ) -> None:
         self.config, self.log = config, log
-        self._reader, self._grader = Reader(config, tokenizer), ThreadPoolExecutor(1, "grader")
-        self.pool = RolloutPool(config, log.folder / "logs", manifest, log.say, nodes, self._reader.closing)
-        self.rewards, self.alarm = reward_pool(config.reward, self.pool.other_nodes, log.say), Alarm()
+        tasks, logs = config.of_tasks, log.folder / "logs"
+        readers = {name: Reader(task, tokenizer) for name, task in tasks.items()}
+        self._reader, self._grader = next(iter(readers.values())), ThreadPoolExecutor(1, "grader")
+        self.pool, self.alarm = RolloutPool(config, logs, manifest, log.say, nodes, self._reader.closing), Alarm()
+        self.tasks = {name: Task(name, task, readers[name], self.pool, logs, log.say) for name, task in tasks.items()}
+        self.rewards, self.episodes = next((task.rewards, task.episodes) for task in self.tasks.values())
         self.epochs_per_step, self.first_step = 0.0, 0  # for rewards; whoever has the training prompts sets them
-        self.episodes = (
-            Episodes(config, self._reader, self.pool, log.folder / "logs", log.say, self.pool.other_nodes)
-            if config.environment.name
-            else None
-        )
         warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped)
         self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
-        self._has_sampled = False  # for training
-        self._only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
 
     async def sample(
         self,
@@ -85,16 +85,42 @@ class Sampler:
         The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. The seconds of
         generation, and of grading after it, are added to `seconds`. `due` goes into the requests to the engines.
         """
+        places = defaultdict[str, list[int]](list)
+        for place, prompt in enumerate(prompts):
+            places[prompt.task].append(place)
+        spans: list[tuple[float, float]] = []
+
+        def draw(name: str) -> Awaitable[list[SampleGroup]]:
+            task, own = self.tasks[name], sampling
+            if name and not (due == FIRST and self.config.eval.max_response_tokens):
+                own = replace(sampling, max_tokens=task.config.rollout.max_response_tokens)
+            return self._of_task(task, [prompts[i] for i in places[name]], n, own, seed, first, due, on_response, spans)
+
+        started, found = time.monotonic(), await all_of(self.config, map(draw, places))
+        if seconds is not None and spans:
+            generated, graded = map(max, zip(*spans, strict=True))
+            seconds["generation"] += generated - started
+            seconds["grading"] += graded - generated
+        groups = dict(zip(itertools.chain(*places.values()), itertools.chain(*found), strict=True))
+        return [groups[place] for place in range(len(prompts))]
+
+    async def _of_task(
+        self,
+        task: Task,
+        prompts: Sequence[Prompt],
+        n: int,
+        sampling: Sampling,
+        seed: tuple[Any, ...],
+        first: int,
+        due: int,
+        on_response: Callable[[], object],
+        spans: list[tuple[float, float]],
+    ) -> list[SampleGroup]:
+        """`spans` gets the times at which generation and grading have ended."""
         step = (self.pool.version or 0) if due == FIRST else due
         state = TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
         each = [prompt for prompt in prompts for _ in range(n)]
-        grading = Grading(self._reader, self.rewards, self._grader, each, n, state, self._only_answered)
-
-        def arrive(place: int, response: Response) -> None:
-            grading.put(place, response)
-            on_response()
-
-        started = time.monotonic()
+        grading = Grading(task.reader, task.rewards, self._grader, each, n, state, task.only_answered)
         requests = [
             Request(token_ids, stable_hash(self.config.run.seed, *seed, prompt.id, i), due)
             for prompt in prompts
@@ -106,34 +132,51 @@ class Sampler:
         else:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
         writes = Batcher(self._journal, partial(self._keep, self._discards))
+        teacher = task.teacher if due != FIRST and sampling.temperature else None  # not for a greedy baseline
+        teaching: dict[int, asyncio.Task[Response]] = {}
+
+        def arrive(place: int, response: Response, is_new: bool = True) -> None:
+            grading.put(place, response)
+            on_response()
+            if task.episodes and got_sigterm():  # which may have killed the episode's tools
+                is_new = False
+            if teacher and response.teacher_logprobs is None and response.failure is None:
+                teaching[place] = asyncio.create_task(teacher.taught(requests[place], response))
+            if is_new:
+                writes.put((requests[place], response))
+
         for place, response in responses.items():
-            arrive(place, response)
+            arrive(place, response, is_new=False)
         places = [place for place in range(len(requests)) if place not in responses]
         asked = [requests[place] for place in places]
 
         def finish(i: int, response: Response) -> None:
             arrive(places[i], response)
-            if not (self.episodes and got_sigterm()):  # which may have killed the episode's tools
-                writes.put((asked[i], response))
 
-        if self.episodes:
-            answers = await self.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)
-        else:
-            answers = await self.pool.generate(asked, sampling, n, finish)
-        responses |= zip(places, answers, strict=True)
-        generated = time.monotonic()
-        graded = await grading.results()
+        try:
+            if task.episodes:
+                answers = await task.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)
+            else:
+                answers = await self.pool.generate(asked, sampling, n, finish)
+            responses |= zip(places, answers, strict=True)
+            generated, graded = time.monotonic(), await grading.results()
+            for place, taught in teaching.items():
+                try:
+                    responses[place] = await taught
+                except NoVerdict as failure:
+                    graded[place] = graded[place][0], Verdict(failure.status, None, str(failure))
+                else:
+                    if not (task.episodes and got_sigterm()):
+                        writes.put((requests[place], responses[place]))  # the later record counts
+        finally:
+            for taught in teaching.values():
+                if not taught.cancel() and not taught.cancelled():
+                    taught.exception()  # asyncio would log it
         await writes.finish()  # the step may be marked as complete once this returns
-        if seconds is not None:
-            seconds["generation"] += generated - started
-            seconds["grading"] += time.monotonic() - generated
+        spans.append((generated, time.monotonic()))
         texts, verdicts = [text for text, _ in graded], [verdict for _, verdict in graded]
         if alarm := self.alarm.message(self.pool.version if due == FIRST else ("step", due), verdicts):
             self.log.say(alarm)
-        if seed[0] == "step" and not self._has_sampled and self.config.learns_from_rewards:
-            self._has_sampled, reward = True, self.config.reward
-            if alarm := nothing_to_reward(reward.name, verdicts, texts, reward.correct_at):
-                self.log.say(alarm)
         samples = [
             responses[i].as_sample(
                 first + i % n,
@@ -148,7 +191,15 @@ class Sampler:
             )
             for i, (text, verdict) in enumerate(graded)
         ]
-        return [SampleGroup(prompt, samples[i * n : (i + 1) * n]) for i, prompt in enumerate(prompts)]
+        reward = task.config.reward
+        groups = [
+            SampleGroup(prompt, samples[i * n : (i + 1) * n], has_correctness=reward.correct_at is not None)
+            for i, prompt in enumerate(prompts)
+        ]
+        score_unscored(groups, reward.truncated_score, across_prompts=due != FIRST)
+        if seed[0] == "step":
+            task.look(groups, verdicts, texts)
+        return groups
 
     def _keep(self, discards: int, batch: list[tuple[Request, Response]]) -> None:
         for request, response in batch if discards == self._discards else ():  # else its step was given up meanwhile
@@ -184,10 +235,9 @@ class Sampler:
 
     def close(self) -> None:
         self.pool.close()
-        if self.episodes:
-            self.episodes.close()
         self._grader.shutdown(cancel_futures=True)
-        self.rewards.close()
+        for task in self.tasks.values():
+            task.close()
         self._journal.shutdown()
         self.kept.close()
 
@@ -198,22 +248,11 @@ class Sampler:
         self.close()
 
 
-def reward_pool(reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[[str], object] = print) -> RewardPool:
-    return RewardPool(
-        workers=reward.workers or worker_count(cores()),
-        cpu_seconds=reward.cpu_seconds,
-        memory_bytes=reward.memory_mib << 20,
-        recycle_after=reward.recycle_after,
-        reward=reward.name,
-        lenient=reward.lenient,
-        correct_at=reward.correct_at,
-        grade_truncated=reward.grade_truncated,
-        wall_seconds=reward.timeout_seconds,
-        concurrency=reward.concurrency,
-        settings=reward.model_dump(),
-        nodes=nodes if reward.all_nodes else (),
-        say=say,
-    )
+async def all_of(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
+    """Await draws of samples at once; in a bit-reproducible run in turn, or timing would decide the batches."""
+    if config.is_reproducible and not torch.cuda.is_available():
+        return [await draw for draw in draws]
+    return await asyncio.gather(*draws)
 
 
 def training_sampling(config: Config) -> Sampling:

@@ -11,6 +11,7 @@ from megarl.config import Config
 from megarl.data.demonstrations import Demonstrations, is_legacy
 from megarl.data.problems import Problems
 from megarl.data.prompts import Prompts, PromptSet, checked_prompts
+from megarl.data.tasks import train_shares
 from megarl.run.resume import held_by, recorded_config
 from megarl.run.stages import ORDER, ORIGIN
 from megarl.runtime.files import read_json, write_whole
@@ -50,7 +51,9 @@ def _has_same_order(
     """Return whether the checkpoint's run dealt the same prompts to its steps in the same way."""
     folder = checkpoint.parent.parent
     inputs = read_json(folder / "inputs.json")
-    old, new = ((c.run.seed, c.schedule.prompts_per_step, [*c.data.train_shares.items()]) for c in (before, config))
+    old, new = (
+        (c.run.seed, c.schedule.prompts_per_step, c.data.shuffle, [*train_shares(c).items()]) for c in (before, config)
+    )
     read = {digest for name, digest in inputs.items() if name.startswith("data.train/")}
     if old != new or not read.issuperset(problems.digests.values()):
         return False

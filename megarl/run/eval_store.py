@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -26,7 +27,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from megarl.config import Config, dump_config
 from megarl.config.section import TrainingOnly, marked
 from megarl.run.fingerprints import compared, inputs
-from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config
+from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config, without_task
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.records import config_name
@@ -43,6 +44,8 @@ class _SavedSample(BaseModel):
     index: int
     status: RewardStatus
     reason: str | None = None
+    score: float | None = None  # if it isn't 1 for a correct sample, and 0 for others
+    parts: dict[str, float] = {}
     extracted: str | None
     finish_reason: str
     tokens: int
@@ -153,15 +156,16 @@ class EvaluationFolder:
         self.rows += rows
         n = self.config.eval.samples_per_prompt
         right = sum(row["correct"] for row in self.rows) / (len(self.rows) * n)
+        scores = [score for row in self.rows for score in scores_of(row)]
+        is_graded = any(sample.get("score") is not None for row in self.rows for sample in row["samples"])
+        note = f"mean score {sum(scores) / len(scores):.3f} so far" if is_graded else f"{right:.3f} correct so far"
         if self._progress:
-            note = f"{right:.3f} correct so far"
             self._progress.update(self._progress.task_ids[0], completed=self._finished, note=note)
             return
         elapsed = time.monotonic() - self._started
         left = elapsed / (self._finished - self._reported) * (self._total - self._finished)
         self.say(
-            f"{len(self.rows)}/{self._total // n} problems  {right:.3f} correct so far  "
-            f"{_duration(elapsed)}, about {_duration(left)} left"
+            f"{len(self.rows)}/{self._total // n} problems  {note}  {_duration(elapsed)}, about {_duration(left)} left"
         )
 
     def say(self, text: str) -> None:
@@ -257,7 +261,7 @@ def check_continues(config: Config) -> None:
         return
     before = keys_of(recorded_config(folder))
     for name, value in keys_of(config).items():
-        if name not in INDIFFERENT:
+        if without_task(name) not in INDIFFERENT and not re.fullmatch(r"tasks\.[^.]+\.weight", name):
             _check_same(folder, name, value, before.get(name))
 
 
@@ -274,6 +278,8 @@ def _row(group: SampleGroup) -> Row:
             "index": sample.index,
             "status": str(sample.status),
             **({"reason": sample.reason} if sample.reason else {}),
+            **({"score": sample.reward} if sample.reward != sample.correct else {}),
+            **({"parts": sample.parts} if sample.parts else {}),
             "extracted": sample.extracted,
             "finish_reason": sample.finish_reason,
             "tokens": len(sample.response_ids),
@@ -286,6 +292,12 @@ def _row(group: SampleGroup) -> Row:
         "correct": sum(sample.correct for sample in group.samples),
         "samples": samples,
     }
+
+
+def scores_of(row: Row) -> list[float]:
+    """Return the scores of a problem's samples that have a verdict."""
+    decided = (sample for sample in row["samples"] if RewardStatus(sample["status"]).is_verdict)
+    return [float(one["status"] == "correct") if one.get("score") is None else one["score"] for one in decided]
 
 
 def _about(prompt: Prompt) -> dict[str, str]:

@@ -11,7 +11,6 @@ from megarl.config import Config
 from megarl.data.problems import Problem, digests, further_digests
 from megarl.plugins.loader import terms
 from megarl.plugins.snapshot import files_of
-from megarl.rewards import needs_rows
 from megarl.runtime.files import fingerprint
 from megarl.types import Prompt
 
@@ -22,7 +21,7 @@ NEWER = (" (messages)", " (columns)")  # the records of earlier releases lack th
 
 def rows_are_used(config: Config) -> bool:
     """Return whether a reward or an environment can read the whole row of a problem."""
-    return bool(config.environment.name) or needs_rows(config.reward.name)
+    return config.reads_rows
 
 
 def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem | Prompt]]) -> dict[str, str]:
@@ -36,8 +35,8 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
         for file in sorted(folder.iterdir())
         if file.suffix in MODEL_FILES
     }
-    functions = [("reward.name", name) for name in terms(config.reward.name)]
-    functions += [("environment.name", config.environment.name or "")]
+    functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
+    functions += [("environment.name", task.environment.name or "") for task in config.of_tasks.values()]
     functions += [(f"recipe.{name}", getattr(config.recipe, name) or "") for name in ("advantage", "token_objective")]
     for key, name in functions:
         files |= {f"{key}/{_shown(file)}": file for file in files_of(name)}

@@ -19,7 +19,9 @@ from typing import Any
 
 from megarl.config import Config, load_config
 from megarl.config.section import Changeable, marked
-from megarl.data.prompts import Splits, load_splits
+from megarl.config.tasks import SECTIONS as OF_TASKS
+from megarl.data.prompts import Splits
+from megarl.data.tasks import load_tasks
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
 from megarl.run.fingerprints import compared, inputs
 from megarl.run.incidents import incidents_of
@@ -55,6 +57,11 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
         key, now, old = changed[0]
         raise UserError(f"{key}={now!r}, but the run to resume has {old!r}; keep it, or start another run")
     schedule = config.optim.lr_schedule
+    if config.run.steps != before.run.steps and config.optim.warmup_ratio and not config.optim.warmup_steps:
+        raise UserError(
+            f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, of which optim.warmup_ratio "
+            "is a share; keep it, or continue in a new stage (run.init_from)"
+        )
     if config.run.steps != before.run.steps and schedule != "constant":
         raise UserError(
             f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, over which its "
@@ -198,22 +205,42 @@ def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[st
     """Return (section.key, value now, value before) of the keys that differ, except for those in `free`."""
     old = keys_of(before)
     return [
-        (key, value, old.get(key)) for key, value in keys_of(now).items() if value != old.get(key) and key not in free
+        (key, value, old.get(key))
+        for key, value in keys_of(now).items()
+        if value != old.get(key) and without_task(key) not in free
     ]
 
 
+def without_task(key: str) -> str:
+    """Return the top-level key that a task's key overrides, or any other key as it is."""
+    return re.sub(rf"^tasks\.[^.]+\.(?=({'|'.join(OF_TASKS)})\.)", "", key)
+
+
 def keys_of(config: Config) -> dict[str, Any]:
-    """Return section.key -> value. The keys of reward.judge count one by one."""
+    """Return section.key -> value. The keys of reward.judge count one by one, and a task has all of its sections."""
+    whole = config.model_dump(exclude={"setting", "tasks"})  # the sections contain the setting's values
+    found = {"tasks": sorted(config.tasks)} | _flat(
+        {key: whole[key] for key in whole if not (config.tasks and key in OF_TASKS)}
+    )
+    for name, task in config.of_tasks.items() if config.tasks else ():
+        own = config.tasks[name].model_dump(exclude={*OF_TASKS}) | _flat(task.model_dump(include={*OF_TASKS}))
+        found |= {f"tasks.{name}.{key}": value for key, value in own.items()}
+    return found
+
+
+def _flat(sections: dict[str, Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    for section, values in config.model_dump(exclude={"setting"}).items():  # the sections contain its values
-        for key, value in values.items():
+    for section, values in sections.items():
+        if values is None:
+            found[f"{section}.model"] = None  # the teacher's
+        for key, value in (values or {}).items():
             inner = value if (section, key) == ("reward", "judge") and isinstance(value, dict) else {}
             found |= {f"{section}.{key}.{name}": one for name, one in inner.items()} or {f"{section}.{key}": value}
     return found
 
 
 def _inputs(config: Config, command: str, problems: Splits | None) -> dict[str, str]:
-    problems = load_splits(config.data, command, resume=True) if problems is None else problems
+    problems = load_tasks(config, command, resume=True) if problems is None else problems
     return inputs(config, Path(config.model.path), {f"data.{split}": members for split, members in problems.items()})
 
 

@@ -9,8 +9,9 @@ import math
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from megarl.config import Config
+from megarl.config import Config, RewardConfig
 from megarl.config.run import RunConfig
+from megarl.plugins.loader import is_sum, terms
 from megarl.run.incidents import spared_for_replay
 from megarl.run.metrics_file import read_metrics
 from megarl.types import Metrics, UserError
@@ -18,7 +19,7 @@ from megarl.types import Metrics, UserError
 
 def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> int | None:
     """Return the best of these steps, the earliest of equals: the lowest loss, or the highest other metric."""
-    sign = 1 if metric.endswith("loss") else -1
+    sign = 1 if metric == "validation/loss" else -1
     scored = [(sign * row.get(metric, math.nan), int(row["step"])) for row in rows if row["step"] in steps]
     return min(((value, step) for value, step in scored if math.isfinite(value)), default=(0, None))[1]
 
@@ -43,8 +44,16 @@ def check_metric(config: Config, command: str, sets: Collection[str]) -> None:
     if command == "sft":
         known = ["validation/loss"] if config.data.validation else []
     else:
-        groups = ["eval", *(f"eval/{name}" for name in sets if len(sets) > 1)] if sets else []
-        known = [f"{group}/{name}@{config.eval.samples_per_prompt}" for group in groups for name in ("avg", "pass")]
+        tasks = config.of_tasks
+        rewards = {name: tasks[name.partition("/")[0] if config.tasks else ""].reward for name in sets}
+        groups = {"eval": [*rewards.values()]} | {f"eval/{name}": [rewards[name]] for name in sets if len(sets) > 1}
+        known = [f"{group}/{name}" for group, own in groups.items() for name in _measures(config, own)]
     if config.run.keep_best not in (None, *known):
         fix = f"use {', '.join(known)}" if known else f"set data.{'validation' if command == 'sft' else 'eval'}"
         raise UserError(f"run.keep_best={config.run.keep_best} is not an evaluation metric of this run; {fix}")
+
+
+def _measures(config: Config, rewards: list[RewardConfig]) -> list[str]:
+    k, names = config.eval.samples_per_prompt, ["score"] if rewards else []
+    names += [f"part/{term.replace(':', '.')}" for one in rewards if is_sum(one.name) for term in terms(one.name)]
+    return [f"avg@{k}", f"pass@{k}"] * any(one.correct_at is not None for one in rewards) + [*dict.fromkeys(names)]

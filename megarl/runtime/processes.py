@@ -14,11 +14,13 @@ from pathlib import Path
 
 import psutil
 
+from megarl.runtime.bounded_log import bounded_log
 from megarl.runtime.cgroups import memory_kills, memory_limit
 from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES
 from megarl.runtime.fork.standby import take_standby
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
+OTHER_PYTHON = ROOT / "megarl/workers/other_python.py"
 SOCKET_FOLDER_BYTES = 54  # leaves room for a folder from mkdtemp, and a UUID
 SCRATCH = "MEGARL_SCRATCH"  # names a child's folder for temporary files, which its parent removes
 _KILLS_BEFORE = memory_kills()
@@ -45,22 +47,26 @@ def start_child(
     log: Path | None,
     variables: dict[str, str],
     start_new_session: bool = False,
+    bounds_log: bool = False,
+    python: str | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start a Python process whose last argument is the file descriptor of its end of a socket. `log` gets its output.
-    `variables` are added to its environment, from which those of a launcher are removed."""
+    `variables` are added to its environment, from which those of a launcher are removed. `python`: another
+    interpreter, which sees only megarl of this one's packages."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
     connected.setblocking(True)
     if log:
         log.parent.mkdir(parents=True, exist_ok=True)
-    environment = inherited | python_path() | variables
-    with connected, open(log or os.devnull, "a") as printed:
-        if standby := take_standby(module):
+    environment = inherited | ({} if python else python_path()) | variables
+    command = [python, str(OTHER_PYTHON), module, *arguments] if python else python_command(module, *arguments)
+    with connected, bounded_log(log) if log and bounds_log else open(log or os.devnull, "a") as printed:
+        if not python and (standby := take_standby(module)):
             with open(os.devnull) as nothing:
                 files = [file.fileno() for file in (nothing, printed, printed, connected)]
-                standby.start(python_command(module, *arguments), environment, files)
+                standby.start(command, environment, files)
             return standby
         return subprocess.Popen(
-            python_command(module, *arguments, str(connected.fileno())),
+            [*command, str(connected.fileno())],
             pass_fds=[connected.fileno()],
             env=environment,
             stdin=subprocess.DEVNULL,

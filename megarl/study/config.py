@@ -209,6 +209,13 @@ def _check_comparable(rows: list[Row]) -> None:
                     f"{key}={value!r} for {row.recipe}, but {expected[key]!r} for {first.recipe}: rows are compared "
                     "under equal conditions; take it out of study.overrides, and set it beside study for all"
                 )
+        for key, is_set in (
+            ("tasks", config.tasks),
+            ("run.epochs", config.run.epochs),
+            ("reward.correct_at=null", config.reward.correct_at is None),
+        ):
+            if is_set:
+                raise UserError(f"{key}: a study compares accuracies on one task after run.steps; remove it")
         if config.data.eval is None:
             raise UserError("data.eval is required in a study, which compares held-out results; e.g. arithmetic")
         if config.run.track_kl and config.eval.temperature != config.rollout.temperature:

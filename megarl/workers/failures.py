@@ -5,8 +5,6 @@ from __future__ import annotations
 import signal
 from enum import Enum, auto
 
-from megarl.runtime.processes import describe_exit
-
 
 class FailureCause(Enum):
     LOST = auto()  # it exited, was killed, or lost its node
@@ -26,6 +24,8 @@ class WorkerDied(RuntimeError):
     @classmethod
     def from_exit(cls, code: int) -> WorkerDied:
         """`code`: subprocess's return code."""
+        from megarl.runtime.processes import describe_exit  # which a user's interpreter may be unable to import
+
         return cls(describe_exit(code), FailureCause.CPU_LIMIT if code == -signal.SIGPROF else FailureCause.LOST)
 
     def prefixed(self, prefix: str) -> WorkerDied:

@@ -83,7 +83,7 @@ class NodeAgent:
         try:
             with await self._invitation.accept(number) as connected:
                 child = ChildProcess(spec, connected)
-        except (OSError, UserError) as error:
+        except (OSError, UserError, WorkerDied) as error:
             self._stream.send((number, WorkerDied(f"could not be started: {error}")))
             return
         try:

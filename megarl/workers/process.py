@@ -15,7 +15,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Protocol
@@ -23,7 +23,7 @@ from typing import Protocol
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.fork.startup import MALLOC
 from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child
-from megarl.workers.failures import WorkerDied
+from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
 
 KILL_SECONDS = 5  # for a killed worker to exit; a GPU's driver may hold it for longer
@@ -40,6 +40,13 @@ class WorkerSpec:
     node_variables: Callable[[], dict[str, str]] = dict  # more variables, such as its GPUs: called on its node
     needs_scratch: bool = False  # a folder for temporary files, which is removed when it is killed
     runs_user_code: bool = False  # it leads a process group, which is killed as soon as its connection ends
+    python: str | None = None  # the user's own interpreter
+
+    def on(self, node: Node) -> WorkerSpec:
+        """Return the spec with a log of that node's own."""
+        if self.log is None or node is HERE:
+            return self
+        return replace(self, log=self.log.with_stem(f"{self.log.stem}_{node.name.replace(' ', '_')}"))
 
 
 class WorkerProcess(Protocol):
@@ -110,9 +117,16 @@ class ChildProcess:
             variables.setdefault("GLIBC_TUNABLES", "")  # a rank's are for processes that give their memory back
         self._scratch = tempfile.mkdtemp(prefix="megarl-", dir=socket_folder()) if spec.needs_scratch else None
         variables |= {SCRATCH: self._scratch} if self._scratch else {}
-        self.popen = start_child(
-            spec.module, connected=connected, log=spec.log, variables=variables, start_new_session=self._own_group
-        )
+        variables |= {"PYTHONUNBUFFERED": "1"} if spec.runs_user_code else {}  # it ends by a kill
+        more = {"start_new_session": self._own_group, "bounds_log": spec.runs_user_code}
+        try:
+            self.popen = start_child(
+                spec.module, connected=connected, log=spec.log, variables=variables, python=spec.python, **more
+            )
+        except OSError as error:
+            if spec.python is None:
+                raise
+            raise WorkerDied(f"can't start {spec.python}: {error.strerror}", FailureCause.BAD_ARGUMENTS) from None
         self.pid: int | None = self.popen.pid
 
     def kill(self) -> None:

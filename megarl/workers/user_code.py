@@ -1,7 +1,7 @@
 """The start of a worker that runs a reward or an environment, at both ends.
 
 The parent sends the user's files and the worker's settings. The worker loads its code, and answers with a description
-of it or with an error; all later messages are its own module's. It imports no torch.
+of it or with an error; all later messages are its own module's. It imports only the standard library.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megarl.plugins.loader import Unusable, first_line
 from megarl.plugins.snapshot import Snapshot, import_as_they_were
@@ -22,7 +22,9 @@ from megarl.runtime.distributed.rank import end_with_parent
 from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
-from megarl.workers.process import WorkerHandle
+
+if TYPE_CHECKING:
+    from megarl.workers.process import WorkerHandle
 
 START_SECONDS = 120.0  # for a worker to import the user's code
 MAX_ERROR = 400  # characters

@@ -16,7 +16,7 @@ def config_keys(section=Config, prefix=""):
     for name, field in section.model_fields.items():
         kinds = [field.annotation, *getattr(field.annotation, "__args__", ())]
         inner = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)]
-        yield from config_keys(inner[0], f"{prefix}{name}.") if inner else [prefix + name]
+        yield from config_keys(inner[0], f"{prefix}{name}.") if inner and name != "tasks" else [prefix + name]
 
 
 KEYS = [*config_keys()]
@@ -24,7 +24,9 @@ KEYS = [*config_keys()]
 
 def keys_in(text):
     """The config keys that a text names, in its order."""
-    words = re.findall(r"[a-z_][\w.]*\w", text)  # data.eval.NAME is an entry of data.eval
+    words = re.findall(
+        r"[a-z_][\w.]*\w", re.sub(r"tasks\.\w+[.:]", "", text)
+    )  # data.eval.NAME is an entry of data.eval
     return [key for word in words for key in (word, word.rpartition(".")[0]) if key in KEYS]
 
 

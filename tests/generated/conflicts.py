@@ -23,6 +23,8 @@ RULES = [  # each level of the first factor, with each of the second
     {"recipe": ["distillation"], "sampling": ["truncated", "masked"]},
     {"recipe": ["critic"], "kl": ["in_rewards"]},
     {"recipe": ["sft"], "data": ["no_answers"]},
+    {"recipe": ["sft"], "tasks": ["several"]},
+    {"teacher": ["served"], "sampling": ["temperature"]},
     {"kl": ["in_rewards"], "sampling": ["truncated", "masked"]},
     {"kl": ["moving_reference"], "teacher": TEACHERS},
     {"kl": ["moving_reference"], "lora": ["on", "other_serving"]},
@@ -40,6 +42,7 @@ CONFLICTS = {
 OF_VARIANTS = {
     "holds no critic": lambda settings: True,
     "model.reference=.* can't share a prompt": lambda settings: True,
+    "would have 0 of them": lambda settings: "tasks" in settings,
     "are only in this model's experts": lambda settings: True,
     "vLLM's kernel for CPUs needs each shard": lambda settings: True,
     "compares with answers": lambda settings: settings["reward.name"] != "math" or "data.eval" in settings,

@@ -9,7 +9,7 @@ A variant is settings over BASE, and may have keys that are no config's:
     +interrupt          (signal, phase)
     +gpus               ranks and engines are on emulated GPUs
 
-BEST, JUDGE, OTHER and PORT stand for values that the trial fills in.
+BEST, JUDGE, OTHER, PORT, PYTHON and TEACHER stand for values that the trial fills in.
 The first level of a factor is the plainest: a failing case is reduced towards it.
 """
 
@@ -83,6 +83,7 @@ RECIPE = {  # by the code paths that they take
         *recipes("raft", "raft_pp", "raft_pp_no_clip", "raft_pp_clip_higher", "reinforce", "reinforce_mean_zero"),
         *recipes("reinforce_drop_all_correct", "reinforce_drop_all_wrong", "reinforce_rej", "reinforce_rej_std"),
         recipe("reinforce_rej", dropped="zero"),
+        recipe("grpo", group_filter="zero_variance"),
         recipe("raft_pp") | {"setting": "paper"},
     ],
     "no_ratio": recipes("rloo", "opo", "maxrl", "reinforce_plus_plus", "remax", "remax"),
@@ -96,6 +97,7 @@ RECIPE = {  # by the code paths that they take
     "resample": [
         recipe("dapo"),
         recipe("dapo", overlong_cache_tokens=6, backfill_rounds=2),
+        recipe("dapo", group_filter="zero_variance"),
         recipe("scale_rl", retire_at=0.75),
     ],
     "rounds": [
@@ -115,11 +117,16 @@ RECIPE = {  # by the code paths that they take
     "distillation": [
         recipe("on_policy_distillation") | reward(name="math"),  # the default, which it has no use for
         recipe("on_policy_distillation", reward_coef=0.5),
+        recipe("on_policy_distillation", kl_in="loss", kl_top_k=5),
     ],
     "sft": [{"+command": "sft"}],
 }
 
 EVALUATED = data(eval="data/test.jsonl", validation="data/test.jsonl")
+SECOND = {  # a task
+    "data": {"train": "data/second.jsonl", "train_split": "train", "prompt_template": "{row.question};"},
+    "max_response_tokens": 7,
+}
 BF16 = {"model.precision": "bf16"} | run(keep_every=1)  # the oracle reads gradients from a checkpoint
 PHASES = [
     ("rollout", "scatter", "annotate"),
@@ -170,6 +177,7 @@ FACTORS = {
     "optimizer": {
         "constant": [{}],
         "cosine": [optim(lr_schedule="cosine", warmup_steps=2, min_lr_ratio=0.1), optim(lr_schedule="cosine")],
+        "linear": [optim(lr_schedule="linear", warmup_ratio=0.3, min_lr_ratio=0.1), optim(lr_schedule="linear")],
         "other": [optim(beta1=0.5, beta2=0.9, weight_decay=0.5, grad_clip=0.05, eps=1e-3, max_refused_updates=0)],
     },
     "lora": {
@@ -178,6 +186,7 @@ FACTORS = {
             lora(rank=4),
             lora(rank=3, alpha=12.0, targets=["linear_qkv", "linear_fc2"]),
             lora(rank=1, targets=["linear_proj", "linear_fc1"]),
+            lora(rank=2, targets=["q_proj", "v_proj", "o_proj", "up_proj"]),
         ],
         "other_serving": [  # than that of its precision
             lora(rank=4) | rollout(lora="OTHER"),
@@ -201,6 +210,7 @@ FACTORS = {
         "other_family": [teacher(name) for name, row in FAMILIES.items() if not row.experts],
         "experts": [teacher(name) for name, row in FAMILIES.items() if row.experts],
         "other_vocabulary": [teacher("fewer_rows"), teacher("fewer_rows"), teacher("more_rows")],
+        "served": [{"teacher.url": "TEACHER", "teacher.model": "models/teacher"}],
     },
     "correction": {
         "off": [{}],
@@ -278,6 +288,11 @@ FACTORS = {
             reward(name="user_code:graded", correct_at=0.5, grade_truncated=True),
             reward(name="user_code:compute_score", correct_at=0.5, workers=2, concurrency=3, recycle_after=20),
         ],
+        "signed": [
+            reward(name="user_code:signed", correct_at=0.5, python="PYTHON"),
+            reward(name="user_code:signed", correct_at=None, truncated_score=-0.75),
+            reward(name="user_code:coin - 2e-1 * user_code:graded", correct_term="user_code:coin", as_messages=True),
+        ],
         "abstaining": [reward(name="user_code:abstaining", cpu_seconds=5.0, timeout_seconds=90.0, memory_mib=1024)],
         "sum": [
             reward(name="0.5 * math + 0.5 * user_code:coin", correct_at=0.5, lenient=True),
@@ -298,6 +313,7 @@ FACTORS = {
         ],
         "rewarded": [
             environment(name="user_code:two_turns"),
+            environment(name="user_code:two_turns", python="PYTHON"),
             environment(name="user_code:chat") | data(chat_template=True),
         ],
     },
@@ -308,9 +324,17 @@ FACTORS = {
             data(train="data/train.parquet", train_limit=9, columns=["extra.level"]),
             data(train="data/splits", train_split="test", eval_split="validation"),
         ],
+        "in_order": [data(shuffle=False), data(train=["data/train.jsonl", "data/second.jsonl"], shuffle=False)],
         "mixture": [data(train={"data/train.jsonl": 3, "data/second.jsonl": 1})],
         "too_long_prompts": [data(train="data/long.jsonl"), data(train="data/long.jsonl", max_prompt_tokens=16)],
         "no_answers": [data(answer_key=None)],
+    },
+    "tasks": {  # the first of several has the levels of the other factors
+        "one": [{}],
+        "several": [
+            {"tasks": {"a": {"weight": 3}, "b": SECOND | {"reward": {"name": "user_code:signed", "correct_at": 0.5}}}},
+            {"tasks": {"a": {"weight": 3}, "b": SECOND, "c": {"weight": 0, "reward": {"name": "user_code:graded"}}}},
+        ],
     },
     "template": {
         "plain": [{}, data(prompt_template="x{problem};", system_prompt="~")],
@@ -401,11 +425,14 @@ FACTORS = {
 NOT_FACTORS = {
     "the trial sets it": "run.dir run.init_from model.path",
     "named recipes vary it": """
-        recipe.name recipe.objective recipe.wrong_reward recipe.group_filter recipe.sample_filter recipe.aggregation""",
+        recipe.name recipe.objective recipe.wrong_reward recipe.sample_filter recipe.aggregation""",
     "a refusal's advice sets it": "recipe.old_policy rollout.allow_truncated_sampling",
     "needs an outside service": "run.wandb_project data.subset",
     "needs several nodes: tests/rollout has them": "rollout.nodes_per_engine reward.all_nodes environment.all_nodes",
     "names prompts of one data set, and takes the path of recipe.retire_at: tests/replay": "schedule.skip_prompts",
+    "becomes run.steps before anything starts: tests/tasks": "run.epochs",
+    "acts inside the teacher's worker, on no other key: tests/tasks": """
+        teacher.api_key_variable teacher.concurrency teacher.timeout_seconds teacher.retries""",
     "only `megarl eval` reads it": "eval.problems_per_batch",
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",

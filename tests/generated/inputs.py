@@ -62,13 +62,18 @@ FILES = {  # 12 are three steps; 14 leave two over
 
 def sizes(config):
     """source -> how many of its prompts fit, and how many a step takes."""
-    shares, step = config.data.train_shares, config.schedule.prompts_per_step
-    found = {}
-    for source, share in shares.items():
-        rows = FILES.get(Path(source).stem, FILES["train"])[: config.data.train_limit]
-        count = sum(len(row["question"]) < config.data.max_prompt_tokens for row in rows)
-        found[source] = count, round(step * share / sum(shares.values()))
-    return found
+    counts, shares = {}, {}
+    for name, task in config.trained_tasks.items():
+        own = task.data.train_shares
+        for source, share in own.items():
+            files = [
+                FILES.get(Path(file).stem, FILES["train"])[: task.data.train_limit] for file in source.split(" + ")
+            ]
+            known_as = (name if len(own) == 1 else f"{name}/{source}") if name else source
+            counts[known_as] = sum(len(row["question"]) < task.data.max_prompt_tokens for row in sum(files, []))
+            shares[known_as] = share / sum(own.values()) * (config.tasks[name].weight if name else 1)
+    step = config.schedule.prompts_per_step
+    return {source: (counts[source], round(step * share / sum(shares.values()))) for source, share in shares.items()}
 
 
 def base_config(cache):
@@ -90,7 +95,7 @@ def write_inputs(folder, settings, cache):
     write_data(folder / "data")
     policy = settings["+policy"]
     shutil.copytree(model(cache, policy, seed=0), folder / "models/policy")
-    if "model.reference" in settings:
+    if settings.keys() & {"model.reference", "teacher.url"}:
         traits = settings["+teacher"]
         family = [name for name in (*traits, *policy, "qwen2") if name in FAMILIES][0]
         shutil.copytree(model(cache, (family, *traits), seed=1), folder / "models/teacher")

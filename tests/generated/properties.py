@@ -90,7 +90,12 @@ def has_all_it_asked_for(run):
         yield f"metrics.jsonl has the steps {[*rows]}"
         return
     k, sets = config.eval.samples_per_prompt, config.data.eval if isinstance(config.data.eval, dict) else {}
-    names = [f"eval/avg@{k}", *(f"eval/{name}/avg@{k}" for name in sets if len(sets) > 1)]
+    names = [f"eval/avg@{k}", *(f"eval/{name}/avg@{k}" for name in sets if len(sets) > 1 and not config.tasks)]
+    names = [
+        *names * (config.reward.correct_at is not None),
+        "eval/score",
+        *(f"eval/task/{one}/score" for one in config.tasks),
+    ]
     names = [*(names if trains else ["validation/loss"]), *filter(None, [asked.keep_best])]
     yield from (f"step {step} lacks {name}" for step in sorted(evaluated) for name in names if name not in rows[step])
     if trains and (asked.track_kl or config.recipe.kl_coef):

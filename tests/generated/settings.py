@@ -76,6 +76,7 @@ class Settings:
         if merged.get("run.keep_best") == "BEST":
             sets, k = merged.get("data.eval"), (BASE | merged)["eval.samples_per_prompt"]
             best = f"eval/a/avg@{k}" if isinstance(sets, dict) and len(sets) > 1 else f"eval/pass@{k}"
+            best = "eval/score" if "tasks" in merged or "signed" in merged.get("reward.name", "") else best
             merged["run.keep_best"] = "validation/loss" if "+command" in merged else best
         return merged
 

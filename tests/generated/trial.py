@@ -8,9 +8,11 @@ import random
 import shlex
 import shutil
 import socket
+import sys
 import tempfile
 from pathlib import Path
 
+import mock_teacher
 import oracle
 from small_runs import rows_of
 from whole_runs import megarl
@@ -46,10 +48,15 @@ class Trial:
         self.unchecked = []  # by the oracle
         self.commands = []  # that repeat it
         self._judge, self._begun, self._finished = "http://127.0.0.1:9/v1", None, {}
+        self._teacher = self._judge
 
     def run(self):
         """Raise Violation for the first property that doesn't hold."""
-        with inputs.judge() as self._judge, tempfile.TemporaryDirectory() as temporary:
+        with (
+            inputs.judge() as self._judge,
+            mock_teacher.teacher(self.folder) as self._teacher,
+            tempfile.TemporaryDirectory() as temporary,
+        ):
             self._temporary = Path(temporary)
             try:
                 first, whole = self.settings.negotiate(self._start)
@@ -73,6 +80,7 @@ class Trial:
     def arguments(self, settings):
         with socket.create_server(("127.0.0.1", 0)) as free:
             values = {"JUDGE": self._judge, "PORT": str(free.getsockname()[1])}
+        values |= {"TEACHER": self._teacher, "PYTHON": os.path.realpath(sys.executable)}  # without the venv's packages
         texts = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
         return [f"{key}={values.get(text, text)}" for key, text in texts.items() if not key.startswith("+")]
 

@@ -11,6 +11,10 @@ def coin(response, answer):
     return float(hashed(response, 2))
 
 
+def signed(response, answer):
+    return hashed(response, 7) / 2 - 1.5
+
+
 def graded(completions, **columns):  # as for TRL
     return [hashed(str(text), 5) / 4 for text in completions]
 

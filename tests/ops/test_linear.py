@@ -7,7 +7,7 @@ from difficulties import gradient, reference, seeded, upstream
 from torch.profiler import ProfilerActivity, profile
 
 from megarl.ops import tuning
-from megarl.ops.linear import linear_logprob
+from megarl.ops.linear import linear_logprob, listed_logprobs
 
 ROWS, WIDTH, VOCABULARY = 40, 18, 53  # several tiles and blocks each way, none of them whole
 CASES = {
@@ -248,3 +248,24 @@ def test_the_logits_are_never_in_memory(on_cpu, monkeypatch, capsys):
 
 if __name__ == "__main__":
     check_on_a_rank()
+
+
+@pytest.mark.parametrize("count", [3, 50])
+def test_the_logprobs_of_listed_tokens_and_their_gradients_are_those_of_float64(count, ops, small_blocks):
+    hidden, weight, targets = make()
+    listed, keep = torch.rand(ROWS, 50, generator=seeded(6)).argsort()[:, :count], torch.arange(ROWS) % 3 > 0
+    factors, found = torch.randn(ROWS, count, generator=seeded(7)), []
+
+    def ours(x, w):
+        named = {"tp_group": None, "vocab_size": 50, "temperature": 0.7, "logits_dtype": torch.float32}
+        return listed_logprobs(x, w, targets, keep=keep.cpu(), listed=listed.cpu(), **named)[2]
+
+    def exact(x, w):
+        return (x.double() @ w.double()[:50].T / 0.7).log_softmax(-1).gather(1, listed) * keep[:, None]
+
+    for function in (ours, exact):
+        inputs = hidden.clone().requires_grad_(), weight.clone().requires_grad_()
+        values = function(*inputs)
+        found.append([values.double(), *torch.autograd.grad((values * factors).sum(), inputs)])
+    for value, expected in zip(*found, strict=True):
+        assert (value - expected).norm() < 1e-5 * expected.norm()

@@ -19,6 +19,7 @@ class Sample:
     truncated: bool = False
     graded: float | None = None  # the verifier's score; None: 1 if correct, else 0
     foreign: int = 0  # an environment's tokens, which count towards the limit only
+    limit: int | None = None  # of its task, if that has its own
 
     @property
     def score(self) -> float:
@@ -49,7 +50,7 @@ def length_penalty(r, samples: list[Sample], sample: Sample) -> float:
 
 
 def reward(r, samples: list[Sample], sample: Sample, limit: int) -> float:
-    worth = answer_reward(r, sample.score) + overlong_penalty(r, sample.length + sample.foreign, limit)
+    worth = answer_reward(r, sample.score) + overlong_penalty(r, sample.length + sample.foreign, sample.limit or limit)
     return worth - length_penalty(r, samples, sample)
 
 
@@ -67,6 +68,8 @@ def learned_from(r, samples: list[Sample], sample: Sample) -> bool:
     correct = [other.correct for other in group(samples, sample)]
     if not sample.valid or masked(r, sample) or (r.sample_filter == "positive" and not sample.correct):
         return False
+    if r.group_filter == "zero_variance":
+        return len({other.score for other in group(samples, sample)}) > 1
     if r.group_filter in ("all_wrong", "both") and not any(correct):
         return False
     return not (r.group_filter in ("all_correct", "both") and all(correct))
@@ -117,7 +120,8 @@ def divisors(r, batch: list[Sample], centred: list[float], samples: list[Sample]
         spread = deviation(centred, r.std_ddof, [s.length for s in batch] if r.scale == "batch_token_std" else None)
         return [spread + r.scale_eps if spread > 1e-9 else 1.0] * len(batch)  # nothing to divide by if all are the same
     groups = [[reward(r, samples, s, limit) for s in group(samples, sample)] for sample in batch]
-    return [(deviation(of, r.std_ddof) if r.scale == "group_std" else mean(of)) + r.scale_eps for of in groups]
+    sizes = [deviation(of, r.std_ddof) if r.scale == "group_std" else mean([*map(abs, of)]) for of in groups]
+    return [size + r.scale_eps for size in sizes]
 
 
 def normalised(r, batch: list[Sample], samples: list[Sample], limit: int) -> list[float]:

@@ -38,7 +38,9 @@ class Demonstrations:
         for i, (rows, _) in enumerate(self._sources):
             size = int(exact[i]) + (i in rounded_up)
             epoch, place = divmod(step - self._first_step, len(rows) // size)
-            chosen += shuffled(rows, seed, "prompt order", self._first_step + epoch)[place * size : (place + 1) * size]
+            if getattr(self._config.data, "shuffle", True):
+                rows = shuffled(rows, seed, "prompt order", self._first_step + epoch)
+            chosen += rows[place * size : (place + 1) * size]
         return shuffled(chosen, seed, "mixture", step) if len(exact) > 1 else chosen
 
     @cached_property
@@ -49,7 +51,11 @@ class Demonstrations:
     @cached_property
     def _sources(self) -> list[tuple[list[Drawn], float]]:
         data = self._config.data
-        shares = data.train if isinstance(data.train, dict) else {data.train: 1.0}
+        shares = (
+            data.train
+            if isinstance(data.train, dict)
+            else {" + ".join(data.train) if isinstance(data.train, list) else data.train: 1.0}
+        )
         return [(self._fitting(source, data.train_split, data.train_limit), share) for source, share in shares.items()]
 
     def _fitting(self, source: str, split: str, limit: int | None) -> list[Drawn]:

@@ -22,6 +22,7 @@ class Drawn:
     truncated: bool
     routes: list | None = None  # [tokens read, layers, experts a token]: the engine's, if the policy is to follow them
     support: list[list[int]] | None = None  # with sampling masks: the tokens that each own one was sampled among
+    limit: int | None = None  # of its task's responses
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]

@@ -24,13 +24,15 @@ def learned_groups(r, schedule, sampled: list[list[Drawn]]) -> list[tuple[Drawn,
         pool = mean([s.reward for s in drawn if s.valid])
         for s in balanced(r, drawn, size) if r.backfill.startswith("adaptive") else drawn:
             valid, own = s.valid and (greedy is None or greedy.valid), sum(s.own)
-            scores = {"pool": pool, "greedy": greedy and greedy.reward, "graded": s.reward}
+            scores = {"pool": pool, "greedy": greedy and greedy.reward, "graded": s.reward, "limit": s.limit}
             sample = Sample(prompt, s.correct, own, valid, truncated=s.truncated, foreign=len(s.own) - own, **scores)
             found.append((s, sample))
     return found
 
 
 def is_filtered(r, group: list[Drawn]) -> bool:
+    if r.group_filter == "zero_variance":
+        return len({s.reward for s in group if s.valid}) < 2
     correct = [s.correct for s in group if s.valid]
     all_wrong = r.group_filter in ("all_wrong", "both") and not any(correct)
     return not correct or all_wrong or (r.group_filter in ("all_correct", "both") and all(correct))

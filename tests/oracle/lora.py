@@ -23,7 +23,7 @@ def new_adapters(weights: Weights, lora: dict) -> Weights:
     adapters = {}
     for name, weight in weights.items():
         layer = name.endswith(".weight") and linear_layer(name, weights)
-        if layer and TARGETS.get(kind := layer.rpartition(".")[2], kind) in lora["targets"]:
+        if layer and {TARGETS.get(kind := layer.rpartition(".")[2], kind), name.split(".")[-2]} & {*lora["targets"]}:
             outputs, inputs = weight.shape
             uniform = torch.rand(
                 lora["rank"], inputs, generator=torch.Generator().manual_seed(zlib.crc32(layer.encode()))

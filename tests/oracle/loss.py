@@ -21,6 +21,7 @@ class Token:
     entropy: Dual | float = 0.0
     value: float = 0.0  # the critic's, of the tokens before this one
     held: bool = True  # whether a proximal term of proximal_level=token applies to it
+    divergence: Dual | float = 0.0  # from the teacher, with kl_top_k
 
 
 @dataclass
@@ -141,6 +142,8 @@ def token_weight(r, responses: list[Response], response: Response, limit: int) -
 def kl_estimate(r, token: Token, mismatch: float):
     """Of KL(policy || reference) from one token: Schulman's k1, k2, k3; the gradient of k1 is that of k2. k3_ratio:
     DeepSeek-V3.2, arXiv 2512.02556, equation 7, whose ratio is to the policy that sampled."""
+    if r.kl_top_k:
+        return token.divergence
     if r.kl_estimator == "k1":
         difference = token.logp - token.ref
         half_square = difference * difference / 2

@@ -6,8 +6,9 @@ import csv
 import hashlib
 import io
 import json
+import re
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, reduce
 from glob import glob
 from pathlib import Path
 
@@ -46,9 +47,9 @@ class Prompts:
         data, given = self._data, row[self._data.prompt_key]
         chat = [dict(turn) for turn in given] if isinstance(given, list) else [{"role": "user", "content": str(given)}]
         asked = [turn for turn in chat if turn["role"] == "user"][-1]
-        asked["content"] = data.prompt_template.replace("{problem}", asked["content"])
+        asked["content"] = with_columns(data.prompt_template, row).replace("{problem}", asked["content"])
         if data.system_prompt and all(turn["role"] != "system" for turn in chat):
-            chat.insert(0, {"role": "system", "content": data.system_prompt})
+            chat.insert(0, {"role": "system", "content": with_columns(data.system_prompt, row)})
         return chat
 
     def encoded(self, row: dict, answer: str | None = None) -> list[int]:
@@ -66,16 +67,24 @@ class Prompts:
         """The row in a local file, for its messages and tools: samples/ has only what the messages say."""
         key = self._data.prompt_key
         if source not in self._rows:
-            self._rows[source] = {said_in(row.get(key)): row for row in rows_in(source, self._data.train_split)}
+            self._rows[source] = {
+                said_in(row.get(key)): row for row in rows_in(source or self._data.train, self._data.train_split)
+            }
         return self._rows[source].get(problem, {key: problem})
+
+
+def with_columns(template: str, row: dict) -> str:
+    return re.sub(r"\{row\.(.+?)\}", lambda found: str(reduce(dict.get, found[1].split("."), row)), template)
 
 
 def said_in(problem) -> str:
     return "\n".join(turn["content"] or "" for turn in problem) if isinstance(problem, list) else str(problem)
 
 
-def rows_in(source: str, split: str) -> list[dict]:
+def rows_in(source: str | list | dict, split: str) -> list[dict]:
     """Of plain JSONL, JSON, CSV and Parquet files: one, a pattern, a folder's shards, or else its split's files."""
+    if len(parts := source.split(" + ") if isinstance(source, str) else [*source]) > 1 or parts != [source]:
+        return [row for part in parts for row in rows_in(part, split)]
     files = [*map(Path, glob(source, recursive=True))]
     if (folder := Path(source)).is_dir():
         files = [*folder.glob("*.jsonl"), *folder.glob("*.parquet")]

@@ -28,7 +28,8 @@ class Run:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         file = file if (file := folder / "config.megarl.yaml").is_file() else folder / "config.yaml"
-        sections = yaml.safe_load(file.read_text()).items()
+        values = yaml.safe_load(file.read_text())
+        self._tasks, sections = values.pop("tasks", None) or {"": {"data": {}}}, values.items()
         self.config = SimpleNamespace(
             **{name: SimpleNamespace(**keys) for name, keys in sections if type(keys) is dict}
         )
@@ -41,6 +42,12 @@ class Run:
         self.end = max(self.metrics, default=self.start - 1) + 1
         self.model = model_folder(self.config.model.path)
         self._prompts = Prompts(self.config.data, self.model)
+        self._of_tasks = {
+            name: Prompts(SimpleNamespace(**values["data"] | task["data"]), self.model)
+            for name, task in self._tasks.items()
+        }
+        self.reference = (values.get("teacher") or {}).get("model") or self.config.model.reference
+        self.config.recipe.kl_top_k = values["recipe"].get("kl_top_k")
         self.demonstrations = None
         if json.loads((folder / "inputs.json").read_text()).get("command") == "sft":
             as_sft(self.config)
@@ -71,14 +78,18 @@ class Run:
         tokens, versions = response["token_ids"], response["weight_versions"]
         if [len(tokens), [versions[0], versions[-1]]] != [row["tokens"], row["weight_versions"]]:
             raise Inconsistent(f"{name} has another length or other weight versions in the journal than in samples/")
-        if len(tokens) > self.config.rollout.max_response_tokens:
-            raise Inconsistent(f"{name} has {len(tokens)} tokens, more than rollout.max_response_tokens")
+        task = row.get("task", "")
+        limit = self._tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
+        if len(tokens) > limit:
+            raise Inconsistent(f"{name} has {len(tokens)} tokens, more than its max_response_tokens")
         if not self._prompts.reads_as(tokens, row["response"]):
             raise Inconsistent(f"{name} has other tokens in the journal than its text in samples/")
         return Drawn(
             name,
             index,
-            context=response.get("context_ids") or self._prompts.tokens(row["prompt"], row["set"]) + tokens,
+            context=response.get("context_ids")
+            or self._of_tasks[task].tokens(row["prompt"], row["set"].removeprefix(task).removeprefix("/" * bool(task)))
+            + tokens,
             tokens=tokens,
             own=response.get("sampled") or [True] * len(tokens),
             logprobs=response["logprobs"],
@@ -89,6 +100,7 @@ class Run:
             truncated=row["finish_reason"] == "length",
             routes=response.get("routes"),
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
+            limit=limit,
         )
 
     def _journal(self, step: int) -> dict[int, dict]:

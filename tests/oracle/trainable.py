@@ -61,10 +61,11 @@ class Trainable:
 
 
 def learning_rate(optim, peak: float, warmup: int, step: int, steps: int) -> float:
-    """Warm-up reaches the peak in its last step; the cosine would reach its floor one step after the last."""
+    """Warm-up reaches the peak in its last step; a decay would reach its floor one step after the last."""
     if step < warmup:
         return peak * (step + 1) / warmup
     if optim.lr_schedule == "constant":
         return peak
-    cosine = (1 + math.cos(math.pi * (step - warmup) / (steps - warmup))) / 2
-    return peak * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * cosine)
+    done = (step - warmup) / (steps - warmup)
+    left = 1 - done if optim.lr_schedule == "linear" else (1 + math.cos(math.pi * done)) / 2
+    return peak * (optim.min_lr_ratio + (1 - optim.min_lr_ratio) * left)

@@ -67,7 +67,7 @@ class Stage:
         self.head_start = config.critic.head_start_steps if self.critic else 0
         self.teacher, self.reference = self.network, None
         if self.r.kl_coef or config.run.track_kl:
-            self.teacher = network_in(model_folder(config.model.reference or config.model.path))
+            self.teacher = network_in(model_folder(run.reference or config.model.path))
             goes_on = earlier and config.schedule.reference_every and earlier.config.schedule.reference_every
             self.reference = (goes_on and earlier.reference) or precision.frozen(self.teacher.weights)
         self.versions: dict[int, Weights] = {run.start: self.policy.snapshot()}
@@ -160,12 +160,14 @@ class Stage:
     def _update_policy(self, batch: MiniBatch, step: int) -> dict[str, Estimate]:
         config, r, weights = self.config, self.r, self.policy.weights()
         run = self._run(weights, batch, batch.routes)
-        scores = torch.cat(self._scores(run, weights)).double()  # the log-probs, then the entropies
+        columns = [*self._scores(run, weights), *([self._divergences(run, weights, batch)] if r.kl_top_k else [])]
+        scores, count = torch.cat(columns).double(), len(columns[0])
         variables = [Dual(value, {i: 1.0}) for i, value in enumerate(scores.tolist())]
-        half = len(variables) // 2
-        now = batch.by_row(zip(variables[:half], variables[half:], strict=True))
+        now = batch.by_row(
+            dict(zip(("logp", "entropy", "divergence"), variables[i::count], strict=False)) for i in range(count)
+        )
         responses = [
-            replace(x, tokens=[replace(t, logp=p, entropy=e) for t, (p, e) in zip(x.tokens, row, strict=True)])
+            replace(x, tokens=[replace(t, **values) for t, values in zip(x.tokens, row, strict=True)])
             for x, row in zip(batch.responses, now, strict=True)
             if x.tokens
         ]
@@ -174,7 +176,8 @@ class Stage:
         lr, gradient = 0.0, torch.zeros(1, dtype=torch.float64)
         if step >= self.head_start:  # the policy's schedule begins after it
             o, steps = config.optim, config.run.steps - self.head_start
-            lr = learning_rate(o, o.lr, o.warmup_steps, step - self.head_start, steps)
+            warmup = o.warmup_steps or -int(-getattr(o, "warmup_ratio", 0) * steps // 1)
+            lr = learning_rate(o, o.lr, warmup, step - self.head_start, steps)
             gradient = self.policy.step(surrogate + self._balance(run, batch), lr, o.grad_clip)
         self.trace.exact["optim/lr"] = lr
         measured = {"optim/loss": value, "optim/grad_norm": Estimate(float(gradient.norm()), gradient)}
@@ -227,6 +230,14 @@ class Stage:
             kept = run.is_kept(logprobs.size(1))
             logprobs = logprobs.masked_fill(~kept, -torch.inf).log_softmax(-1).masked_fill(~kept, 0.0)
         return logprobs.gather(1, run.targets[:, None])[:, 0], -(logprobs.exp() * logprobs).sum(1)
+
+    def _divergences(self, run: Pass, weights: Weights, batch: MiniBatch) -> Tensor:
+        """At each sampled token, the KL to the teacher over its likeliest tokens and the rest as one."""
+        read = self.teacher(self.reference, [replace(s, routes=None) for s in batch.drawn])
+        likeliest, own = read.logprobs(self.reference, 1.0).detach().topk(self.r.kl_top_k), run.logprobs(weights, 1.0)
+        p, q = (values.exp() for values in (own.gather(1, likeliest.indices), likeliest.values))
+        p, q = (torch.cat([values, (1 - values.sum(1, keepdim=True)).clamp(min=1e-30)], 1) for values in (p, q))
+        return (p * (p / q).log()).sum(1)
 
     def _values(self, batch: MiniBatch) -> tuple[Tensor, Pass]:
         weights = self.critic.weights()

@@ -24,7 +24,7 @@ SHARDS = {
         "megarl/models/ megarl/learner/ megarl/resharding/ megarl/rollout/weight_sync/ megarl/commands/convert",
     ),
     "rollout": Shard(
-        "rollout/ rewards/ environments/ workers/",
+        "rollout/ rewards/ environments/ workers/ tasks/",
         "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
     ),
     "faults": Shard(

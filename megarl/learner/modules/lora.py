@@ -27,10 +27,10 @@ from megarl.config import LoraConfig
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, is_value_head, name_in_chunk
 from megarl.learner.weights import global_name, named_weights
-from megarl.models.adapters import factor_rows, is_servable
+from megarl.models.adapters import FUSED, adapted_rows, factor_rows, is_servable, trained_parts
 from megarl.models.family import Architecture
 from megarl.models.storage.export import exporting, save_tensors
-from megarl.models.weights import Layout, Weight, join, lora_target, weight_table
+from megarl.models.weights import Layout, Weight, join, lora_target, split, weight_table
 from megarl.models.wrappers import IN_MEMORY, wrapper_of
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
@@ -44,8 +44,10 @@ class Adapter(torch.nn.Module):
     at zero.
     """
 
-    def __init__(self, name: str, layer: Any, lora: LoraConfig, mesh: Mesh) -> None:
+    def __init__(self, name: str, layer: Any, lora: LoraConfig, mesh: Mesh, trained: Tensor | None = None) -> None:
+        """`trained`: [outputs, 1], 0 for the rows of B that stay zero, as their part of the layer is no target."""
         super().__init__()
+        self._trained = None if trained is None else trained.to(layer.weight)
         self.layer = (layer,)  # in a tuple, so that it doesn't become a submodule
         self.scale, self.active, self.cuts_outputs = lora.scale, True, lora_target(name) in CUTS_OUTPUTS
         self.sequence_parallel = layer.config.sequence_parallel
@@ -81,7 +83,7 @@ class Adapter(torch.nn.Module):
                 mappings.reduce_scatter_to_sequence_parallel_region,
             )
             low = (scatter if self.sequence_parallel else add)(low)
-        return self.scale * torch.matmul(low, self.b.t())
+        return self.scale * torch.matmul(low, (self.b if self._trained is None else self.b * self._trained).t())
 
     def scaled_b(self) -> Tensor:
         return self.scale * self.b.detach().float()
@@ -92,16 +94,23 @@ class Adapter(torch.nn.Module):
         return (weight.float() + self.scale * (self.b.detach().float() @ self.a.detach().float())).to(weight.dtype)
 
 
-def add_adapters(model: Stage, lora: LoraConfig, mesh: Mesh) -> None:
-    """Freeze the model, except a critic's value head, and add adapters to its linear layers."""
+def add_adapters(model: Stage, lora: LoraConfig, mesh: Mesh, arch: Architecture | None = None) -> None:
+    """Freeze the model, except a critic's value head, and add adapters to its linear layers. Targets by Hugging Face's
+    names need `arch`."""
+    rows = {row.megatron.removesuffix(".weight"): row for row in adapted_rows(arch, lora.targets)} if arch else {}
     for name, param in model.named_parameters():
         param.requires_grad_(is_value_head(model, name))
     for i, chunk in enumerate(model.chunks):
         chunk.adapters = torch.nn.ModuleDict()
         for name, layer in chunk.decoder.named_modules():
-            if lora_target(name) in lora.targets and ".experts." not in name:
-                place = global_name(model, f"chunks.{i}.decoder.{name}")
-                adapter = chunk.adapters[place.replace(".", "/")] = Adapter(place, layer, lora, mesh)
+            if lora_target(name) not in FUSED or ".experts." in name:
+                continue
+            place, trained = global_name(model, f"chunks.{i}.decoder.{name}"), None
+            if arch and (row := rows.get(place)) and not all(parts := trained_parts(row, lora.targets)):
+                whole = [torch.full((shape[0], 1), float(part)) for shape, part in zip(row.shapes, parts, strict=True)]
+                trained = split(row.layout, whole, arch, mesh.tp_size)[mesh.tp_rank]
+            if place in rows or lora_target(name) in lora.targets:
+                adapter = chunk.adapters[place.replace(".", "/")] = Adapter(place, layer, lora, mesh, trained)
                 layer.register_forward_hook(_beside(adapter))
     if mesh.is_first_stage:  # recomputation needs an input that requires a gradient
         model.chunks[0].embedding.register_forward_hook(lambda _, __, out: out.requires_grad_(torch.is_grad_enabled()))
@@ -183,6 +192,8 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
         of_rows = rows[name].layout is not Layout.ROW
         whole_a = a[0] if of_rows else torch.cat(a, dim=1)
         for hf, part in zip(rows[name].hf, join(rows[name].layout, list(b), arch) if of_rows else b[:1], strict=True):
+            if not trained_parts(rows[name], lora.targets)[rows[name].hf.index(hf)]:
+                continue
             module = decoder + hf.removeprefix("model.").removesuffix(".weight")
             targets.add(module.rpartition(".")[2])
             tensors[f"base_model.model.{module}.lora_A.weight"] = whole_a.clone()

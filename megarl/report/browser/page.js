@@ -11,7 +11,7 @@ const [BLUE, ORANGE, GREEN, PINK, VIOLET, YELLOW, CYAN, RED, GRAY, OLIVE] = [
 const COLORS = [BLUE, ORANGE, GREEN, PINK, VIOLET, YELLOW, CYAN, RED, GRAY, OLIVE];
 const MEANINGS = {
   "all right": GREEN, mixed: YELLOW, "all wrong": RED, correct: GREEN, wrong: RED, "no answer": YELLOW,
-  truncated: ORANGE, abstained: GRAY, timeout: VIOLET, error: PINK,
+  scored: BLUE, truncated: ORANGE, abstained: GRAY, timeout: VIOLET, error: PINK,
 };
 const colorOf = (run) => COLORS[run % COLORS.length];
 const $ = (id) => document.getElementById(id);

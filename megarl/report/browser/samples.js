@@ -116,7 +116,7 @@ function showSample(row) {
   const onlyThese = () => filter([["prompt", row.prompt], ["sample", row.id]]);
   $("sample").replaceChildren(
     make("div", {}, status(row), " · ", place(row), `, sample ${row.sample}`),
-    factLine([`reward ${row.reward}`, `${count(row.tokens)} tokens`, end, versions, id]),
+    factLine([`reward ${row.reward}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
     ...(row.reason ? [make("h3", {}, "Why there is no verdict"), make("pre", {}, row.reason)] : []),
     make("h3", {}, "Prompt"), make("pre", {}, marked(prompt)),
     ...(row.by_token ? shadedResponse(row) : [make("h3", {}, "Response"), make("pre", {}, marked(row.response))]),

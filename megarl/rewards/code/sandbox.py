@@ -24,8 +24,6 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import IO, Any
 
-import psutil
-
 from megarl.plugins.loader import Unusable
 from megarl.runtime.memfd import memfd_create
 from megarl.workers.user_code import waited_for_core
@@ -179,6 +177,8 @@ class Sandbox:
         """Wait for the end, or return the limit that all processes together exceed. Waiting for a core is free."""
         if not wait([harness, alive], START_SECONDS):  # select() fails on descriptors from 1024 up
             return f"no start within {START_SECONDS:g} s"
+        import psutil
+
         began, root, waited = time.monotonic(), psutil.Process(process.pid), 0.0
         while True:
             with suppress(subprocess.TimeoutExpired):

@@ -29,6 +29,8 @@ OF_SAMPLES = (
     "support_sizes",
     "support_ids",
     "engine",
+    "teacher_logprobs",
+    "teacher_ids",
 )
 
 
@@ -73,6 +75,9 @@ class Response:
     support_sizes: np.ndarray | None = None  # i32[R], with Sampling.keeps_support: see Sample.support_sizes
     support_ids: np.ndarray | None = None
     engine: int = 0  # that generated it, or the last turn of an episode
+    messages: list[dict[str, Any]] | None = None  # of an episode: what both sides have said after the prompt
+    teacher_logprobs: np.ndarray | None = None  # this and the next: as in Sample
+    teacher_ids: np.ndarray | None = None
 
     def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
         shared = {name: getattr(self, name) for name in OF_SAMPLES}

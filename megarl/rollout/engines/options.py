@@ -104,7 +104,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
 def cpu_cache_bytes(config: Config) -> int:
     """Return rollout.kv_cache_gib, or less if the engine's sequences can't fill it: vLLM touches all of it at once."""
     rollout, model, limit = config.rollout, Path(config.model.path), config.rollout.kv_cache_gib * GIB
-    if config.environment.name or "num_gpu_blocks_override" in rollout.vllm:  # waiting episodes keep their prefixes
+    if config.has_episodes or "num_gpu_blocks_override" in rollout.vllm:  # waiting episodes keep their prefixes
         return limit
     if not (model / "config.json").is_file() or is_recurrent(model):
         return limit

@@ -50,7 +50,7 @@ class RequestRouter:
         self.error: BaseException | None = None  # an unexpected one, after which nothing is answered
         self._replicas, self._numbers = replicas, itertools.count()
         self._is_reproducible = not self.slots and not config.schedule.max_staleness
-        self._is_multi_turn = bool(config.environment.name)
+        self._is_multi_turn = config.has_episodes
         self._last_due: dict[int, int] = {}  # engine -> `due` of its last requests
         self._queue: list[RequestGroup] = []  # a heap
 

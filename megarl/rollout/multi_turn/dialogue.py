@@ -11,7 +11,16 @@ import numpy as np
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
-from megarl.data.templates import LOST_TOOLS, Tools, Unwritable, chat_of, check_written, messages_behind, render
+from megarl.data.templates import (
+    LOST_TOOLS,
+    Tools,
+    Unwritable,
+    calls_of,
+    chat_of,
+    check_written,
+    messages_behind,
+    render,
+)
 from megarl.environments.messages import Failed, Over, Turn
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
@@ -27,7 +36,9 @@ class Dialogue:
 
     def __init__(self, config: Config, reader: Reader, prompt: Prompt, request: Request, limit: int) -> None:
         self._config, self._reader, self._request, self._limit = config, reader, request, limit
-        self.conversation: Sequence[Turn] = chat_of(config.data, prompt.text, prompt.turns)  # of the prompt
+        self.conversation: Sequence[Turn] = chat_of(
+            config.data, prompt.text, prompt.turns, prompt.fields
+        )  # of the prompt
         self.tools: Tools = prompt.tools
         self._context = list(request.prompt_ids)  # what the policy reads: the prompt, then the response so far
         self._token_ids: list[int] = []  # the response
@@ -35,6 +46,7 @@ class Dialogue:
         self._waiting: list[Turn] = []  # messages are rendered together, before whatever follows them
         self._is_plain = False  # whether the last of them was said without a role
         self._calls: list[Turn] = []  # of the policy's last turn, if it was parsed
+        self._messages: list[Turn] = []  # of both sides, from the policy's first turn on
 
     @property
     def room(self) -> int:
@@ -64,6 +76,8 @@ class Dialogue:
 
     def say(self, words: str | Sequence[Turn]) -> None:
         """Add the environment's text or messages. Text behind a turn that has ended is a user message."""
+        if self._turns:
+            self._messages += [{"role": "user", "content": words}] if isinstance(words, str) else words
         if not isinstance(words, str):
             self._need_template()
             self._waiting, self._is_plain = [*self._waiting, *words], False
@@ -104,6 +118,7 @@ class Dialogue:
         self._turns.append((len(self._token_ids), turn))
         self._add(turn.token_ids.tolist())
         self._calls = []
+        self._messages.append({"role": "assistant", "content": self._reader.text_of(turn.token_ids)})
 
     def message(self, parsed: Parsed) -> Turn:
         """Return the policy's last turn as a message of OpenAI's API."""
@@ -118,6 +133,8 @@ class Dialogue:
         ]
         message: Turn = {"role": "assistant", "content": parsed.content or (None if self._calls else "")}
         message |= {"reasoning_content": parsed.reasoning} if parsed.reasoning else {}
+        calls = {"tool_calls": calls_of({"tool_calls": self._calls})} if self._calls else {}  # arguments as in TRL
+        self._messages[-1] = message | {"content": parsed.content or ""} | calls
         return message | ({"tool_calls": self._calls} if self._calls else {})
 
     def response(self, version: int, end: Over | Failed | None) -> Response:
@@ -148,6 +165,7 @@ class Dialogue:
             support_sizes=sizes if supports else None,
             support_ids=np.concatenate(supports) if supports else None,
             engine=self._turns[-1][1].engine if self._turns else 0,
+            messages=self._messages,
         )
 
     def _called(self, result: Turn) -> str:

@@ -29,6 +29,7 @@ from megarl.environments.messages import (
 )
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.pool import worker_count
+from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
@@ -139,7 +140,7 @@ class Episodes:
             raise WorkerDied("the environment's process is gone")
         number = next(self._numbers)
         process.episodes[number] = asyncio.Queue()
-        row = prompt.text, prompt.answer, prompt.source, prompt.columns
+        row = prompt.text, prompt.answer, prompt.source, columns_of(prompt)
         kwargs = self.config.data.chat_template_kwargs
         process.stream.send(Begin(number, *row, dialogue.conversation, dialogue.tools, kwargs))
         try:
@@ -213,8 +214,7 @@ class Episodes:
             yield process
 
     async def _start(self, node: Node) -> _Process:
-        log = self.log_path if node is HERE else self.log_path.with_stem(f"environment_{node.name.replace(' ', '_')}")
-        process = _Process(await start_process(self.config, node, self._files, log.absolute()))
+        process = _Process(await start_process(self.config, node, self._files, self.log_path.absolute()))
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
         return process
 
@@ -296,7 +296,10 @@ async def start_process(config: Config, node: Node, files: Snapshot, log: Path |
     assert name
     variables = without_proxy("127.0.0.1")  # the chat endpoint is there
     try:
-        worker = await node.spawn(WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True))
+        spec = WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True)
+        worker = await node.spawn(
+            replace(spec, python=None if name in ENVIRONMENTS else config.environment.python).on(node)
+        )
         await load_code(worker, files, ENVIRONMENTS.get(name, name))
         return worker
     except WorkerDied as lost:

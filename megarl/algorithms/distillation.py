@@ -1,0 +1,25 @@
+"""The KL from the policy to a teacher of whom only the likeliest tokens are known."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+LEAST_REST = 1e-6  # a probability that float32 can still tell from 0 beside the others
+
+
+def top_k_kl(logprobs: Tensor, teacher: Tensor) -> Tensor:
+    """f[T]: KL(policy || teacher) over the teacher's k likeliest tokens and, as one more outcome, all the others.
+
+    It is at most the full KL, and equal to it if k is the whole vocabulary. Renormalising both over the k tokens would
+    leave the policy free to put its mass elsewhere.
+
+    Args:
+        logprobs, teacher: f[T, k], of these tokens, each normalised over its whole vocabulary. Where `teacher` is -inf,
+            no token is listed.
+    """
+    is_listed = teacher > -torch.inf
+    own, other = (torch.where(is_listed, values, 0.0) for values in (logprobs, teacher))
+    shares = own.exp() * is_listed
+    rest, of_teacher = ((1 - part.sum(-1)).clamp(min=LEAST_REST) for part in (shares, teacher.exp()))
+    return (shares * (own - other)).sum(-1) + rest * (rest.log() - of_teacher.log())

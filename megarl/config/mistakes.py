@@ -1,0 +1,120 @@
+"""Validation of plain values, with one line for each mistake."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from types import NoneType
+from typing import Any, TypeVar, get_args
+
+from pydantic import BaseModel, ValidationError
+
+from megarl.algorithms.recipe import nearest
+from megarl.types import UserError
+
+Model = TypeVar("Model", bound=BaseModel)
+ADVICE = {"bool_type": ", true or false", "string_type": "; put it in quotes"}
+
+
+def validated(model: type[Model], values: Any, prefix: tuple[str, ...] = ()) -> Model:
+    """Validate plain values as a section, or a section of sections. Raises UserError, a line per mistake, with its key.
+
+    `prefix`: where the section stands in the file.
+    """
+    try:
+        return model.model_validate(values)
+    except ValidationError as error:
+        # A default that can't be computed because another value is wrong is no mistake of its own.
+        mistakes = [e for e in error.errors() if e["type"] != "default_factory_not_called"]
+        raise UserError("\n".join(_describe(model, prefix, e) for e in mistakes)) from None
+
+
+# Keys that people bring along from TRL's and verl's configs -> megarl's.
+ELSEWHERE = {
+    "num_generations": "schedule.samples_per_prompt",
+    "n": "schedule.samples_per_prompt",
+    "train_batch_size": "schedule.prompts_per_step",
+    "generation_batch_size": "schedule.prompts_per_step times samples_per_prompt",
+    "steps_per_generation": "set by schedule.minibatch_prompts",
+    "ppo_mini_batch_size": "schedule.minibatch_prompts",
+    "num_iterations": "schedule.epochs",
+    "ppo_epochs": "schedule.epochs",
+    "max_completion_length": "rollout.max_response_tokens",
+    "max_response_length": "rollout.max_response_tokens",
+    "max_prompt_length": "data.max_prompt_tokens",
+    "beta": "recipe.kl_coef",
+    "kl_loss_coef": "recipe.kl_coef",
+    "epsilon": "recipe.clip_low and clip_high",
+    "clip_ratio": "recipe.clip_low and clip_high",
+    "epsilon_high": "recipe.clip_high",
+    "clip_ratio_low": "recipe.clip_low",
+    "clip_ratio_high": "recipe.clip_high",
+    "loss_type": "recipe.aggregation",
+    "loss_agg_mode": "recipe.aggregation",
+    "scale_rewards": "recipe.scale",
+    "norm_adv_by_std_in_grpo": "recipe.scale",
+    "mask_truncated_completions": "recipe.overlong=mask",
+    "entropy_coeff": "recipe.entropy_coef",
+    "reward_weights": "a part of reward.name ('math + 0.2 * format')",
+    "vllm_mode": "rollout.placement",
+    "reward_funcs": "reward.name",
+    "custom_reward_function": "reward.name",
+    "learning_rate": "optim.lr",
+    "max_steps": "run.steps",
+    "output_dir": "run.dir",
+    "save_steps": "run.checkpoint_every",
+    "eval_steps": "run.evaluate_every",
+    "train_files": "data.train",
+    "val_files": "data.eval",
+    "dataset_name": "data.train",
+    "model_name_or_path": "model.path",
+    "num_train_epochs": "run.epochs",
+    "total_epochs": "run.epochs",
+    "total_training_steps": "run.steps",
+    "lr_scheduler_type": "optim.lr_schedule",
+    "lr_warmup_steps_ratio": "optim.warmup_ratio",
+    "shuffle_dataset": "data.shuffle",
+    "target_modules": "learner.lora.targets",
+    "lora_target_modules": "learner.lora.targets",
+    "lora_rank": "learner.lora.rank",
+    "lora_r": "learner.lora.rank",
+}
+SECTIONS = ("run", "model", "data", "recipe", "schedule", "optim", "learner", "rollout", "reward", "eval")
+
+
+def _keys(model: type[BaseModel], section: str) -> Collection[str]:
+    found = model.model_fields.get(section)
+    return getattr(found.annotation, "model_fields", {}) if found else ()
+
+
+def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> str:
+    """Return a pydantic error as one line: the key, what is wrong, what would be legal."""
+    location, kind = [str(part) for part in error["loc"]], error["type"]
+    key = ".".join([*prefix, *location])
+    if kind == "extra_forbidden":
+        section: Any = model
+        for part in location[:-1]:
+            of_keys = hasattr(section, "model_fields")  # or dict[str, Section]
+            section = section.model_fields[part].annotation if of_keys else get_args(section)[1]
+            if NoneType in get_args(section):
+                section = next(option for option in get_args(section) if option is not NoneType)
+        known = list(section.model_fields)
+        elsewhere = [f"{name}.{location[-1]}" for name in SECTIONS if location[-1] in _keys(model, name)]
+        hint = nearest(location[-1], known) or f"; known keys: {', '.join(known)}"
+        if location[-1] in ELSEWHERE:
+            hint = f"; this TRL or verl key is {ELSEWHERE[location[-1]]} here"
+        elif location[-1] in ("min_p", "repetition_penalty"):
+            hint = "; the learner can't match its log-probs to that sampling: remove it, or use rollout.top_p"
+        elif key == "study":
+            hint = "; with a study section a config is for megarl study"
+        elif elsewhere and len(location) == 1:
+            hint = f", did you mean {' or '.join(elsewhere)}?"
+        return f"{key} is not a known key{hint}"
+    if kind == "missing":
+        return f"{key} is required"
+    if kind == "value_error":  # from a validator, which says what is wrong; a section's validator also names the key
+        message = str(error["ctx"]["error"])
+        return message if isinstance(error["ctx"]["error"], UserError) else f"{key}={error['input']!r}: {message}"
+    if kind == "model_type":
+        return f"{key}={error['input']!r}: should be a section of keys"
+    message = error["msg"].replace("Input should be", "should be").replace("a valid ", "").replace("valid ", "")
+    return f"{key}={error['input']!r}: {message}{ADVICE.get(kind, '')}"

@@ -1,0 +1,43 @@
+"""What a reward's scores and its notion of correctness can't do together with the recipe, or leave ambiguous."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from megarl.config.combined import Sections
+from megarl.config.reward import RewardConfig
+from megarl.plugins.loader import gives_scores, terms
+
+
+def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[str]:
+    reward, recipe = config.reward, config.recipe
+    needs = recipe.correctness_fields if is_trained else []
+    if reward.correct_at not in (1, None) and not gives_scores(reward.name) and not config.environment.name:
+        yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"
+    if reward.correct_at is None and needs:
+        other = "recipe.group_filter=zero_variance" if needs[0].startswith("group_filter") else "recipe=grpo"
+        yield (
+            f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts those "
+            f"({', '.join(needs)}); set a threshold, or {other}"
+        )
+    if needs and ":" not in reward.name and (doubt := ambiguity(reward)):
+        yield doubt
+
+
+def ambiguity(reward: RewardConfig) -> str | None:
+    """Return why it isn't clear which responses a sum counts as correct. megarl's own terms give 0 to 1."""
+    weights = terms(reward.name)
+    if reward.correct_term or reward.correct_at is None or [*weights.values()] == [1]:
+        return None
+    main = max(weights, key=weights.__getitem__)
+    most = sum(weight for weight in weights.values() if weight > 0)
+    name, at = f"reward.name={reward.name}", f"reward.correct_at={reward.correct_at:g}"
+    fix = f"name the term that decides, as in reward.correct_term={main}"
+    if ":" in reward.name:
+        words = f"{name}: a response counts as correct if the whole sum reaches {at}"
+        return f"{words}; {fix}, or confirm it with reward.correct_term=sum" if len(weights) > 1 else None
+    if round(most, 9) < reward.correct_at:
+        return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
+    if round(most - weights[main], 9) >= reward.correct_at:
+        return f"{name}: a response is correct from {at} on, even without the largest term; {fix}"
+    return None

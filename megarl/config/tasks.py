@@ -1,0 +1,95 @@
+"""The config section `tasks`. A task has the keys in which it differs from the top-level sections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from pydantic import Field
+
+from megarl.config.mistakes import validated
+from megarl.config.section import Section
+from megarl.config.teacher import TeacherConfig
+from megarl.plugins.loader import terms
+from megarl.types import UserError
+
+SECTIONS = ("data", "reward", "environment", "teacher")
+OF_ALL_TASKS = ("chat_template", "max_prompt_tokens", "shuffle", "validation", "assistant_turns")  # keys of `data`
+OF_ONE_REWARD = ("correct_at", "correct_term", "grade_truncated")  # a task with another reward doesn't inherit them
+OF_TERMS = {"judge": "judge", "code": "code", "lenient": "math"}  # nor these keys, unless it has that term
+
+
+class TaskConfig(Section):
+    """One of several tasks. What it doesn't set comes from the top-level sections."""
+
+    weight: float = Field(1.0, ge=0, description="its share of every step's prompts, relative to the others; 0: none")
+    data: dict[str, Any] = Field({}, description="keys of data, such as train, eval and prompt_template")
+    reward: dict[str, Any] = Field({}, description="keys of reward")
+    environment: dict[str, Any] = Field({}, description="keys of environment")
+    teacher: dict[str, Any] = Field({}, description="keys of teacher")
+    max_response_tokens: int | None = Field(
+        None, ge=1, description="length limit, at most rollout.max_response_tokens; null: that"
+    )
+
+
+def with_first_data(values: Any) -> Any:
+    """Return a config's plain values with a data.train, which isn't needed if every task has its own."""
+    tasks, data = (values.get("tasks"), values.get("data", {})) if isinstance(values, dict) else (None, None)
+    if not (tasks and isinstance(tasks, dict) and isinstance(data, dict)) or "train" in data:
+        return values
+    sources = []
+    for name, task in tasks.items():
+        own = validated(TaskConfig, task, ("tasks", str(name)))
+        if own.weight and "train" not in own.data:
+            raise UserError(f"tasks.{name}.data.train is required")
+        sources += [own.data["train"]] if own.weight else []
+    return values | {"data": data | {"train": sources[0] if sources else "none"}}
+
+
+def sections_of(name: str, task: TaskConfig, top: Any) -> dict[str, Any]:
+    """Return a task's whole sections. `top`: the config. Raises UserError."""
+    if name == "mean" or not re.fullmatch(r"[\w-]+", name):
+        raise UserError(f"tasks: {name!r} can't be the name of a task; use letters, digits, _ and -, and not mean")
+    if shared := next((key for key in OF_ALL_TASKS if key in task.data), None):
+        raise UserError(f"tasks.{name}.data.{shared} is the same for all tasks; set data.{shared}")
+    limit = task.max_response_tokens or top.rollout.max_response_tokens
+    sections = {"rollout": top.rollout.model_copy(update={"max_response_tokens": limit})}
+    for key in filter(vars(task).get, SECTIONS):
+        inherited, own = getattr(top, key), getattr(task, key)
+        values = inherited.model_dump() if inherited else {}
+        if key == "reward" and own.get("name", inherited.name) != inherited.name:
+            unused = [field for field, term in OF_TERMS.items() if term not in _terms(own["name"])]
+            values = {field: value for field, value in values.items() if field not in (*OF_ONE_REWARD, *unused)}
+        for field, value in own.items():
+            is_nested = key == "reward" and isinstance(value, dict) and isinstance(values.get(field), dict)
+            values[field] = values[field] | value if is_nested else value
+        with naming(name):
+            sections[key] = validated(type(inherited) if inherited else TeacherConfig, values, (key,))
+    return sections
+
+
+@contextmanager
+def naming(task: str) -> Iterator[None]:
+    """Name the task, unless it is a config's only one, in a UserError of the block."""
+    try:
+        yield
+    except UserError as error:
+        if not task:
+            raise
+        raise UserError("\n".join(about(task, line) for line in str(error).splitlines())) from None
+
+
+def about(task: str, line: str) -> str:
+    """Return a message about a task's sections with the task's name."""
+    if not task:
+        return line
+    return f"tasks.{task}{'.' if line.startswith(tuple(f'{key}.' for key in SECTIONS)) else ': '}{line}"
+
+
+def _terms(reward: Any) -> dict[str, float]:
+    try:
+        return terms(str(reward))
+    except ValueError:  # validation names it
+        return {}

@@ -1,0 +1,51 @@
+"""The placeholders of data.prompt_template and data.system_prompt: {problem} and {row.COLUMN}. Other braces stay."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+
+from megarl.config import DataConfig
+from megarl.data.columns import Row, listed, scalar_of, value_of
+from megarl.types import UserError
+
+COLUMN = re.compile(r"\{row\.([^{}]+)\}")
+ANY = re.compile(rf"\{{problem\}}|{COLUMN.pattern}")
+
+
+def filled(template: str, fields: Mapping[str, str], problem: str = "{problem}") -> str:
+    """Replace the placeholders in one pass, so that braces in the values stay as they are."""
+    return ANY.sub(lambda found: fields.get(found[1], found[0]) if found[1] else problem, template)
+
+
+def templates_of(data: DataConfig) -> dict[str, str]:
+    return {"data.prompt_template": data.prompt_template, "data.system_prompt": data.system_prompt or ""}
+
+
+def named_columns(data: DataConfig) -> dict[str, str]:
+    """Return each column that the templates read, with the key that names it."""
+    return {column: key for key, template in templates_of(data).items() for column in COLUMN.findall(template)}
+
+
+def fields_of(columns: Mapping[str, str], where: str, row: Row) -> dict[str, str]:
+    """Return the text of each of `named_columns`; other values than texts and numbers as JSON. Raises UserError."""
+    fields = {}
+    for column, key in columns.items():
+        try:
+            value = value_of(row, column)
+        except LookupError:
+            raise UserError(f"{where} has no column {column} ({key}); it has {listed(row)}") from None
+        if value is None or isinstance(value, str):
+            fields[column] = value or ""
+        else:
+            fields[column] = scalar_of(value) or json.dumps(value, ensure_ascii=False, default=str)
+    return fields
+
+
+def literal_columns(data: DataConfig, row: Row) -> Iterator[str]:
+    """Yield a warning for each {name} that stays as it is, although the row has such a column."""
+    for key, template in templates_of(data).items():
+        for name in dict.fromkeys(re.findall(r"\{([^{}]+)\}", template)):
+            if name in row and (key, name) != ("data.prompt_template", "problem"):
+                yield f"{key}: the model reads {{{name}}} as it is; to fill in that column, write {{row.{name}}}"

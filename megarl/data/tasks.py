@@ -1,0 +1,65 @@
+"""The problems and prompts of a config's tasks, one task after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from megarl.config import Config
+from megarl.config.tasks import naming
+from megarl.data.loading import Split, Splits, load_splits, read_problems
+from megarl.data.problems import Problem, Problems
+from megarl.types import UserError
+
+
+def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
+    """Load the problems of the splits that a command uses. Raises UserError."""
+    if not config.tasks:
+        return load_splits(config.data, command, whole_rows=config.reads_rows, resume=resume)
+    if command == "sft":
+        raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
+    splits: dict[Split, Problems] = {}
+    wanted: dict[Split, bool] = {"train": command != "eval", "eval": bool(config.eval_sets)}
+    for split in filter(wanted.get, wanted):
+        revisions: dict[str, str] = {}
+        splits[split] = Problems(_problems(config, split, not resume, revisions))
+        splits[split].revisions = revisions
+    return splits
+
+
+def _problems(config: Config, split: Split, strict: bool, revisions: dict[str, str]) -> Iterator[Problem]:
+    for name, task in config.of_tasks.items():
+        own = [*task.data.train_shares] if split == "train" else [one.name for one in task.data.eval_sets]
+        if not own or split == "train" and not config.tasks[name].weight:
+            continue
+        found: dict[str, str] = {}
+        with naming(name):
+            for problem in read_problems(task.data, split, task.reads_rows, strict, found):
+                source = _source(name, problem.source, len(own))
+                yield replace(problem, id=f"{name}/{problem.id}", source=source, task=name)
+        revisions |= {_source(name, source, len(own)): commit for source, commit in found.items()}
+
+
+def train_shares(config: Config) -> dict[str, float]:
+    """Return the sources of the training problems, each with its share of every step."""
+    if not config.tasks:
+        return config.data.train_shares
+    return {
+        _source(name, source, len(shares)): config.tasks[name].weight * share / sum(shares.values())
+        for name, task in config.of_tasks.items()
+        for shares in [task.data.train_shares]
+        for source, share in shares.items()
+        if config.tasks[name].weight
+    }
+
+
+def each_task(config: Config, problems: Splits) -> Iterator[tuple[str, Config, Splits]]:
+    """Yield the name, the config and the problems of each task that has any."""
+    for name, task in config.of_tasks.items():
+        own = {split: members.of_task(name) if name else members for split, members in problems.items()}
+        if own := {split: members for split, members in own.items() if members}:
+            yield name, task, own
+
+
+def _source(task: str, source: str, count: int) -> str:
+    return task if count == 1 else f"{task}/{source}"

@@ -1,0 +1,74 @@
+"""What the sampler needs for one task: its reward, its environment and its teacher."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from megarl.config import Config, RewardConfig
+from megarl.config.tasks import about
+from megarl.monitoring.reward_alarms import nothing_to_reward, score_warning
+from megarl.plugins.loader import terms
+from megarl.rewards.pool import RewardPool, Verdict, worker_count
+from megarl.rewards.references import CHECKED
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.multi_turn.episodes import Episodes
+from megarl.rollout.teacher.served import Teacher
+from megarl.runtime.cgroups import cores
+from megarl.types import SampleGroup
+from megarl.workers.process import Node
+
+
+class Task:
+    def __init__(
+        self, name: str, config: Config, reader: Reader, pool: RolloutPool, logs: Path, say: Callable[[str], object]
+    ) -> None:
+        """`config`: the one that has only this task."""
+        self.config, self.reader, self._say = config, reader, lambda text: say(about(name, text))
+        self.rewards = reward_pool(config.reward, pool.other_nodes, self._say, logs / "reward.log")
+        self.episodes = (
+            Episodes(config, reader, pool, logs, self._say, pool.other_nodes) if config.environment.name else None
+        )
+        self.teacher = Teacher(config, self._say) if config.teacher else None
+        self.only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
+        self._has_sampled = self._has_warned = not config.learns_from_rewards
+
+    def look(self, groups: list[SampleGroup], verdicts: Sequence[Verdict], texts: Sequence[str]) -> None:
+        """Say once if the recipe can't learn what the user may expect from these training samples."""
+        reward = self.config.reward
+        if not self._has_sampled:
+            self._has_sampled, counts = True, self.config.recipe.correctness_fields and not reward.correct_term
+            if alarm := nothing_to_reward(reward.name, verdicts, texts, reward.correct_at if counts else None):
+                self._say(alarm)
+        if not self._has_warned and (warning := score_warning(self.config.recipe, groups)):
+            self._has_warned = True
+            self._say(warning)
+
+    def close(self) -> None:
+        for part in (self.episodes, self.rewards, self.teacher):
+            if part:
+                part.close()
+
+
+def reward_pool(
+    reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[[str], object] = print, log: Path | None = None
+) -> RewardPool:
+    return RewardPool(
+        workers=reward.workers or worker_count(cores()),
+        cpu_seconds=reward.cpu_seconds,
+        memory_bytes=reward.memory_mib << 20,
+        recycle_after=reward.recycle_after,
+        reward=reward.name,
+        lenient=reward.lenient,
+        correct_at=reward.correct_at,
+        grade_truncated=reward.grade_truncated,
+        wall_seconds=reward.timeout_seconds,
+        concurrency=reward.concurrency,
+        settings=reward.model_dump(),
+        nodes=nodes if reward.all_nodes else (),
+        say=say,
+        correct_term=reward.correct_term,
+        python=reward.python,
+        log=log,
+    )

@@ -1,0 +1,86 @@
+"""Asks a vLLM server for prompt log-probs. It runs in a reward worker: the replies are megabytes of JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from megarl.rewards.scoring import Score, Scorer, Settings
+
+SHOWN = 200  # characters of a reply, in the reason of an error
+
+
+@dataclass(frozen=True)
+class Question:
+    """Which log-probs does the teacher give to a response's tokens, and which are its `top_k` likeliest there?"""
+
+    context_ids: list[int]  # prompt and response, as the policy read them
+    response_ids: list[int]  # as it sampled them: an episode's turn may end with another token than it reads later
+    top_k: int
+
+
+def scorer(settings: Settings) -> Scorer:
+    return Scorer(Client(settings).score)
+
+
+class Client:
+    def __init__(self, settings: Settings) -> None:
+        import openai
+
+        self._model, self._errors = settings["model"], openai.OpenAIError
+        self._key = os.environ.get(settings["api_key_variable"], "").strip()
+        self._client = openai.AsyncOpenAI(
+            base_url=settings["url"].rstrip("/").removesuffix("/v1"),
+            api_key=self._key or "none",  # the client wants one, also for a server that doesn't
+            timeout=settings["timeout_seconds"],
+            max_retries=settings["retries"],
+        )
+
+    async def score(self, asked: Question | list[int]) -> list[Score]:
+        """Return one Score with the results in `extra`, or with an error. Bare token ids are to be decoded."""
+        try:
+            found = await (self._logprobs(asked) if isinstance(asked, Question) else self._decoded(asked))
+        except self._errors as error:  # the client has done its retries
+            return [Score(None, f"the teacher failed: {type(error).__name__}: {self._hidden(error)}")]
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            return [Score(None, f"the teacher's reply is not of vLLM's API: {self._hidden(repr(error))}")]
+        return [Score(0.0, extra=found)]
+
+    async def _logprobs(self, asked: Question) -> dict[str, Any]:
+        context, count, k = asked.context_ids, len(asked.response_ids), asked.top_k
+        logprobs, ids = np.full((count, 1 + k), -np.inf, np.float32), np.zeros((count, k), np.int32)
+        listed = (await self._listed(context, k))[-count:]
+        for i, (token, entries) in enumerate(zip(asked.response_ids, listed, strict=True)):
+            if token != context[i - count]:
+                entries = (await self._listed([*context[: i - count], token], k))[-1]
+            values = {int(one): float(entry["logprob"]) for one, entry in entries.items()}
+            if not math.fsum(math.exp(min(value, 1)) for value in values.values()) <= 1.01:
+                raise ValueError("these are no log-probs; start the server with --logprobs-mode raw_logprobs")
+            likeliest = sorted(values, key=values.__getitem__, reverse=True)[:k]
+            ids[i, : len(likeliest)] = likeliest
+            logprobs[i, : 1 + len(likeliest)] = [values[one] for one in (token, *likeliest)]
+        return {"teacher_logprobs": logprobs, "teacher_ids": ids}
+
+    async def _listed(self, token_ids: list[int], top_k: int) -> list[dict[str, Any]]:
+        body = {"prompt": token_ids, "max_tokens": 1, "temperature": 0, "prompt_logprobs": top_k}
+        listed = (await self._post("/v1/completions", body))["choices"][0]["prompt_logprobs"]
+        if len(listed) != len(token_ids):
+            raise ValueError(f"{len(listed)} prompt log-probs for {len(token_ids)} tokens")
+        return list(listed)
+
+    async def _decoded(self, token_ids: list[int]) -> dict[str, Any]:
+        context = (await self._post("/tokenize", {"prompt": "1"}))["max_model_len"]
+        return {"text": (await self._post("/detokenize", {"tokens": token_ids}))["prompt"], "context": int(context)}
+
+    async def _post(self, route: str, body: dict[str, Any]) -> Any:
+        return json.loads(await self._client.post(route, body={"model": self._model} | body, cast_to=str))
+
+    def _hidden(self, text: object) -> str:
+        """Return a server's words in one line and without the key, which it may quote."""
+        line = " ".join(str(text).split())
+        return (line.replace(self._key, "***") if self._key else line)[:SHOWN]

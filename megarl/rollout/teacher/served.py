@@ -1,0 +1,85 @@
+"""A task's served teacher, as rank 0 uses it, and its check before a run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from os.path import commonprefix
+from typing import Any
+
+from megarl.config import Config
+from megarl.plugins.snapshot import Snapshot
+from megarl.rewards.judge import RETRY_AFTER_SECONDS
+from megarl.rewards.messages import Load
+from megarl.rewards.pool import worker_count
+from megarl.rewards.process import NoVerdict, Workers
+from megarl.rewards.scoring import Limits
+from megarl.rollout.engines.messages import Request, Response
+from megarl.rollout.teacher.client import Question
+from megarl.runtime.cgroups import cores
+from megarl.types import RewardStatus, UserError
+from megarl.workers.background import Background
+
+CPU_SECONDS, MEMORY_BYTES = 60.0, 64 << 30
+DECODED = 1 << 14  # token ids in one request of the check
+
+
+class Teacher:
+    """Its requests are made by workers on this node, where the API key is. Any thread may call it."""
+
+    def __init__(self, config: Config, say: Callable[[str], object] = print) -> None:
+        teacher, self._top_k = config.teacher, config.recipe.kl_top_k or 0
+        assert teacher
+        seconds = (teacher.retries + 1) * (teacher.timeout_seconds + RETRY_AFTER_SECONDS)
+        limits = Limits(worker_count(cores()), False, teacher.concurrency, CPU_SECONDS, seconds, MEMORY_BYTES, 1 << 60)
+        load = Load("teacher", teacher.model_dump(), MEMORY_BYTES, "megarl.rollout.teacher.client")
+        self._workers, self._background = Workers(load, limits, Snapshot([]), (), say), Background("teacher")
+
+    async def taught(self, request: Request, response: Response) -> Response:
+        """Return the response with the teacher's log-probs. Raises NoVerdict."""
+        sampled, context = response.token_ids.tolist(), response.context_ids
+        asked = Question([*request.prompt_ids, *sampled] if context is None else context.tolist(), sampled, self._top_k)
+        return replace(response, **await asyncio.wrap_future(self._background.start(self._answer(asked))))
+
+    def ask(self, asked: Question | list[int]) -> dict[str, Any]:
+        """Wait for `Client.score`. Raises NoVerdict."""
+        return self._background.run(self._answer(asked))
+
+    def close(self) -> None:
+        self._background.close()
+
+    async def _answer(self, asked: Question | list[int]) -> dict[str, Any]:
+        (score,) = await self._workers.call(asked)
+        if score.error:
+            raise NoVerdict(RewardStatus.ERROR, score.error)
+        return score.extra
+
+
+def check_teacher(config: Config, tokenizer: Any) -> None:
+    """Raise UserError unless the server has the policy's tokens, room for its sequences, and the log-probs needed."""
+    assert config.teacher
+    key, top_k = f"teacher.url={config.teacher.url}", config.recipe.kl_top_k or 0
+    ids, needed = sorted(tokenizer.get_vocab().values()), config.max_sequence_tokens + 1
+    with closing(Teacher(config)) as teacher:
+        try:
+            for part in (ids[first : first + DECODED] for first in range(0, len(ids), DECODED)):
+                found, ours = teacher.ask(part), tokenizer.decode(part)
+                if found["text"] != ours:
+                    same = len(commonprefix([found["text"], ours]))
+                    raise UserError(
+                        f"{key} has another tokenizer: it reads {found['text'][same : same + 20]!r} for "
+                        f"{ours[same : same + 20]!r}; serve a model of the same family"
+                    )
+        except NoVerdict as failure:
+            raise UserError(
+                f"{key}: {failure}; check that vLLM serves teacher.model there, with this tokenizer"
+            ) from None
+        if found["context"] < needed:
+            raise UserError(f"{key} takes {found['context']} tokens; start it with --max-model-len {needed}")
+        try:
+            teacher.ask(Question(ids[:2], ids[1:2], top_k))
+        except NoVerdict as failure:
+            fix = f"start it with --max-logprobs {top_k}, or lower recipe.kl_top_k" if top_k else "see its log"
+            raise UserError(f"{key}: {failure}; {fix}") from None

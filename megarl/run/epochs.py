@@ -1,0 +1,46 @@
+"""run.epochs, turned into run.steps."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from megarl.config import Config
+from megarl.data.demonstrations import Demonstrations
+from megarl.data.prompts import checked_prompts
+from megarl.data.tasks import load_tasks
+from megarl.data.tokenizer import load_tokenizer
+from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
+from megarl.run.resume import held_by
+from megarl.run.stages import ORIGIN
+from megarl.runtime.files import read_json
+from megarl.runtime.terminal import findings_of
+
+
+def with_steps(config: Config, steps: int) -> Config:
+    return config.model_copy(update={"run": config.run.model_copy(update={"steps": steps, "epochs": None})})
+
+
+def counted_epochs(config: Config, command: str) -> Config:
+    """Return the config with the steps of run.epochs, if that is set; it reads the data then. Raises UserError."""
+    if (epochs := config.run.epochs) is None:
+        return config
+    counts: list[int] = []
+    findings_of(lambda: counts.append(_prompts(config, command)))  # the checks report them
+    return with_steps(config, _first_step(config) + math.ceil(epochs * (counts[0] // config.schedule.prompts_per_step)))
+
+
+def _prompts(config: Config, command: str) -> int:
+    tokenizer, problems = load_tokenizer(config.model.path), load_tasks(config, command, resume=True)["train"]
+    if command == "sft":
+        return len(Demonstrations(config, tokenizer, problems).prompts.prompts)
+    return len(checked_prompts(config, "train", tokenizer, problems).prompts)
+
+
+def _first_step(config: Config) -> int:
+    folder = Path(config.run.dir)
+    if config.run.init_from is None:
+        return 0
+    if held_by(folder) and (folder / ORIGIN).is_file():
+        return int(read_json(folder / ORIGIN)["step"])
+    return step_of(find_checkpoint(Path(config.run.init_from)))
