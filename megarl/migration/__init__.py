@@ -1,0 +1,1 @@
+"""megarl init --from: translate the settings of a verl or TRL job into a commented config."""

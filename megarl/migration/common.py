@@ -1,0 +1,59 @@
+"""Settings that follow in the same way from verl's and TRL's."""
+
+from __future__ import annotations
+
+from megarl.config import LearnerConfig
+from megarl.migration.draft import Draft
+
+LARGE_PACKAGES = ("verl", "trl", "open_r1")  # they import torch
+DECAY = "Weight decay also applies to norms and biases."
+WARM_UP = "Warm-up starts at lr / warmup_steps, not at 0."
+LONG_PROMPTS = "Prompts above data.max_prompt_tokens are dropped, not truncated."
+
+
+def reward_functions(draft: Draft, functions: list[str]) -> None:
+    """Set what functions need that were written for the other trainer."""
+    draft.set("reward.grade_truncated", True, why="the reward scores truncated responses too")
+    if packages := sorted({name.partition(":")[0].partition(".")[0] for name in functions} & {*LARGE_PACKAGES}):
+        names = " and ".join(packages)
+        draft.set("reward.python", None, why=f"an interpreter that has {names}; null: megarl's")
+        draft.set("reward.memory_mib", 16384, why=f"address space to import {names}")
+        draft.steps.append(f"Set reward.python to an interpreter that has {names}.")
+
+
+def sampling(draft: Draft, section: str, temperature: str, top_p: str, top_k: str) -> None:
+    """Set the sampling of `rollout` or `eval` from these keys."""
+    draft.copy(f"{section}.temperature", temperature, float)
+    nucleus = draft.copy(f"{section}.top_p", top_p, float)
+    draft.set(f"{section}.top_k", most := max(draft.source.optional(top_k, int) or 0, 0), top_k)
+    if section == "rollout" and (nucleus < 1 or most):
+        why = "log-probs are not renormalised, as in the source; rollout.sampling_mask would remove that bias"
+        draft.set("rollout.allow_truncated_sampling", True, why=why)
+
+
+def chat_template(draft: Draft, kwargs: str) -> None:
+    draft.set("data.chat_template", True)
+    if values := draft.source.below(kwargs):
+        draft.set("data.chat_template_kwargs", values, why=kwargs)
+
+
+def lora(draft: Draft, rank: str, alpha: str, targets: str, usual: list[str]) -> None:
+    source = draft.source
+    layers = source.either(targets, str, list) or usual
+    values = {"rank": source.count(rank), "alpha": source.get(alpha, float)}
+    draft.set(
+        "learner.lora", values | {"targets": [layers] if isinstance(layers, str) else layers}, rank, alpha, targets
+    )
+    draft.differences.append("LoRA's A has megarl's initialization, and the parts of a fused layer share one A.")
+
+
+def engines(draft: Draft, tensor_parallel: str) -> None:
+    draft.set("rollout.engines", "auto", why="as many as the GPUs hold")
+    if tensor_parallel in draft.source.settings and (size := draft.source.hint(tensor_parallel, int)):
+        draft.set("rollout.tensor_parallel_size", size, tensor_parallel)
+
+
+def micro_batch(draft: Draft) -> None:
+    longest = draft.values["data.max_prompt_tokens"] + draft.values["rollout.max_response_tokens"]
+    if longest > LearnerConfig().micro_batch_tokens:
+        draft.set("learner.micro_batch_tokens", longest, why="the longest sequence")

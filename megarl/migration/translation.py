@@ -1,0 +1,45 @@
+"""From a file of verl or TRL to the text of a valid config."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from megarl.config import parse_config, yaml12
+from megarl.migration import trl, trl_keys, verl, verl_keys
+from megarl.migration.draft import Draft
+from megarl.migration.reading import read
+from megarl.migration.text import one_line
+from megarl.types import UserError
+
+VERL_SECTIONS = {key.partition(".")[0] for key in (*verl_keys.DEFAULTS, *verl_keys.RENAMED)}
+
+
+def translate(path: Path, overrides: list[str], run_folder: str) -> Draft:
+    """Translate a file, with further key=value settings of its trainer. Raises UserError with a line per mistake."""
+    file, settings = one_line(str(path)), read(path)
+    if settings.keys() & trl_keys.DEFAULTS.keys():
+        draft = trl.translate(file, settings, overrides)
+    elif {key.partition(".")[0] for key in settings} & VERL_SECTIONS:
+        draft = verl.translate(file, settings, overrides)
+    else:
+        raise UserError(f"{file} has no key of {verl_keys.KEYS.trainer} or {trl_keys.KEYS.trainer}; give their config")
+    if mistakes := draft.source.mistakes:
+        in_order = {key: mistakes[key] for key in draft.source.settings if key in mistakes} | mistakes
+        raise UserError("\n".join(in_order.values()))
+    draft.set("run.dir", run_folder)
+    draft.steps.append("Check the layout for your GPUs with megarl plan, and the rest with megarl doctor.")
+    try:
+        parse_config(yaml12.load(draft.text()))
+    except yaml12.InvalidYAML as error:
+        raise UserError(f"{file} gives no valid config ({one_line(error.problem)}); shorten its values") from None
+    except UserError as error:
+        raise UserError("\n".join(_traced(draft, line) for line in str(error).splitlines())) from None
+    return draft
+
+
+def _traced(draft: Draft, mistake: str) -> str:
+    """Return a mistake in the translated config, with the source's key that it stems from."""
+    keys = [".".join(key.split(".")[:2]) for key in re.findall(r"[a-z]+\.[\w.]+", mistake)]
+    origin = next((draft.comments[key].partition(";")[0] for key in keys if draft.comments.get(key)), "")
+    return one_line(f"{draft.source.file}: {f'{origin}: ' * bool(origin)}in megarl's terms, {mistake}")

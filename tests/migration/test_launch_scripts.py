@@ -1,0 +1,76 @@
+"""Launch scripts and files of overrides: what is read, and that nothing is expanded."""
+
+import pytest
+
+from megarl.migration.reading import overridden, read
+from megarl.types import UserError
+
+
+@pytest.fixture
+def settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def of(text):
+        (file := tmp_path / "job.sh").write_text(text)
+        return read(file.relative_to(tmp_path))
+
+    return of
+
+
+def test_overrides_are_read_from_arrays_and_commands_but_not_from_comments_or_messages(settings):
+    found = settings("""#!/bin/bash
+        size=4  # a.comment=1, and it's no quote
+        echo "a.message=1" b.message=2
+        cat <<'END'
+a.document='1
+END
+        FIRST=(a.one=1 # a.old=0
+            "+a.two=two words" ++a.three='["x", 3]')
+        cd /work && python -m trainer "${FIRST[@]}" a.four=1e-6 \\
+            a.five=False a.six="'7'" a.seven=null a.eight=['x', 'y'] a.nine={k:1} a.ten=x#y "$@" 2>&1 | tee log
+    """)
+    assert {key.removeprefix("a."): one.value for key, one in found.items()} == {
+        **{"one": 1, "two": "two words", "three": ["x", 3], "four": 1e-6, "five": False, "six": "7", "seven": None},
+        **{"eight": ["x", "y"], "nine.k": 1, "ten": "x#y"},
+    }
+    assert found["a.five"].where == "job.sh, line 10" and not any(one.doubt for one in found.values())
+
+
+@pytest.mark.parametrize(
+    "value", ["$N", "${N:-${M:-4}}", '"$HOME/x y"', "$(touch made; echo 4)", "`touch made`", "$((2 * (1 + 1)))", "$1"]
+)
+def test_an_expansion_is_neither_run_nor_taken_for_a_value(settings, tmp_path, value):
+    found = settings(f"a.first={value} a.second=2\n")
+    assert found["a.first"].doubt and not found["a.second"].doubt and not (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'if [ "$X" = 1 ]; then\n  MORE+=(data.key=1)\nfi',
+        'case "$X" in\n  one) MORE+=(\n data.key=1\n) ;;\nesac',
+        '[ -n "$X" ] &&\n MORE+=(data.key=1)',
+        "ONE=(data.key=1)\nTWO=(data.key=2)",
+        'MORE="--flag data.key=1"',
+    ],
+)
+def test_what_depends_on_the_shells_control_flow_is_not_guessed(settings, text):
+    found = settings(f"{text}\nLAST=(data.after=1)")
+    assert found["data.key"].doubt and not found["data.after"].doubt
+
+
+def test_the_last_override_wins_and_then_the_command_line(settings):
+    found = settings("a.x=1\na.x=2\na.y=$Y\na.z.k=1\n")
+    changed = overridden(found, ["a.y=[1]", "a.z="])
+    assert {key: (one.value, one.doubt) for key, one in changed.items()} == {"a.x": (2, ""), "a.y": ([1], "")}
+    with pytest.raises(UserError, match="^model: expected key=value"):
+        overridden(found, ["model"])
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [("a.x=1\na.y='open\n", "job.sh, line 2: a quote"), ("a.x=$(open", "line 1: a quote"), ("ls\n", "has no settings")],
+)
+def test_a_file_that_cannot_be_read_gets_one_line(settings, text, said):
+    with pytest.raises(UserError, match=said):
+        settings(text)
