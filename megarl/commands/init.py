@@ -1,8 +1,9 @@
-"""megarl init MODEL DATA: write a config for them, with comments on what has to be decided."""
+"""megarl init MODEL DATA, or --from FILE: write a config, with comments on what has to be decided."""
 
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from os.path import expanduser
 from pathlib import Path
@@ -12,6 +13,8 @@ from megarl.data.benchmarks import TRAINING_SETS
 from megarl.data.columns import Row, has, names_of, value_of
 from megarl.data.sources import Rows, is_file_name
 from megarl.data.tokenizer import load_tokenizer
+from megarl.migration.text import one_line
+from megarl.migration.translation import translate
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
 from megarl.planner.flops import GPUS, Gpu, gpu_named
@@ -23,6 +26,13 @@ from megarl.types import UserError
 PROMPTS = ("question", "problem", "prompt", "instruction", "query", "input")
 ANSWERS = ("answer", "final_answer", "ground_truth", "reward_model.ground_truth", "expected_answer", "solution")
 PARTS = ("options", "choices", "context", "passage", "input")  # columns that hold further parts of a problem
+BEFORE_PROBLEM = ("context", "passage")
+INSTRUCTION = " Think step by step and put the answer in \\boxed{}."
+NO_BOX = (
+    "The prompts {ask}, but the math reward reads \\boxed{{}}: make them ask for that, or set reward.name to a "
+    "function of yours that reads their format"
+)
+ASKS_FOR_HASHES = re.compile(r"[^#\n]####")  # at the start of a line they are a heading
 STEPS_BEFORE = "#### (.*)"  # GSM8K's answers: the part that counts comes after the steps
 TEXT = """\
 # {out}: for the model {model} and the problems of {data}, on {machine}.
@@ -39,7 +49,7 @@ data:
   train: {data}
 {columns}  eval: null                   # held-out problems: another such file, or gsm8k, math500, aime25
   chat_template: {chat}
-  prompt_template: '{{problem}} Think step by step and put the answer in \\boxed{{}}.'
+  prompt_template: {template}
 recipe: reinforce_rej          # megarl recipes lists them
 schedule:
   prompts_per_step: {prompts}        # problems a step
@@ -58,9 +68,7 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
 
     `gpus`: the number of GPUs that the config is for; None: this machine's. `subset`: of a hub data set.
     """
-    if out.exists() or out.is_symlink() or not out.parent.is_dir():
-        why = "is here already" if out.parent.is_dir() else f"can't be written: there is no folder {out.parent}"
-        raise UserError(f"{out} {why}; name another with --out")
+    _check_is_new(out)
     if gpus is not None and gpus < 0:
         raise UserError(f"--gpus {gpus}: expected 0 or more")
     data = expanduser(data)
@@ -70,7 +78,11 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
     machine = f"{gpus} GPU{'s' * (gpus > 1)}" if gpus else "CPU cores"
     arch = architecture(hf_config)
     is_known = data in TRAINING_SETS and not is_file_name(data)
-    keys, found = ({}, "its columns are known") if is_known else _columns(data, subset)
+    keys, found, template, notice = dict[str, str](), "its columns are known", "{problem}" + INSTRUCTION, ""
+    if not is_known:
+        row = _first_row(data, subset)
+        keys, found = _columns(data, subset, row)
+        template, notice = _template(row, keys["prompt_key"])
     longest = min(arch.max_position_embeddings // 2, 2048 if gpus else 256)
     text = TEXT.format(
         out=out,
@@ -81,6 +93,7 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         precision="bf16" if gpus else "fp32",
         columns="".join(f"  {key}: {value}\n" for key, value in keys.items()),
         chat=str(bool(load_tokenizer(folder).chat_template)).lower(),
+        template=json.dumps(template) if "\n" in template else f"'{template}'",
         prompts=128 if gpus else 16,
         response=longest,
     )
@@ -95,7 +108,27 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         raise
     why = "torch can't use the GPUs here, as megarl doctor says" if unusable_gpus() else "there is no GPU here"
     where = f" ({why}; --gpus 8 is for a machine with eight)" if is_here and not gpus else ""
-    return f"{out}, for {machine}{where}: {found}. Look it through, then megarl doctor {out} and megarl train {out}"
+    said = f"{out}, for {machine}{where}: {found}. Look it through, then megarl doctor {out} and megarl train {out}"
+    return f"{said}\n{notice}" if notice else said
+
+
+def write_translation(source: Path, overrides: list[str], out: Path) -> str:
+    """Translate a file of verl or TRL to `out`, which must not exist yet. Return what to know. Raises UserError."""
+    _check_is_new(out)
+    draft = translate(source, overrides, f"runs/{out.stem}")
+    with out.open("x", encoding="utf-8") as file:
+        file.write(draft.text())
+    trainer = draft.source.keys.trainer
+    lines = [f"{out}, from {source} as {trainer} reads it. Ignored keys, listed at its end: {len(draft.ignored)}"]
+    for title, items in ((f"Differences from {trainer}:", draft.differences), ("Before training:", draft.steps)):
+        lines += [title, *(f"  {item}" for item in items)] if items else []
+    return "\n".join(map(one_line, lines))
+
+
+def _check_is_new(out: Path) -> None:
+    if out.exists() or out.is_symlink() or not out.parent.is_dir():
+        why = "is here already" if out.parent.is_dir() else f"can't be written: there is no folder {out.parent}"
+        raise UserError(f"{out} {why}; name another with --out")
 
 
 def _gpu(is_here: bool) -> tuple[str, Gpu]:
@@ -123,18 +156,33 @@ def _planned(text: str, config: Config, arch: Architecture, gpus: int, name: str
     return text.replace("\nrollout:\n", f"\n{lines['learner']}{lines['rollout']}", 1)
 
 
-def _columns(data: str, subset: str | None) -> tuple[dict[str, str], str]:
-    """Return the settings that name the columns of the data, and a description of what was found."""
+def _first_row(data: str, subset: str | None) -> Row:
     first = next(iter(Rows("DATA", data, subset)), None)
     if first is None:
         raise UserError(f"{data} has no rows")
-    _, row = first
+    return first[1]
+
+
+def _template(row: Row, prompt: str) -> tuple[str, str]:
+    """Return a template with all parts of the problem, and a notice if the responses won't have a box.
+
+    A conversation, or a text that asks for ####, has its instruction already.
+    """
+    parts = [name for name in PARTS if name != prompt and has(row, name) and value_of(row, name)]
+    before = [f"{{row.{name}}}" for name in parts if name in BEFORE_PROBLEM]
+    template = "\n".join([*before, "{problem}", *(f"{{row.{name}}}" for name in parts if name not in BEFORE_PROBLEM)])
+    problem = value_of(row, prompt)
+    is_conversation, text = isinstance(problem, list), str(problem)
+    if "boxed" not in text and ASKS_FOR_HASHES.search(text):
+        return template, NO_BOX.format(ask="ask for ####")
+    if is_conversation:
+        return template, "" if "boxed" in text else NO_BOX.format(ask="don't ask for a box")
+    return template + INSTRUCTION, ""
+
+
+def _columns(data: str, subset: str | None, row: Row) -> tuple[dict[str, str], str]:
+    """Return the settings that name the columns of the data, and a description of what was found."""
     prompt, answer = _column(data, row, PROMPTS, "problem"), _column(data, row, ANSWERS, "answer")
-    if part := next((name for name in PARTS if name != prompt and has(row, name) and value_of(row, name)), None):
-        raise UserError(
-            f"{data}: column {part} seems to be a part of the problem, of which {prompt} is another; write both into "
-            "one column"
-        )
     keys = {"subset": json.dumps(subset)} if subset else {}
     keys |= {"prompt_key": prompt, "answer_key": answer}
     shown = str(value_of(row, answer))

@@ -126,6 +126,16 @@ def _study(options: argparse.Namespace) -> None:
 
 
 def _init(options: argparse.Namespace) -> None:
+    if options.source:
+        if options.subset or options.gpus is not None:
+            raise UserError("--subset and --gpus don't apply with --from; append key=value settings of that trainer")
+        from megarl.commands.init import write_translation
+
+        overrides = [word for word in (options.name, options.data, *options.overrides) if word is not None]
+        print(write_translation(options.source, overrides, options.out or Path("mine.yaml")))
+        return
+    if options.name is None or options.overrides:
+        raise UserError("expected megarl init NAME, megarl init MODEL DATA, or megarl init --from FILE [key=value ...]")
     if options.data is None:
         if options.out or options.subset or options.gpus is not None:
             raise UserError(
@@ -231,9 +241,17 @@ def _recipes_arguments(parser: Parser) -> None:
 
 
 def _init_arguments(parser: Parser) -> None:
-    parser.add_argument("name", help=f"a model, or a built-in config: {', '.join(CONFIGS)}")
+    parser.add_argument("name", nargs="?", help=f"a model, or a built-in config: {', '.join(CONFIGS)}")
     parser.add_argument("data", nargs="?", help="training data for that model: a file, a folder, or a hub data set")
-    parser.add_argument("--out", type=path, metavar="FILE", help="output file, with DATA; default: mine.yaml")
+    parser.add_argument("overrides", nargs="*", metavar="key=value", help="with --from: settings of that trainer")
+    parser.add_argument(
+        "--from",
+        dest="source",
+        type=path,
+        metavar="FILE",
+        help="translate verl's config or launch script, or TRL's YAML",
+    )
+    parser.add_argument("--out", type=path, metavar="FILE", help="output file, with DATA or --from; default: mine.yaml")
     parser.add_argument("--subset", metavar="NAME", help="configuration name of a hub data set")
     parser.add_argument("--gpus", type=int, metavar="N", help="number of GPUs; default: this machine's")
 
@@ -304,10 +322,14 @@ COMMANDS = {
         ("megarl recipes grpo", "megarl recipes diff grpo reinforce_rej"),
     ),
     "init": Command(
-        "write a config to edit: a copy of a built-in one, or one for your model and data",
+        "write a config to edit: a built-in one, one for your model and data, or one from verl or TRL",
         _init,
         _init_arguments,
-        ("megarl init quickstart", "megarl init models/qwen3-4b problems.jsonl --out mine.yaml"),
+        (
+            "megarl init quickstart",
+            "megarl init models/qwen3-4b problems.jsonl --out mine.yaml",
+            "megarl init --from run_grpo.sh data.train_files=train.parquet",
+        ),
     ),
     "prepare-data": Command("deduplicate, decontaminate and split training data", "megarl.commands.prepare_data"),
     "convert": Command("convert to or from a Megatron checkpoint, or dequantize a model", "megarl.commands.convert"),

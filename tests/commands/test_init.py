@@ -6,6 +6,8 @@ import pytest
 
 from megarl.commands.init import write_config
 from megarl.config import load_config
+from megarl.data.placeholders import fields_of, named_columns
+from megarl.data.templates import fill
 from megarl.types import UserError
 
 
@@ -44,12 +46,35 @@ def test_a_column_that_nobody_would_guess_is_asked_for_and_nothing_written(qwen2
 
 
 @pytest.mark.parametrize(
-    "row", [{"question": "Which is even?", "options": ["3", "4"]}, {"instruction": "Add.", "input": "2 and 3"}]
+    ("row", "asked"),
+    [
+        ({"question": "Which is even?", "options": ["3", "4"]}, 'Which is even?\n["3", "4"]'),
+        ({"instruction": "Add.", "input": "2 and 2"}, "Add.\n2 and 2"),
+        ({"question": "How many?", "context": "Four cats.", "choices": "3 or 4"}, "Four cats.\nHow many?\n3 or 4"),
+    ],
 )
-def test_no_part_of_a_problem_is_left_out(qwen2, tmp_path, row):
+def test_no_part_of_a_problem_is_left_out(qwen2, tmp_path, row, asked):
     (tmp_path / "parts.jsonl").write_text(json.dumps(row | {"answer": "4"}) + "\n")
-    with pytest.raises(UserError, match="column (options|input) seems to be a part of the problem"):
-        write_config(str(qwen2), str(tmp_path / "parts.jsonl"), tmp_path / "mine.yaml")
+    write_config(str(qwen2), str(tmp_path / "parts.jsonl"), tmp_path / "mine.yaml")
+    data = load_config(tmp_path / "mine.yaml", []).data
+    prompt = fill(data, row[data.prompt_key], fields_of(named_columns(data), "row 1", row))
+    assert prompt == asked + " Think step by step and put the answer in \\boxed{}."
+
+
+@pytest.mark.parametrize(
+    ("prompt", "notice"),
+    [
+        ([{"role": "user", "content": 'What is 1 + 2? Answer after "####".'}], "The prompts ask for ####, but"),
+        ("What is 1 + 2? Answer after ####.", "The prompts ask for ####, but"),
+        ([{"role": "user", "content": "What is 1 + 2?"}], "The prompts don't ask for a box, but"),
+        ([{"role": "user", "content": "What is 1 + 2? Use \\boxed{}."}], ""),
+    ],
+)
+def test_prompts_with_their_own_instruction_get_no_second_one(qwen2, tmp_path, prompt, notice):
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"prompt": prompt, "reward_model": {"ground_truth": "3"}}) + "\n")
+    said = write_config(str(qwen2), str(tmp_path / "rows.jsonl"), tmp_path / "mine.yaml")
+    assert load_config(tmp_path / "mine.yaml", []).data.prompt_template == "{problem}"
+    assert said.partition("\n")[2].partition(" the math reward reads")[0] == notice
 
 
 def test_a_known_set_is_not_looked_into(qwen2, tmp_path):

@@ -1,0 +1,101 @@
+"""megarl init --from, with the YAML of TRL's GRPO."""
+
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+from megarl.commands.init import write_translation
+from megarl.config import load_config
+from megarl.types import UserError
+
+JOB = (
+    "model_name_or_path: org/model\ndataset_name: org/problems\nreward_funcs: [scorers.mine.brief]\nnum_processes: 2\n"
+)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def translated(overrides="", text=JOB):
+    Path("job.yaml").write_text(text)
+    write_translation(Path("job.yaml"), overrides.split(), Path("mine.yaml"))
+    return load_config("mine.yaml")
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("", {"recipe.aggregation": "token_mean", "recipe.scale_eps": 1e-4, "recipe.mismatch": "none"}),
+        ("", {"optim.lr_schedule": "linear", "optim.weight_decay": 0, "run.epochs": 3, "schedule.prompts_per_step": 2}),
+        ("", {"reward.name": "scorers.mine:brief", "reward.correct_at": None, "reward.grade_truncated": True}),
+        (
+            "gradient_accumulation_steps=2 steps_per_generation=8 num_iterations=2 max_steps=80 warmup_steps=16",
+            {
+                "schedule.prompts_per_step": 16,
+                "schedule.minibatch_prompts": 4,
+                "run.steps": 10,
+                "optim.warmup_steps": 2,
+            },
+        ),
+        ("generation_batch_size=64", {"schedule.prompts_per_step": 8, "schedule.minibatch_prompts": 2}),
+        ("gradient_accumulation_steps=4 steps_per_generation=2", {"schedule.prompts_per_step": 8}),
+        ("loss_type=dr_grpo", {"recipe.aggregation": "seq_mean_token_sum_norm", "recipe.scale": "group_std"}),
+        ("loss_type=cispo epsilon_high=5", {"recipe.clip": "cispo", "recipe.clip_high": 4, "recipe.clip_low": 1}),
+        ("importance_sampling_level=sequence", {"recipe.ratio": "sequence_token", "recipe.clip_high": 0.2}),
+        ("beta=0.04 scale_rewards=false", {"recipe.kl_estimator": "k3_ratio", "recipe.scale": "none"}),
+        ("use_vllm=true", {"recipe.mismatch": "seq_tis", "recipe.rejection_low": 0, "recipe.rejection_high": 3}),
+        ("use_vllm=true vllm_importance_sampling_mode=token_mask", {"recipe.mismatch": "token_icepop"}),
+        ("warmup_steps=0.1", {"optim.warmup_ratio": 0.1}),
+        ("warmup_steps=10 lr_scheduler_type=constant", {"optim.warmup_steps": 0}),
+        ("use_peft=true lora_dropout=0", {"learner.lora.rank": 16, "learner.lora.targets": ["q_proj", "v_proj"]}),
+        ("eval_strategy=steps eval_steps=7 temperature=0.7", {"eval.temperature": 0.7, "run.evaluate_every": 7}),
+        (
+            "reward_funcs=[a.f,accuracy_reward] reward_weights=[-1e-5,2]",
+            {"reward.name": "- 1e-05 * a:f + 2 * trl.rewards:accuracy_reward"}
+            | {"reward.correct_term": "trl.rewards:accuracy_reward"},
+        ),
+        (
+            "reward_funcs=[accuracy,format] dataset_prompt_column=problem max_prompt_length=300 warmup_ratio=0.2 "
+            "lr_scheduler_type=cosine_with_min_lr lr_scheduler_kwargs={min_lr_rate:0.1}",
+            {"reward.as_messages": True, "data.prompt_key": "problem", "data.max_prompt_tokens": 300}
+            | {"optim.warmup_ratio": 0.2, "optim.min_lr_ratio": 0.1},
+        ),
+    ],
+)
+def test_settings_and_defaults_keep_their_meaning(given, expected):
+    config = translated(given)
+    assert {key: attrgetter(key)(config) for key in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "key"),
+    [
+        ("num_processes=", "num_processes"),
+        ("model_name_or_path=", "model_name_or_path"),
+        ("num_generations=5", "num_generations"),
+        ("gradient_accumulation_steps=2 steps_per_generation=3", "steps_per_generation"),
+        ("loss_type=vespo", "loss_type"),
+        ("loss_type=cispo", "epsilon_high"),
+        ("use_peft=true", "lora_dropout"),
+        ("min_p=0.1", "min_p"),
+        ("beta=0.1 sync_ref_model=true", "ref_model_mixup_alpha"),
+        ("reward_funcs=[cosine]", "reward_funcs"),
+        ("reward_weights=[1,2]", "reward_weights"),
+        ("learning_rat=1", "learning_rat"),
+    ],
+)
+def test_what_has_no_equivalent_gets_one_line_with_its_key(given, key):
+    with pytest.raises(UserError, match=rf"^(job.yaml|command line): {key}[=:][^\n]*$"):
+        translated(given)
+    assert not Path("mine.yaml").exists()
+
+
+def test_the_values_of_ignored_keys_are_not_copied():
+    assert (
+        translated(text=f'{JOB}hub_token: private\nsystem_prompt: "One\\n#### two"').data.system_prompt
+        == "One\n#### two"
+    )
+    assert Path("mine.yaml").read_text().endswith("#   hub_token\n") and "private" not in Path("mine.yaml").read_text()
