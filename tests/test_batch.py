@@ -8,6 +8,7 @@ from megarl.batch import OF_SEQUENCE, Batch, Credit, Kept, build_demonstration_b
 from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
+ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids")
 
 
 def make_group(prompt_ids, *responses):
@@ -96,6 +97,7 @@ def annotated(*names):
     batch = build_batch(GROUPS, credit_of([True] * 6))
     for i, name in enumerate(names):
         setattr(batch, name, torch.arange(len(batch.tokens)) + 100 * i + 0.25)
+    batch.support_ids = torch.arange(7)
     return batch
 
 
@@ -112,12 +114,13 @@ def test_selected_sequences_keep_all_that_belongs_to_them(chosen, names):
         everything = of_sequences(batch, getattr(batch, name))
         assert of_sequences(picked, getattr(picked, name)) == [everything[i] for i in chosen]
         assert getattr(picked, name).dtype == getattr(batch, name).dtype
+    assert picked.support_ids is batch.support_ids
     assert picked.prompt_index.tolist() == [batch.prompt_index[i] for i in chosen]
     assert all(getattr(picked, name) is None for name in ANNOTATIONS if name not in names)
 
 
 def test_every_field_of_a_batch_is_selected():
-    assert {f.name for f in fields(Batch)} == {*PER_TOKEN, *ANNOTATIONS, *OF_SEQUENCE, "cu_seqlens"}
+    assert {f.name for f in fields(Batch)} == {*PER_TOKEN, *ANNOTATIONS, *OF_SEQUENCE, "cu_seqlens", "support_ids"}
 
 
 def test_selecting_leaves_the_batch_as_it_was():

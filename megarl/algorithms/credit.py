@@ -74,7 +74,7 @@ def credit(
 
     reward = worth(scores)
     if recipe.overlong == "soft":
-        limit = _given(max_response_tokens, "max_response_tokens")
+        limit = torch.as_tensor(_given(max_response_tokens, "max_response_tokens"))
         reward = reward + overlong_penalty(
             _given(lengths if used is None else used, "lengths"), limit, recipe.overlong_cache_tokens
         )

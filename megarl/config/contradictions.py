@@ -64,11 +64,8 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; use "
             "recipe.baseline=critic, or leave it at 0"
         )
-    if config.critic.head_start_steps >= config.run.steps:
-        yield (
-            f"critic.head_start_steps={config.critic.head_start_steps} leaves no policy updates in run.steps="
-            f"{config.run.steps}; use less"
-        )
+    if config.run.epochs is None:
+        yield from length_contradictions(config)
     yield from _renewed(config)
     yield from _stale(config)
     yield from _replayed(config)
@@ -143,6 +140,15 @@ def _taught(config: Sections) -> Iterator[str]:
         )
     if recipe.kl_top_k and rollout.sampling_mask:
         yield f"recipe.kl_top_k={recipe.kl_top_k} compares untruncated distributions; use rollout.sampling_mask=false"
+
+
+def length_contradictions(config: Sections) -> Iterator[str]:
+    """Yield those with run.steps, which run.epochs leaves open until the data is read."""
+    if config.critic.head_start_steps >= config.run.steps:
+        yield (
+            f"critic.head_start_steps={config.critic.head_start_steps} leaves no policy updates in run.steps="
+            f"{config.run.steps}; use less"
+        )
 
 
 def _renewed(config: Sections) -> Iterator[str]:

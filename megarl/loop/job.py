@@ -112,6 +112,8 @@ class Job:
         self.log.take_times()
         self.alarms = Alarms(self.config, self.mesh, self.log, settle=partial(self.store.commit, wait=True))
         profiler = Profiler(self.config, self.mesh.rank, profile)
+        if profiler.misses(first := self.done + 1, last := self.config.run.steps):
+            self.log.say(f"warning: run.profile_steps names none of the steps {first} to {last}, so nothing is traced")
         self.stop.catch_sigterm()  # from here on there may be something to save
         while self.done < self.config.run.steps and not self.stop.reason:
             profiler.begin(self.done + 1)

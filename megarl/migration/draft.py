@@ -29,7 +29,8 @@ class Draft:
 
     def copy(self, key: str, origin: str, kind: type) -> Any:
         """Set a key to the value of the source's key, and return that."""
-        self.set(key, value := self.source.get(origin, kind), origin)
+        value: Any = self.source.get(origin, kind)
+        self.set(key, value, origin)
         return value
 
     def text(self) -> str:

@@ -147,7 +147,7 @@ def _optimizer(source: Source, section: str, is_megatron: bool) -> dict[str, tup
             source.refuse(betas, "expected two numbers")
         found |= {key: (value, betas) for key, value in zip(("beta1", "beta2"), pair, strict=False)}
     style = f"{section}.{'lr_decay_style' if is_megatron else 'lr_scheduler_type'}"
-    if not is_megatron and source.optional(f"{section}.warmup_style", str):
+    if not is_megatron and source.either(f"{section}.warmup_style", str):
         style = f"{section}.warmup_style"
     schedule = source.choice(style, {name: name for name in ("constant", "cosine", "linear")[: 2 + is_megatron]})
     found["lr_schedule"] = schedule, style

@@ -176,5 +176,5 @@ def _group_filter(draft: Draft) -> None:
     draft.differences.append("After recipe.backfill_rounds, a step trains on the groups that it has; verl samples on.")
     if compared == "reward" and "recipe.overlong" in draft.values:
         draft.differences.append("The group filter compares scores before the overlong penalty, not after it.")
-    if compared == "acc" and source.optional("reward.custom_reward_function.path", str):
+    if compared == "acc" and source.either("reward.custom_reward_function.path", str):
         draft.differences.append("The group filter compares your function's score, not its acc.")

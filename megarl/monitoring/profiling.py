@@ -27,6 +27,12 @@ class Profiler:
         self._tell_engines = tell_engines
         self._trace: Any = None
 
+    def misses(self, first: int, last: int) -> bool:
+        """Whether a trace is asked for that isn't there, and that the steps `first` to `last` won't give."""
+        if not self._steps or any(self._folder.glob("rank_*")):
+            return False
+        return max(self._steps[0], first) > min(self._steps[-1], last)
+
     def begin(self, step: int) -> None:
         """Start or stop recording, as step number `step` (from 1) requires."""
         if self._steps and self._steps[0] <= step <= self._steps[-1]:

@@ -58,7 +58,7 @@ def read_graded(folder: Path, step: int) -> Rollout:
             stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], task=stored.get("task", "")
         )
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
-        return SampleGroup(prompt, samples, unused, *greedy)
+        return SampleGroup(prompt, samples, unused, greedy[0] if greedy else None)
 
     try:
         with graded.open("rb") as file:

@@ -19,6 +19,8 @@ from megarl.runtime.cgroups import cores
 from megarl.types import SampleGroup
 from megarl.workers.process import Node
 
+FIRST_RESPONSES = 8  # that a reward alarm needs; a task with a small share may have one in a step
+
 
 class Task:
     def __init__(
@@ -33,13 +35,19 @@ class Task:
         self.teacher = Teacher(config, self._say) if config.teacher else None
         self.only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
         self._has_sampled = self._has_warned = not config.learns_from_rewards
+        self._verdicts: list[Verdict] = []  # of the first responses
+        self._texts: list[str] = []
 
     def look(self, groups: list[SampleGroup], verdicts: Sequence[Verdict], texts: Sequence[str]) -> None:
         """Say once if the recipe can't learn what the user may expect from these training samples."""
         reward = self.config.reward
         if not self._has_sampled:
-            self._has_sampled, counts = True, self.config.recipe.correctness_fields and not reward.correct_term
-            if alarm := nothing_to_reward(reward.name, verdicts, texts, reward.correct_at if counts else None):
+            self._verdicts += verdicts
+            self._texts += texts
+            self._has_sampled = len(self._verdicts) >= FIRST_RESPONSES
+            counts = self.config.recipe.correctness_fields and not reward.correct_term
+            alarm = nothing_to_reward(reward.name, self._verdicts, self._texts, reward.correct_at if counts else None)
+            if alarm and self._has_sampled:
                 self._say(alarm)
         if not self._has_warned and (warning := score_warning(self.config.recipe, groups)):
             self._has_warned = True

@@ -6,6 +6,7 @@ import math
 from pathlib import Path
 
 from megarl.config import Config
+from megarl.config.contradictions import length_contradictions
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.prompts import checked_prompts
 from megarl.data.tasks import load_tasks
@@ -15,6 +16,7 @@ from megarl.run.resume import held_by
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import read_json
 from megarl.runtime.terminal import findings_of
+from megarl.types import UserError
 
 
 def with_steps(config: Config, steps: int) -> Config:
@@ -27,7 +29,11 @@ def counted_epochs(config: Config, command: str) -> Config:
         return config
     counts: list[int] = []
     findings_of(lambda: counts.append(_prompts(config, command)))  # the checks report them
-    return with_steps(config, _first_step(config) + math.ceil(epochs * (counts[0] // config.schedule.prompts_per_step)))
+    steps = math.ceil(epochs * (counts[0] // config.schedule.prompts_per_step))
+    config = with_steps(config, _first_step(config) + steps)
+    if line := next(length_contradictions(config), None):
+        raise UserError(line)
+    return config
 
 
 def _prompts(config: Config, command: str) -> int:

@@ -87,15 +87,15 @@ MUTATIONS = [
     Mutation(
         "soft penalty starts at the limit",
         "credit.py",
-        "(limit - cache - lengths.double())",
+        "(limit - ramp - lengths.double())",
         "(limit - lengths.double())",
     ),
     Mutation("soft penalty without a floor", "credit.py", ".clamp(-1, 0)", ".clamp(max=0)"),
     Mutation(
         "soft penalty as a bonus",
         "credit.py",
-        "(limit - cache - lengths.double()) / cache",
-        "-(limit - cache - lengths.double()) / cache",
+        "(limit - ramp - lengths.double()) / ramp",
+        "-(limit - ramp - lengths.double()) / ramp",
     ),
     # advantages
     Mutation(
@@ -191,7 +191,7 @@ MUTATIONS = [
     Mutation(
         "group_mean divides by the deviation",
         "credit.py",
-        "(groups.mean(reward) + recipe.scale_eps)",
+        "(groups.mean(reward.abs()) + recipe.scale_eps)",
         "(groups.std(reward, recipe.std_ddof) + recipe.scale_eps)",
     ),
     Mutation("DPO: chosen and rejected swapped", "credit.py", "= 1.0, -1.0", "= -1.0, 1.0"),

@@ -70,6 +70,7 @@ DEFAULTS = {
     "kl_in": "loss",
     "kl_estimator": "k3",
     "kl_target": None,
+    "kl_top_k": None,
     "entropy_coef": 0.0,
     "dpo_beta": 0.1,
     "label_smoothing": 0.1,

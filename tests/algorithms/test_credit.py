@@ -9,7 +9,7 @@ import torch
 from megarl.algorithms.credit import credit, credit_groups, is_filtered, overlong_penalty
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
-from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
+from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 # Groups of four verdicts: 2/4, 0/4, 4/4, 1/4 and 3/4 right.
 GROUPS = [
@@ -360,20 +360,18 @@ def test_rewards_are_any_numbers_and_what_is_correct_is_said_apart():
     assert pairs.tolist() == [-1, 1, 0, 0, 0, 0]
 
 
-@pytest.mark.parametrize("rewards", [[1.0, -1.0], [2, 0], [float("nan"), 0.0]])
-def test_rewards_of_another_scale_are_refused_where_the_recipe_says_what_0_is_worth(rewards):
+@pytest.mark.parametrize(("rewards", "worth"), [([1.0, -1.0], [1, -3]), ([2, 0], [3, -1])])
+def test_the_map_that_says_what_0_is_worth_takes_scores_of_any_scale(rewards, worth):
     prompts, given = torch.zeros(2, dtype=torch.int64), torch.tensor(rewards)
-    with pytest.raises(UserError, match=r"wrong_reward=-1; set recipe\.wrong_reward=0"):
-        credit(RECIPES["reinforce"], prompts, given)
+    assert credit(RECIPES["reinforce"], prompts, given).advantages.tolist() == worth
     as_given = Recipe.named("reinforce", name="scores", wrong_reward=0)
-    if given.isfinite().all():
-        assert torch.equal(credit(as_given, prompts, given).advantages, given.double())
+    assert torch.equal(credit(as_given, prompts, given).advantages, given.double())
 
 
-def test_a_reward_below_0_is_refused_where_advantages_are_divided_by_the_groups_mean():
+def test_advantages_that_are_divided_by_the_groups_mean_keep_their_sign_with_rewards_below_0():
     recipe = Recipe(baseline="mean", scale="group_mean")
-    with pytest.raises(UserError, match=r"a reward is -1, .*recipe\.scale=group_mean"):
-        credit(recipe, torch.zeros(2, dtype=torch.int64), torch.tensor([1.0, -1.0]))
+    found = credit(recipe, torch.zeros(2, dtype=torch.int64), torch.tensor([1.0, -3.0])).advantages
+    assert found.tolist() == pytest.approx([1, -1], rel=1e-4)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
-from megarl.ops.linear import linear_logprob
+from megarl.ops.linear import listed_logprobs
 
 LAYOUT = (1, 1, 200, True, "none", True)
 TEMPERATURE = 0.8
@@ -41,9 +41,9 @@ def test_logits_are_rounded_only_where_the_config_says_so(mesh, qwen2, monkeypat
 
     def recorded(*arguments, logits_dtype, **others):
         asked.append(logits_dtype)
-        return linear_logprob(*arguments, logits_dtype=logits_dtype, **others)
+        return listed_logprobs(*arguments, logits_dtype=logits_dtype, **others)
 
-    monkeypatch.setattr("megarl.learner.learner.linear_logprob", recorded)
+    monkeypatch.setattr("megarl.learner.learner.listed_logprobs", recorded)
     config = config_for(str(qwen2), LAYOUT)
     config = config.model_copy(update={"model": config.model.model_copy(update={"precision": "bf16"})})
     batch = make_batch(RECIPES["reinforce"])

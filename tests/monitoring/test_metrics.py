@@ -64,6 +64,7 @@ def test_sample_metrics_count_groups_verdicts_and_lengths_and_what_was_kept():
         "groups/all_correct": 1 / 4,
         "groups/all_wrong": 2 / 4,
         "groups/mixed": 1 / 4,
+        "groups/zero_variance": 3 / 4,
         "samples/generated": 8,
         "engines/restarts": 0,
         "tokens/generated": 24,
@@ -78,6 +79,7 @@ def test_sample_metrics_count_groups_verdicts_and_lengths_and_what_was_kept():
         "reward/correct": 3 / 8,
         **{f"reward/{status}": 1 / 8 for status in ("wrong", "no_answer", "truncated", "timeout", "error")},
         "reward/abstained": 0.0,
+        "reward/scored": 0.0,
         "reward/alarm": 1,
         "staleness/mean": 0,
         "staleness/max": 0,
@@ -379,6 +381,7 @@ def test_avg_at_k_counts_samples_and_pass_at_k_problems():
     assert evaluation_metrics(GROUPS) == {
         "eval/avg@2": 3 / 8,
         "eval/pass@2": 2 / 4,
+        "eval/score": 3 / 6,
         "eval/prompts": 4,
         "eval/response_length": 3,
         "eval/truncated": 1 / 8,

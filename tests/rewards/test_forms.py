@@ -119,13 +119,14 @@ def test_a_conversation_has_messages_for_prompts_and_completions(given):
 
 def test_a_function_for_verl_gets_its_columns_unasked(given):
     single = "data_source, solution_str, ground_truth, extra_info"
-    assert [given(single)[name] for name in single.split(", ")] == ["sums", "15", 15, {"slack": 1}]
+    extra = {"slack": 1, "num_turns": 2, "rollout_reward_scores": {}}  # verl adds the last two
+    assert [given(single)[name] for name in single.split(", ")] == ["sums", "15", 15, extra]
     batched = "data_sources, solution_strs, ground_truths, extra_infos"
     assert [given(batched)[name] for name in batched.split(", ")] == [
         ["sums"] * 3,
         [*TEXTS],
         [15] * 3,
-        [{"slack": 1}] * 3,
+        [extra] * 3,
     ]
     assert given(single, ROW | {"level": 2}, columns=["level"])["extra_info"] == {"slack": 1, "level": 2}
     assert given(single, {"question": "?", "answer": "1"})["extra_info"] == {}
