@@ -34,7 +34,8 @@ def terms(reward: str) -> dict[str, float]:
         match = TERM.match(reward, place)
         weight = float(match[3] or 1) * float(match[5] or 1) if match else math.nan
         if match is None or match[4] in found or (found and not match[1]) or not math.isfinite(weight):
-            part = reward[place:].strip().removeprefix("+").partition("+")[0].strip()
+            begins = reward.rfind("+", 0, place) + 1 if match and not match[1] else place  # a sign is missing
+            part = reward[begins:].strip().removeprefix("+").partition("+")[0].strip()
             raise ValueError(f"{part!r} is an unknown or duplicate reward; a sum is written as math + 0.2 * format")
         found[match[4]], place = weight * (-1) ** (match[1] + match[2]).count("-"), match.end()
     return found

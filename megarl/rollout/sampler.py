@@ -21,7 +21,7 @@ from megarl.config.rollout import used_temperature
 from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm
-from megarl.rewards.pool import Verdict
+from megarl.rewards.pool import RewardPool, Verdict
 from megarl.rewards.process import NoVerdict
 from megarl.rewards.scoring import TrainerState
 from megarl.rewards.unscored import score_unscored
@@ -32,6 +32,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.graded import write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import FOLDER, KeptResponses
+from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.task import Task
 from megarl.rollout.task import reward_pool as reward_pool
 from megarl.run.stopping import got_sigterm
@@ -61,12 +62,29 @@ class Sampler:
         self._reader, self._grader = next(iter(readers.values())), ThreadPoolExecutor(1, "grader")
         self.pool, self.alarm = RolloutPool(config, logs, manifest, log.say, nodes, self._reader.closing), Alarm()
         self.tasks = {name: Task(name, task, readers[name], self.pool, logs, log.say) for name, task in tasks.items()}
-        self.rewards, self.episodes = next((task.rewards, task.episodes) for task in self.tasks.values())
+        self._first = next(iter(self.tasks.values()))
         self.epochs_per_step, self.first_step = 0.0, 0  # for rewards; whoever has the training prompts sets them
         warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped)
         self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
+
+    @property
+    def rewards(self) -> RewardPool:
+        """Of the first task, as is `episodes`."""
+        return self._first.rewards
+
+    @rewards.setter
+    def rewards(self, rewards: RewardPool) -> None:
+        self._first.rewards = rewards
+
+    @property
+    def episodes(self) -> Episodes | None:
+        return self._first.episodes
+
+    @episodes.setter
+    def episodes(self, episodes: Episodes | None) -> None:
+        self._first.episodes = episodes
 
     async def sample(
         self,

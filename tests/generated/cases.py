@@ -16,7 +16,7 @@ PLAIN = {factor: next(iter(levels)) for factor, levels in FACTORS.items()}
 ON_GPUS, SHARE_ON_GPUS, GPU = {"device": "gpu"}, 0.1, ("device", "gpu")
 SLOW_ON_GPUS = {("boundary", "long_run"), *(("family", name) for name in HYBRID)}  # with other levels, for hours
 CONFLICTS_OF = {level: [pair for pair in CONFLICTS if level == min(pair)] for level in map(min, CONFLICTS)}
-CANDIDATES = 3  # for each case
+CANDIDATES = 4  # for each case
 OTHER_FACTORS = {factor: [*levels] for factor, levels in FACTORS.items() if factor not in ON_GPUS}
 
 
@@ -80,10 +80,19 @@ def cases_with(pairs, seed):
         while left:
             kinds = Counter(frozenset(factor for factor, _ in pair) for pair in left)
             first = max(sorted(left, key=sorted), key=lambda pair: kinds[frozenset(factor for factor, _ in pair)])
-            rows = islice(filter(None, (_filled(dict(first), left, rng) for _ in count())), CANDIDATES)
+            starts = (_packed(dict(first), left, rng) if number % 2 else dict(first) for number in count())
+            rows = islice(filter(None, (_filled(start, left, rng) for start in starts)), CANDIDATES)
             cases.append(Case(max(rows, key=lambda row: len(pairs_of(row) & left)), seed + len(cases)))
             left -= pairs_of(cases[-1].levels)
     return cases
+
+
+def _packed(row, wanted, rng):
+    """The row with as many whole pairs as fit: better than `_filled` alone when few are left."""
+    for pair in map(dict, rng.sample(sorted(wanted, key=sorted), len(wanted))):
+        if pair | row == row | pair != row and _is_valid(row | pair):
+            row |= pair
+    return row
 
 
 def _filled(row, wanted, rng):

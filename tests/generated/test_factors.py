@@ -5,7 +5,7 @@ import random
 import pytest
 
 from generated import advice
-from generated.cases import GPU, SLOW_ON_GPUS, Case, cases_with, pairs_of, random_case, valid_pairs
+from generated.cases import Case, cases_with, pairs_of, random_case, valid_pairs
 from generated.factors import BASE, FACTORS, NOT_FACTORS
 from megarl.algorithms import RECIPES
 
@@ -29,9 +29,7 @@ def test_every_recipe_is_a_variant():
 def test_few_valid_cases_have_the_pairs_that_are_left():
     left = set(random.Random(0).sample(sorted(valid_pairs(), key=sorted), 150))
     covered = [pairs_of(case.levels) for case in cases_with(left, seed=0)]
-    assert left <= set().union(*covered) <= valid_pairs()
-    alone = [pair for pair in left if GPU in pair and pair & SLOW_ON_GPUS]
-    assert len(covered) - len(alone) < 25
+    assert left <= set().union(*covered) <= valid_pairs() and len(covered) < 25
 
 
 def test_a_case_is_named_by_a_text_that_gives_it_again():

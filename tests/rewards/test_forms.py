@@ -128,8 +128,8 @@ def test_a_function_for_verl_gets_its_columns_unasked(given):
         [15] * 3,
         [extra] * 3,
     ]
-    assert given(single, ROW | {"level": 2}, columns=["level"])["extra_info"] == {"slack": 1, "level": 2}
-    assert given(single, {"question": "?", "answer": "1"})["extra_info"] == {}
+    assert given(single, ROW | {"level": 2}, columns=["level"])["extra_info"] == extra | {"level": 2}
+    assert given(single, {"question": "?", "answer": "1"})["extra_info"].keys() == extra.keys() - {"slack"}
 
 
 @pytest.mark.parametrize(

@@ -212,8 +212,8 @@ def test_a_function_sees_what_was_cut_off_where_it_is_asked_to(folder):
 
 def test_scores_below_0_are_for_truncated_and_empty_responses_too(folder):
     asked = [("6", "5", False), ("6", "5", True), ("", "5", False), ("5", "5", False)]
-    with RewardPool(reward="grader:strict") as pool, pytest.raises(UserError, match=r"gave -1.*grade_truncated=true"):
-        grade(pool, asked)
+    with RewardPool(reward="grader:strict") as pool:  # a run scores the other two by reward.truncated_score
+        assert [verdict.score for verdict in grade(pool, asked)] == [-1, None, None, 1]
     with RewardPool(reward="grader:strict", grade_truncated=True, correct_at=0) as pool:
         assert [verdict.score for verdict in grade(pool, asked)] == [-1, -1, -1, 1]
 
@@ -298,7 +298,6 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
         ),
         ({"name": "0.7 * math + 0.2 * format"}, "gives 0.9 at most, so that nothing would be correct"),
         ({"name": "math + format"}, "a response is correct from reward.correct_at=1 on, even without the largest term"),
-        ({"name": "math + -0.5 * format"}, "may give -0.5, less than a truncated response"),
         ({"name": "math + math"}, "'math' is an unknown or duplicate reward; a sum is written as math + 0.2 * format"),
         ({"memory_mib": 16}, "reward.memory_mib=16: should be greater than or equal to 512"),
         (
@@ -314,11 +313,10 @@ def test_impossible_reward_settings_are_refused(reward, words):
     assert words in str(refused.value)
 
 
-def test_rewards_that_a_recipe_cannot_take_are_refused_before_it_meets_one():
+@pytest.mark.parametrize("name", ["math + 0.2 * format", "math + -0.5 * format", "0.8 * math + 0.2 * format"])
+def test_a_recipe_with_a_wrong_reward_takes_any_weights(name):
     given = {"model": {"path": "m"}, "data": {"train": "arithmetic"}, "recipe": "reinforce_rej"}
-    with pytest.raises(UserError, match=r"gives 0 to 1.2, but recipe reinforce_rej takes 0 to 1"):
-        parse_config(given | {"reward": {"name": "math + 0.2 * format"}})
-    parse_config(given | {"reward": {"name": "0.8 * math + 0.2 * format"}})
+    assert parse_config(given | {"reward": {"name": name}}).reward.name == name
 
 
 def test_the_default_reward_is_strict_math():

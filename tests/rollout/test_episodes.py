@@ -292,9 +292,9 @@ def test_messages_in_a_row_are_written_together_and_the_last_costs_no_score(samp
     assert any("is asked again with nothing said to it" in line for line in sampler.log.said)
 
 
-def test_a_score_that_is_worth_less_than_running_out_of_tokens_is_refused(sampler, prompts):
-    with pytest.raises(UserError, match="the environment gave -1, less than the 0 of .* scores from 0 on"):
-        play(sampler, "negative", prompts[:1], n=1)
+def test_a_score_may_be_negative(sampler, prompts):
+    (group,) = play(sampler, "negative", prompts[:1], n=1)
+    assert [(sample.reward, sample.status) for sample in group.samples] == [(-1, RewardStatus.WRONG)]
 
 
 @pytest.mark.parametrize(
