@@ -130,7 +130,7 @@ def update_metrics(
         metrics["policy/kl_coef"] = recipe.kl_coef
     if "entropy" in sums:
         metrics["policy/entropy"] = sums.mean("entropy")
-    if loads := [update.expert_load for update in updates if update.expert_load is not None]:
+    if loads := [one.expert_load for one in updates if one.expert_load is not None and one.expert_load.any()]:
         load = torch.stack(loads).sum(0)
         metrics["experts/busiest"] = float((load.amax(1) / load.mean(1)).mean())  # 1 if all get equally many tokens
         metrics["experts/idle"] = float((load == 0).double().mean())

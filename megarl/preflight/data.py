@@ -71,7 +71,7 @@ def _check_python(key: str, python: str | None, name: str) -> None:
     if ":" not in name:
         return warn(f"{key} is ignored: it runs only functions of yours", key)
     try:
-        command = [python, "-c", "import sys; print(sys.version_info >= (3, 10))"]
+        command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 10))"]
         done = subprocess.run(command, capture_output=True, timeout=60, stdin=subprocess.DEVNULL)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UserError(
