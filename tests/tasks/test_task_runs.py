@@ -46,10 +46,12 @@ tasks:
 """
 NEAR = r"""
 import math, re
+from fractions import Fraction
 
 def closeness(response, answer):
     found = re.search(r"\\boxed\{(-?\d+)\}", response)
-    return -math.log10(1 + abs(int(found[1]) - int(answer))) if found else -3.0
+    truth = Fraction(re.sub(r"\\frac\{(.*)\}\{(.*)\}", r"\1/\2", answer))
+    return -math.log10(1 + abs(int(found[1]) - truth)) if found else -3.0
 """
 
 
@@ -168,6 +170,7 @@ def vllm_server(model):
         port = free.getsockname()[1]
     options = f"--host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 64 --max-logprobs 64"
     variables = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+    variables["TORCHDYNAMO_DISABLE"] = "1"  # tests have no C++ compiler
     with open("server.log", "w") as log:
         command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", model, *options.split()]
         server = subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
