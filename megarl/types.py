@@ -101,6 +101,9 @@ class Sample:
     # By a served teacher: f32[R, 1 + k], the log-probs of each token and of the teacher's k likeliest, and i32[R, k]
     teacher_logprobs: np.ndarray | None = None
     teacher_ids: np.ndarray | None = None
+    # i32[R], of an episode with branches: where in prompt and response the token before each is, always at an earlier
+    # place; -1 for the first token of a context, which is never sampled. None: each token follows the one before it.
+    parents: np.ndarray | None = None
 
     @property
     def own_tokens(self) -> int:
