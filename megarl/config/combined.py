@@ -71,12 +71,12 @@ class Sections(Section):
 
     @property
     def has_episodes(self) -> bool:
-        return any(task.environment.name for task in self.of_tasks.values())
+        return any(task.environment.has_episodes for task in self.of_tasks.values())
 
     @property
     def reads_rows(self) -> bool:
         """Whether a reward or an environment can read the whole row of a problem."""
-        return any(task.environment.name or needs_rows(task.reward.name) for task in self.of_tasks.values())
+        return any(task.environment.has_episodes or needs_rows(task.reward.name) for task in self.of_tasks.values())
 
     @property
     def has_local_reference(self) -> bool:

@@ -107,7 +107,7 @@ def _tasks(config: Sections) -> Iterator[str]:
 def _of_task(config: Sections) -> Iterator[str]:
     if config.data.chat_template_kwargs and not config.data.chat_template:
         yield "data.chat_template_kwargs are for the chat template; set data.chat_template=true"
-    if config.rollout.stop and config.environment.name:
+    if config.rollout.stop and config.environment.has_episodes:
         yield "rollout.stop is for single-turn responses; remove it, and have the environment pass stop in each turn"
     others = [played for played in (config.data.train, config.data.eval) if played not in ("arithmetic", None)]
     if config.environment.name == "calculator" and others:

@@ -40,6 +40,21 @@ class EnvironmentConfig(Section):
     )
     concurrency: Runtime[int | None] = Field(None, ge=1, description="episodes in progress at a time; null: no limit")
 
+    @property
+    def has_episodes(self) -> bool:
+        """Whether responses are episodes of an environment, not single turns."""
+        return bool(self.setting)
+
+    @property
+    def setting(self) -> str:
+        """The key and value that choose the environment, for messages; empty without one."""
+        return f"environment.name={self.name}" if self.name else ""
+
+    @property
+    def functions(self) -> list[tuple[str, str]]:
+        """The code that the environment names, as (key, module:function)."""
+        return [("environment.name", self.name)] if self.name and ":" in self.name else []
+
     @field_validator("name")
     @classmethod
     def _environment_exists(cls, name: str | None) -> str | None:

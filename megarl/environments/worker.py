@@ -32,10 +32,10 @@ def load(name: str) -> Callable[[Episode], Any]:
     return function
 
 
-async def _loaded(name: str) -> tuple[Callable[[Episode], Any], None]:
+async def _loaded(settings: dict[str, Any]) -> tuple[Callable[[Episode], Any], None]:
     """Import the environment in the running loop, which a client at the top of its module may need."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
-    return load(name), None
+    return load(settings["name"]), None
 
 
 async def serve(stream: Stream, play: Callable[[Episode], Any]) -> None:
@@ -76,5 +76,5 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
 
 if __name__ == "__main__":
     loop = asyncio.new_event_loop()
-    loop.run_until_complete(serve(*join_parent(loop, lambda name: loop.run_until_complete(_loaded(name)))))
+    loop.run_until_complete(serve(*join_parent(loop, lambda settings: loop.run_until_complete(_loaded(settings)))))
     os._exit(0)  # don't wait for threads that the environment has left

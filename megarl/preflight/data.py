@@ -55,20 +55,20 @@ def of_each_task(check: Check) -> Check:
 @of_each_task
 def check_services(config: Config, command: str, problems: Splits) -> None:
     """Check that the environment can be loaded, and that the teacher answers."""
-    from megarl.rollout.multi_turn.episodes import check_environment
+    from megarl.rollout.multi_turn.processes import check_environment
     from megarl.rollout.teacher.served import check_teacher
 
-    if config.environment.name and command != "sft":
-        _check_python("environment.python", config.environment.python, config.environment.name)
+    if config.environment.has_episodes and command != "sft":
+        _check_python("environment.python", config.environment.python, config.environment.name != "calculator")
         check_environment(config)
     if config.teacher and command == "train" and "train" in problems:
         check_teacher(config, load_tokenizer(config.model.path))
 
 
-def _check_python(key: str, python: str | None, name: str) -> None:
+def _check_python(key: str, python: str | None, is_used: bool) -> None:
     if python is None:
         return
-    if ":" not in name:
+    if not is_used:
         return warn(f"{key} is ignored: it runs only functions of yours", key)
     try:
         command = [python, "-I", "-c", "import sys; print(sys.version_info >= (3, 10))"]
@@ -105,7 +105,7 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
         reader = Reader(config, tokenizer)
         if config.learns_from_rewards or "eval" in problems:
             reader.check(config)
-        if config.environment.name:
+        if config.environment.has_episodes:
             with closing(Parser(config, reader)) as parser:
                 parser.check()
     for warning in dict.fromkeys(warnings):
@@ -162,10 +162,10 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
 
     if command == "sft":
         return
-    _check_python("reward.python", config.reward.python, config.reward.name)
+    _check_python("reward.python", config.reward.python, ":" in config.reward.name)
     if doubt := ambiguity(config.reward):
         warn(doubt, "reward.correct_term")
-    compares = set() if config.environment.name else CHECKED.keys() & terms(config.reward.name).keys()
+    compares = set() if config.environment.has_episodes else CHECKED.keys() & terms(config.reward.name).keys()
     unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
     if "eval" in unanswered or unanswered and config.learns_from_rewards:
         other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""

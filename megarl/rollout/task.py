@@ -30,7 +30,9 @@ class Task:
         self.config, self.reader, self._say = config, reader, lambda text: say(about(name, text))
         self.rewards = reward_pool(config.reward, pool.other_nodes, self._say, logs / "reward.log")
         self.episodes = (
-            Episodes(config, reader, pool, logs, self._say, pool.other_nodes) if config.environment.name else None
+            Episodes(config, reader, pool, logs, self._say, pool.other_nodes)
+            if config.environment.has_episodes
+            else None
         )
         self.teacher = Teacher(config, self._say) if config.teacher else None
         self.only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))

@@ -36,7 +36,7 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
         if file.suffix in MODEL_FILES
     }
     functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
-    functions += [("environment.name", task.environment.name or "") for task in config.of_tasks.values()]
+    functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
     functions += [(f"recipe.{name}", getattr(config.recipe, name) or "") for name in ("advantage", "token_objective")]
     for key, name in functions:
         files |= {f"{key}/{_shown(file)}": file for file in files_of(name)}

@@ -13,7 +13,7 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.reward_alarms import Alarm
 from megarl.rollout.controller import check_staleness
-from megarl.rollout.multi_turn import episodes
+from megarl.rollout.multi_turn import episodes, processes
 from megarl.rollout.multi_turn.episodes import Episodes, check_environment
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.types import RewardStatus, Rollout, UserError
@@ -311,7 +311,7 @@ def test_a_score_may_be_negative(sampler, prompts):
     ],
 )
 def test_what_goes_wrong_costs_its_own_episode_alone(sampler, prompts, monkeypatch, name, reason):
-    monkeypatch.setattr(episodes, "STUCK_SECONDS", 2.0)
+    monkeypatch.setattr(processes, "STUCK_SECONDS", 2.0)
     turns = (
         "{% for m in messages %}{% if m.role == 'tool' %}{{ raise_exception('no tools here') }}{% endif %}"
         "{{ m.content }}{% endfor %}"

@@ -66,7 +66,7 @@ class Dialogue:
                 "before the policy's first turn, a message can't follow text without a role; give both a role"
             )
         if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
-            raise UserError(f"environment.name={self._config.environment.name}: {LOST_TOOLS}")
+            raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
         token_ids = self._encoded(render(data, tokenizer, conversation, where, tools=tools))
         if not 0 < len(token_ids) <= data.max_prompt_tokens:
             raise Unwritable(
@@ -187,6 +187,6 @@ class Dialogue:
     def _need_template(self) -> None:
         if not self._config.data.chat_template:
             raise UserError(
-                f"environment.name={self._config.environment.name} sends chat messages or tools, which only a chat "
+                f"{self._config.environment.setting} sends chat messages or tools, which only a chat "
                 "template can write; set data.chat_template=true"
             )

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import replace
@@ -13,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megarl.config import ENVIRONMENTS, Config
+from megarl.config import Config
 from megarl.data.templates import Unwritable
 from megarl.environments.messages import (
     Begin,
@@ -22,12 +20,9 @@ from megarl.environments.messages import (
     Generate,
     Open,
     Over,
-    Ping,
-    Pong,
     Said,
     Say,
 )
-from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
@@ -36,15 +31,13 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import Affinity
 from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parser
+from megarl.rollout.multi_turn.processes import Process, snapshot, start_process
+from megarl.rollout.multi_turn.processes import check_environment as check_environment
 from megarl.runtime.cgroups import cores
-from megarl.runtime.processes import without_proxy
 from megarl.types import Prompt, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
-from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
-from megarl.workers.user_code import load_code
+from megarl.workers.process import HERE, Node
 
-STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
-PARTS = 20  # of environment.seconds, in which an episode's silence is counted
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
 SPREAD = 16  # processes for the second attempt, and at a time for the third
 Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
@@ -65,7 +58,7 @@ class Episodes:
     ) -> None:
         self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
         self._say, self._has_said = say, False
-        self._files = Snapshot([config.environment.name or ""])
+        self._files = snapshot(config)
         self._numbers = itertools.count()
         self._parser = Parser(config, reader, log_dir / "parser.log")
         environment = config.environment
@@ -74,9 +67,9 @@ class Episodes:
         self._room: AbstractAsyncContextManager[Any] = (
             asyncio.Semaphore(environment.concurrency) if environment.concurrency else nullcontext()
         )
-        self._shared: dict[tuple[Node, int], asyncio.Task[_Process]] = {}
+        self._shared: dict[tuple[Node, int], asyncio.Task[Process]] = {}
         self._alone = asyncio.Semaphore(SPREAD)
-        self._processes: list[_Process] = []
+        self._processes: list[Process] = []
 
     async def play(
         self,
@@ -129,7 +122,7 @@ class Episodes:
 
     async def _episode(
         self,
-        process: _Process,
+        process: Process,
         dialogue: Dialogue,
         prompt: Prompt,
         sampling: Sampling,
@@ -184,7 +177,7 @@ class Episodes:
         return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message)
 
     @asynccontextmanager
-    async def _process(self, attempt: int) -> AsyncIterator[_Process]:
+    async def _process(self, attempt: int) -> AsyncIterator[Process]:
         """Yield the process for an attempt at an episode: each node's workers take turns. Later attempts run on this
         node, in one of SPREAD further processes, and at last in one of their own."""
         if attempt == ATTEMPTS - 1:
@@ -213,112 +206,13 @@ class Episodes:
         else:
             yield process
 
-    async def _start(self, node: Node) -> _Process:
-        process = _Process(await start_process(self.config, node, self._files, self.log_path.absolute()))
+    async def _start(self, node: Node) -> Process:
+        process = Process(await start_process(self.config, node, self._files, self.log_path.absolute()))
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
         return process
-
-
-class _Process:
-    """A process that plays episodes, and the messages that it sends about each."""
-
-    def __init__(self, process: WorkerHandle) -> None:
-        self._process, self.stream = process, process.stream
-        self.episodes: dict[int, asyncio.Queue[Any]] = {}
-        self.is_lost = False
-        self._pongs: deque[asyncio.Future[None]] = deque()  # one for each ping that is under way
-        self._heard = 0  # messages of episodes so far
-        self._hearing = asyncio.create_task(self._hear())
-
-    async def next(self, number: int, seconds: float) -> Any:
-        """Return an episode's next message, or Failed after `seconds` of silence. Raises WorkerDied.
-
-        The seconds pass in parts, and between two parts the process has to answer a ping. So however long the code of
-        other episodes, or the machine, holds the process up, that costs this episode one part.
-        """
-        message, patience = asyncio.create_task(self.episodes[number].get()), max(seconds, STUCK_SECONDS)
-        try:
-            for _ in range(PARTS):
-                await asyncio.wait([message], timeout=seconds / PARTS)
-                if not message.done():
-                    patience = await self._ping(message, patience)
-                if message.done():
-                    if isinstance(message.result(), WorkerDied):
-                        raise message.result()
-                    return message.result()
-            return Failed(number, f"the environment was silent for {seconds:g} s")
-        finally:
-            message.cancel()
-
-    async def _ping(self, message: asyncio.Task[Any], patience: float) -> float:
-        """Wait for the answer to a ping, or for this message; return the seconds of patience that are left.
-
-        Waiting in which no episode says anything uses them up. Without any, the process is stuck, and is killed.
-        """
-        self._pongs.append(pong := asyncio.Future[None]())
-        self.stream.send(Ping())
-        while not pong.done() and not message.done():
-            heard, began = self._heard, time.monotonic()
-            await asyncio.wait([pong, message], timeout=patience, return_when=asyncio.FIRST_COMPLETED)
-            if self._heard == heard:
-                patience -= time.monotonic() - began
-            if patience <= 0:
-                self.kill()
-                await message  # which says so
-        return patience
-
-    def kill(self) -> None:
-        self.is_lost = True
-        self._process.kill()
-
-    async def _hear(self) -> None:
-        while True:
-            try:
-                message = await self.stream.receive()
-            except EOFError:
-                break
-            if isinstance(message, Pong):
-                self._pongs.popleft().set_result(None)
-            elif inbox := self.episodes.get(message.number):
-                self._heard += 1
-                inbox.put_nowait(message)
-        was_killed, self.is_lost = self.is_lost, True
-        died = await self._process.wait()
-        if was_killed:
-            died = WorkerDied("was stuck in code that awaits nothing", FailureCause.STUCK)
-        for inbox in self.episodes.values():
-            inbox.put_nowait(died.prefixed("the environment's process"))
-
-
-async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> WorkerHandle:
-    """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
-    name = config.environment.name
-    assert name
-    variables = without_proxy("127.0.0.1")  # the chat endpoint is there
-    try:
-        spec = WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True)
-        worker = await node.spawn(
-            replace(spec, python=None if name in ENVIRONMENTS else config.environment.python).on(node)
-        )
-        await load_code(worker, files, ENVIRONMENTS.get(name, name))
-        return worker
-    except WorkerDied as lost:
-        raise lost.prefixed("the environment's process ended at its start: it") from None
 
 
 def _up_to(stop: Sequence[str], text: str) -> str:
     """Cut off what follows the first stop text: the last token may go on behind it."""
     ends = [text.find(one) + len(one) for one in stop if one in text]
     return text[: min(ends)] if ends else text
-
-
-def check_environment(config: Config) -> None:
-    """Raises UserError if the environment can't be loaded."""
-
-    async def start() -> None:
-        try:
-            (await start_process(config, HERE, Snapshot([config.environment.name or ""]))).kill()
-        except WorkerDied as lost:
-            raise UserError(f"environment.name={config.environment.name} can't be imported: {lost}") from None
-
-    asyncio.run(start())

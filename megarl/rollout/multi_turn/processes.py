@@ -1,0 +1,124 @@
+"""The processes that run an environment's code: starting one, checking that it can start, and listening to it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from megarl.config import ENVIRONMENTS, Config
+from megarl.environments.messages import Failed, Ping, Pong
+from megarl.plugins.snapshot import Snapshot
+from megarl.runtime.processes import without_proxy
+from megarl.types import UserError
+from megarl.workers.failures import FailureCause, WorkerDied
+from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
+from megarl.workers.user_code import load_code
+
+STUCK_SECONDS = 5.0  # that a process may be busy without a word of any episode; environment.seconds if that is more
+PARTS = 20  # of environment.seconds, in which an episode's silence is counted
+
+
+class Process:
+    """A process that plays episodes, and the messages that it sends about each."""
+
+    def __init__(self, process: WorkerHandle) -> None:
+        self._process, self.stream = process, process.stream
+        self.episodes: dict[int, asyncio.Queue[Any]] = {}
+        self.is_lost = False
+        self._pongs: deque[asyncio.Future[None]] = deque()  # one for each ping that is under way
+        self._heard = 0  # messages of episodes so far
+        self._hearing = asyncio.create_task(self._hear())
+
+    async def next(self, number: int, seconds: float) -> Any:
+        """Return an episode's next message, or Failed after `seconds` of silence. Raises WorkerDied.
+
+        The seconds pass in parts, and between two parts the process has to answer a ping. So however long the code of
+        other episodes, or the machine, holds the process up, that costs this episode one part.
+        """
+        message, patience = asyncio.create_task(self.episodes[number].get()), max(seconds, STUCK_SECONDS)
+        try:
+            for _ in range(PARTS):
+                await asyncio.wait([message], timeout=seconds / PARTS)
+                if not message.done():
+                    patience = await self._ping(message, patience)
+                if message.done():
+                    if isinstance(message.result(), WorkerDied):
+                        raise message.result()
+                    return message.result()
+            return Failed(number, f"the environment was silent for {seconds:g} s")
+        finally:
+            message.cancel()
+
+    async def _ping(self, message: asyncio.Task[Any], patience: float) -> float:
+        """Wait for the answer to a ping, or for this message; return the seconds of patience that are left.
+
+        Waiting in which no episode says anything uses them up. Without any, the process is stuck, and is killed.
+        """
+        self._pongs.append(pong := asyncio.Future[None]())
+        self.stream.send(Ping())
+        while not pong.done() and not message.done():
+            heard, began = self._heard, time.monotonic()
+            await asyncio.wait([pong, message], timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+            if self._heard == heard:
+                patience -= time.monotonic() - began
+            if patience <= 0:
+                self.kill()
+                await message  # which says so
+        return patience
+
+    def kill(self) -> None:
+        self.is_lost = True
+        self._process.kill()
+
+    async def _hear(self) -> None:
+        while True:
+            try:
+                message = await self.stream.receive()
+            except EOFError:
+                break
+            if isinstance(message, Pong):
+                self._pongs.popleft().set_result(None)
+            elif inbox := self.episodes.get(message.number):
+                self._heard += 1
+                inbox.put_nowait(message)
+        was_killed, self.is_lost = self.is_lost, True
+        died = await self._process.wait()
+        if was_killed:
+            died = WorkerDied("was stuck in code that awaits nothing", FailureCause.STUCK)
+        for inbox in self.episodes.values():
+            inbox.put_nowait(died.prefixed("the environment's process"))
+
+
+def snapshot(config: Config) -> Snapshot:
+    """Return the files of the environment as they are now."""
+    return Snapshot(name for _, name in config.environment.functions)
+
+
+async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> WorkerHandle:
+    """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
+    environment = config.environment
+    name = environment.name or ""
+    variables = without_proxy("127.0.0.1")  # the chat endpoint is there
+    try:
+        spec = WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True)
+        worker = await node.spawn(replace(spec, python=None if name in ENVIRONMENTS else environment.python).on(node))
+        await load_code(worker, files, environment.model_dump() | {"name": ENVIRONMENTS.get(name, name)})
+        return worker
+    except WorkerDied as lost:
+        raise lost.prefixed("the environment's process ended at its start: it") from None
+
+
+def check_environment(config: Config) -> None:
+    """Raises UserError if the environment can't be loaded."""
+
+    async def start() -> None:
+        try:
+            (await start_process(config, HERE, snapshot(config))).kill()
+        except WorkerDied as lost:
+            raise UserError(f"{config.environment.setting} can't be imported: {lost}") from None
+
+    asyncio.run(start())
