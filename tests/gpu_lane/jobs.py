@@ -28,7 +28,7 @@ LORA, MASKED = (
 )
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
-UNHEALTHY = "alarm|warning|Traceback|damaged|restart|repeat|pinned host memory"
+UNHEALTHY = "alarm|warning|Traceback|damaged|starting another|repeat|pinned host memory"
 
 
 class Job(NamedTuple):
@@ -62,7 +62,11 @@ FULL = {
     "qwen2 apart": Job("qwen2", 3, f"{NO_DYNAMO} {APART} {STALE}"),
     "qwen2 adapters": Job("qwen2", 2, f"{APART} {LORA} {MASKED} data.eval=data/test.jsonl eval.temperature=0.0"),
     "qwen2 restarted": Job(
-        "qwen2", 2, f"{NO_DYNAMO} learner.offload=all", {"MEGARL_FAILPOINT": "engine 1.1 generation 3"}, "restart"
+        "qwen2",
+        2,
+        f"{NO_DYNAMO} learner.offload=all",
+        {"MEGARL_FAILPOINT": "engine 1.1 generation 3"},
+        "starting another",
     ),
     "qwen2 fp8": Job("qwen2 wide", 1, f"{FP8}block rollout.kv_cache_dtype=fp8"),
     "qwen3_moe": Job("qwen3_moe", 2, f"{NO_DYNAMO} {EP} {FP8}tensor {REPLAY} learner.expert_model_parallel_size=2"),
