@@ -1,12 +1,15 @@
 """Bugs that only a GPU would show. Each is one edit of megarl's source, with a case and the check that catches it."""
 
+import ast
 import importlib
 import inspect
 import os
 import textwrap
 from functools import reduce
+from pathlib import Path
 from typing import NamedTuple
 
+PACKAGE = Path(__file__).parents[2] / "megarl"
 VARIABLE = "PLANTED_BUG"  # for the processes of a job, which run this file as their hook
 STALL = r"(?s)[1-9]\d* responses unfinished.*has been silent"
 
@@ -165,7 +168,7 @@ BUGS = {
         "megarl.rollout.engines.vllm_engine:Engine.wake", "sorted(wanted)", '["kv_cache"]', "readme", "sleeping memory"
     ),
     "a sync moves the embedding from under the graphs": Bug(
-        "megarl.rollout.weight_sync.vllm_model:EngineModel.loading",
+        "megarl.rollout.weight_sync.vllm_model:EngineModel._derive",
         "embedding.quant_method.process_weights_after_loading(embedding)",
         "embedding.weight.data = embedding.weight.data.clone()",
         "readme",
@@ -196,22 +199,28 @@ BUGS = {
 
 
 def edit(name):
-    """Return the bug's function and its edited source."""
+    """Return the edited source of the bug's function. It imports nothing, so any process may call it."""
     bug = BUGS[name]
     module, _, qualified = bug.function.partition(":")
-    function = inspect.unwrap(reduce(getattr, qualified.split("."), importlib.import_module(module)))
-    source = textwrap.dedent(inspect.getsource(function))
+    text = (PACKAGE.parent / f"{module.replace('.', '/')}.py").read_text()
+    node = ast.parse(text)
+    for part in qualified.split("."):
+        if not (named := [one for one in node.body if getattr(one, "name", None) == part]):
+            raise LookupError(f"can't plant the bug: there is no {bug.function}")
+        node = named[-1]
+    source = textwrap.dedent("".join(text.splitlines(keepends=True)[node.lineno - 1 : node.end_lineno]))
     if source.count(bug.old) != 1:
         raise LookupError(f"can't plant the bug: {bug.function} must contain {bug.old!r} once")
-    return function, source.replace(bug.old, bug.new)
+    return "from __future__ import annotations\n" + source.replace(bug.old, bug.new)
 
 
 def plant(name):
     """Give the function its edited code, wherever it has been imported to."""
-    function, source = edit(name)
+    module, _, qualified = BUGS[name].function.partition(":")
+    function = inspect.unwrap(reduce(getattr, qualified.split("."), importlib.import_module(module)))
     edited = {}
-    exec("from __future__ import annotations\n" + source, function.__globals__, edited)
-    function.__code__ = inspect.unwrap(edited[function.__name__]).__code__
+    exec(edit(name), function.__globals__, edited)
+    function.__code__ = edited[function.__name__].__code__
 
 
 if __name__ == "hook":

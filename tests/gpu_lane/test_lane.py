@@ -27,4 +27,4 @@ def test_a_planted_gpu_only_bug_fails_the_lane(lane, bug):
 
 
 def test_every_planted_bug_still_has_its_text():
-    assert all(edit(name) for name, bug in BUGS.items() if "vllm_model" not in bug.function)  # it would import vLLM
+    assert all(compile(edit(name), name, "exec") for name in BUGS)
