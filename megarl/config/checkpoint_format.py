@@ -13,6 +13,7 @@ from megarl.types import UserError
 Format = Literal["fully_reshardable", "dp_reshardable"]
 GATHERED: Final = "fully_reshardable"
 PER_RANK: Final = "dp_reshardable"
+INDEX = "buckets.json"  # of a per-rank checkpoint: its layout, and where each parameter lies
 STATE_BYTES = 12  # per parameter: master weight and two moments in float32
 COMFORTABLE = 0.25  # share of a node's memory up to which `auto` gathers; offloading and sleeping engines need the rest
 

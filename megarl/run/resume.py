@@ -23,6 +23,7 @@ from megarl.config.tasks import SECTIONS as OF_TASKS
 from megarl.data.prompts import Splits
 from megarl.data.tasks import load_tasks
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
+from megarl.run.checkpoint_layout import RESHARD, check_layout
 from megarl.run.fingerprints import compared, inputs
 from megarl.run.incidents import incidents_of
 from megarl.run.metrics_file import METRICS, metric_lines
@@ -70,6 +71,7 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     checkpoint = latest_checkpoint(folder / "checkpoints")
     if checkpoint and config.run.steps < step_of(checkpoint):
         raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is past that; use at least its step")
+    check_layout(config, checkpoint, RESHARD)
 
 
 def check_unclaimed(folder: Path, command: str) -> None:

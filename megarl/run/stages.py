@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from megarl.config import Config
 from megarl.config.section import Checkpointed, marked
 from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
+from megarl.run.checkpoint_layout import check_layout
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.outputs import check_own
@@ -47,6 +48,7 @@ def find_origin(config: Config) -> Path | None:
             )
     if config.recipe.needs_critic and not (checkpoint / "critic").is_dir():
         raise UserError(f"{key} holds no critic, which this run needs; {ANEW}")
+    check_layout(config, checkpoint, ANEW)
     return checkpoint
 
 

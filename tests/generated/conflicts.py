@@ -41,6 +41,7 @@ CONFLICTS = {
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
     "holds no critic": lambda settings: True,
+    "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "model.reference=.* can't share a prompt": lambda settings: True,
     "would have 0 of them": lambda settings: "tasks" in settings,
     "are only in this model's experts": lambda settings: True,

@@ -17,7 +17,9 @@ from megarl.data import arithmetic
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.prompts import checked_prompts, load_splits
 from megarl.models.storage.find_model import find_model
+from megarl.preflight import check_run
 from megarl.preflight.model import check_model
+from megarl.run.checkpoint_layout import check_layout
 from megarl.run.data_order import in_order
 from megarl.run.models import pinned_models
 from megarl.run.resume import run_folder
@@ -118,6 +120,28 @@ def test_a_stage_that_begins_to_reset_its_reference_inherits_all_but_that(tmp_pa
     assert inherited(checkpoint, models) == {"policy": 1}
     (checkpoint / "reference").mkdir()
     assert inherited(checkpoint, models) == models
+
+
+def test_a_per_rank_checkpoint_of_other_tensor_parallel_sizes_is_refused_before_ranks_start(tmp_path):
+    def config(*overrides):
+        return load_config("quickstart", ["data.train_limit=64", f"run.dir={tmp_path / 'a'}", *overrides])
+
+    checkpoint, two = finished(config(), 2), "learner.tensor_model_parallel_size=2"
+    of_stage = [f"run.dir={tmp_path / 'b'}", f"run.init_from={tmp_path / 'a'}"]
+    assert find_origin(config(*of_stage, two)) == checkpoint
+    layout = {"learner.tensor_model_parallel_size": 1, "learner.expert_tensor_parallel_size": 1}
+    (checkpoint / "buckets.json").write_text(json.dumps({"layout": layout}))
+    advice = "dp_reshardable .*; use learner.tensor_model_parallel_size=1 learner.expert_tensor_parallel_size=1, or "
+    with pytest.raises(UserError, match=f"{advice}remove run.init_from"):
+        check_run(config(*of_stage, two), "train", resume=False)
+    with pytest.raises(UserError, match=f"{advice}change them after a resume"):
+        check_run(config(two), "train", resume=True)
+    other_layout = "learner.tensor_model_parallel_size=1", "learner.pipeline_model_parallel_size=2"
+    assert find_origin(config(*of_stage, *other_layout)) == checkpoint
+    (checkpoint / "buckets.json").write_text(json.dumps({"layout": layout | {"learner.tensor_model_parallel_size": 2}}))
+    check_layout(config(two, "learner.lora.rank=2"), checkpoint)  # experts have no adapters
+    with pytest.raises(UserError, match="expert_tensor_parallel_size=1$"):
+        check_layout(config(two), checkpoint)
 
 
 def write_rows(file, count, first=0):

@@ -23,10 +23,10 @@ from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 from torch import Tensor
 
 from megarl.config.checkpoint_format import GATHERED, Format
+from megarl.config.checkpoint_format import INDEX as INDEX
 from megarl.learner.checkpoints.saving import metadata_of
 from megarl.learner.checkpoints.shards import COMMON, OF_OPTIMIZER, Sharded, Shards, Unreadable, pieces, tensors_of
 
-INDEX = "buckets.json"
 STATES = ("param", "exp_avg", "exp_avg_sq")
 Place = tuple[str, int, int]  # key of a bucket, its length, the parameter's offset in it
 
