@@ -7,6 +7,8 @@ from os.path import expanduser
 from pathlib import Path
 from typing import NamedTuple
 
+GYM = "reasoning_gym:"  # begins a source that this library generates
+
 
 class EvalSet(NamedTuple):
     """An evaluation set: its name, its file or hub data set, and whether the config gives the name itself."""
@@ -45,6 +47,8 @@ def eval_sets(value: str | list[str] | dict[str, str] | None) -> list[EvalSet]:
 
 def set_name(source: str) -> str:
     """Return the last part of a file, folder or hub data set; of a pattern its fixed characters, else its folder."""
+    if source.startswith(GYM):
+        return source.removeprefix(GYM).partition("(")[0].strip()
     path = Path(source)
     name = path.name.removesuffix(".jsonl").removesuffix(".parquet")
     if not re.search(r"[*?[]", name):

@@ -90,6 +90,9 @@ class RewardConfig(Section):
         None, description="interpreter that runs your functions, Python 3.10 or later; null: megarl's"
     )
     lenient: Controlled[bool] = Field(False, description="math: without a box, take the last expression")
+    allow_code_execution: bool = Field(
+        False, description="reasoning_gym: allow scorers that execute the model's answer, without a sandbox"
+    )
     workers: Runtime[int | None] = Field(
         None, ge=1, description="worker processes per node and reward; null: one per four cores, at most 16"
     )

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Literal
 
 from megarl.config import DataConfig
-from megarl.config.evaluation_sets import set_name
-from megarl.data import arithmetic
+from megarl.config.evaluation_sets import GYM, set_name
+from megarl.data import arithmetic, gym
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
@@ -117,8 +117,9 @@ class _Loader:
     def _problems(self, source: str, rows: Rows, limit: int | None, known: ProblemSet | None) -> Iterator[Problem]:
         """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""
         data, templated = self.data, named_columns(self.data)
-        if rows.name == "arithmetic":
-            for problem in _arithmetic(self.split, source, limit):
+        if rows.name == "arithmetic" or rows.name.startswith(GYM):
+            generate = _arithmetic if rows.name == "arithmetic" else partial(gym.problems, rows.name)
+            for problem in generate(self.split, source, limit):
                 yield replace(problem, fields=fields_of(templated, problem.id, problem.row)) if templated else problem
             return
         settings = (" (data.prompt_key)", " (data.answer_key)", "data.answer_pattern")

@@ -6,14 +6,21 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from megarl.config import Config
+from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
+from megarl.data.gym import check_held_out
 from megarl.data.loading import Split, Splits, load_splits, read_problems
 from megarl.data.problems import Problem, Problems
+from megarl.plugins.gym import EXECUTING
+from megarl.plugins.loader import terms
 from megarl.types import UserError
 
 
 def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
     """Load the problems of the splits that a command uses. Raises UserError."""
+    if command == "train":
+        check_held_out(task.data for task in config.of_tasks.values())
+    _check_gym_rewards(config)
     if not config.tasks:
         return load_splits(config.data, command, whole_rows=config.reads_rows, resume=resume)
     if command == "sft":
@@ -25,6 +32,24 @@ def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
         splits[split] = Problems(_problems(config, split, not resume, revisions))
         splits[split].revisions = revisions
     return splits
+
+
+def _check_gym_rewards(config: Config) -> None:
+    for name, task in config.of_tasks.items():
+        if "reasoning_gym" not in terms(task.reward.name):
+            continue
+        data = task.data
+        train = data.train if isinstance(data.train, list) else [*data.train_shares]
+        is_trained = not name or config.tasks[name].weight
+        for source in [*(train if is_trained else []), *(one.source for one in data.eval_sets)]:
+            with naming(name):
+                if not source.startswith(GYM):
+                    raise UserError(f"reward.name=reasoning_gym can't score {source}; give that source its own task")
+                if set_name(source) in EXECUTING and not task.reward.allow_code_execution:
+                    raise UserError(
+                        f"the scorer of {source} executes the model's answer as Python, without a sandbox; to accept "
+                        "that, set reward.allow_code_execution=true"
+                    )
 
 
 def _problems(config: Config, split: Split, strict: bool, revisions: dict[str, str]) -> Iterator[Problem]:

@@ -48,7 +48,7 @@ def is_sum(reward: str) -> bool:
 
 def gives_scores(reward: str) -> bool:
     """Return whether a reward may have values other than 0 and 1, as a user's function, a judge or a sum does."""
-    return ":" in reward or is_sum(reward) or reward.strip() == "judge"
+    return ":" in reward or is_sum(reward) or reward.strip() in ("judge", "reasoning_gym")
 
 
 class Unusable(ValueError):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from megarl.plugins.loader import is_sum, terms
-from megarl.rewards import code, countdown, extraction, judge, math, user
+from megarl.rewards import code, countdown, extraction, gym, judge, math, user
 from megarl.rewards.format import EXAMPLE, has_layout
 from megarl.rewards.math import guards, plain
 from megarl.rewards.math.restated import restates
@@ -85,6 +85,7 @@ REWARDS = {
     ),
     "judge": replace(_SCORED, scorer=judge.scorer, limits=judge.limits),
     "code": replace(_SCORED, scorer=code.scorer, limits=code.limits),
+    "reasoning_gym": replace(_SCORED, scorer=gym.scorer, limits=gym.limits),
 }
 
 
