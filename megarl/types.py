@@ -104,6 +104,8 @@ class Sample:
     # i32[R], of an episode with branches: where in prompt and response the token before each is, always at an earlier
     # place; -1 for the first token of a context, which is never sampled. None: each token follows the one before it.
     parents: np.ndarray | None = None
+    episode: dict[str, Any] | None = None  # its turns and its use of tools: megarl.rollout.multi_turn.tree
+    turn_rewards: np.ndarray | None = None  # f32[R], what the environment gave each turn, at the turn's last token
 
     @property
     def own_tokens(self) -> int:
@@ -115,6 +117,8 @@ class Sample:
         """The number of turns that the policy took."""
         if self.sampled is None:
             return 1
+        if self.parents is not None and self.episode:
+            return len(self.episode["turns"])
         return int(self.sampled[:1].sum() + (self.sampled[1:] & ~self.sampled[:-1]).sum())
 
     @property

@@ -9,7 +9,9 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
 
 
-def gae(recipe: Recipe, rewards: Tensor, values: Tensor, mask: Tensor, sequence: Tensor) -> tuple[Tensor, Tensor]:
+def gae(
+    recipe: Recipe, rewards: Tensor, values: Tensor, mask: Tensor, sequence: Tensor, of_turns: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
     """Return generalised advantages and returns of each response token (arXiv 1506.02438, equation 16), 0 off the mask.
 
     Args:
@@ -17,6 +19,7 @@ def gae(recipe: Recipe, rewards: Tensor, values: Tensor, mask: Tensor, sequence:
         values: f[T], the value of the state before each token.
         mask: f[T], 1 on response tokens; an environment's tokens between them are skipped.
         sequence: i64[T], which sequence each token belongs to, in order.
+        of_turns: f[T], an environment's further rewards, each at the last token of its turn.
 
     Returns (advantages f[T], returns f[T]). The returns are values + advantages computed with `value_lambda`.
     """
@@ -27,6 +30,8 @@ def gae(recipe: Recipe, rewards: Tensor, values: Tensor, mask: Tensor, sequence:
     last, lengths = (count.cumsum(0) - 1)[order], count[order]
     received = torch.zeros_like(value)
     received[last[lengths > 0]] = rewards[order][lengths > 0].to(values)
+    if of_turns is not None:
+        received += recipe.reward_coef * of_turns[response].to(values)
     active = torch.bincount(lengths, minlength=1).flip(0).cumsum(0).flip(0)[1:].tolist()  # responses longer than t
     advantage, target = torch.zeros_like(value), torch.zeros_like(value)
     later_value = later_advantage = later_target = value.new_zeros(len(lengths))

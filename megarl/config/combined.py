@@ -61,8 +61,9 @@ class Sections(Section):
 
     @property
     def response_limits(self) -> dict[str, int]:
-        """Of each task, by the name that its prompts have."""
-        return {name: task.rollout.max_response_tokens for name, task in self.of_tasks.items()}
+        """Of each task's responses or whole episodes, by the name that its prompts have."""
+        tasks = self.of_tasks.items()
+        return {name: task.environment.max_tokens or task.rollout.max_response_tokens for name, task in tasks}
 
     @property
     def eval_sets(self) -> int:
@@ -128,3 +129,8 @@ class Sections(Section):
     @property
     def max_sequence_tokens(self) -> int:
         return self.data.max_prompt_tokens + max(self.rollout.max_response_tokens, self.eval.max_response_tokens or 0)
+
+    @property
+    def max_sample_tokens(self) -> int:
+        """What a micro-batch must hold: an episode with branches may have more tokens than any one context."""
+        return max(self.max_sequence_tokens, self.data.max_prompt_tokens + max(self.response_limits.values()))

@@ -43,13 +43,13 @@ def contradictions(config: Sections) -> Iterator[str]:
     if recipe.overlong == "soft" and cache is not None and cache > limit:
         yield (f"recipe.overlong_cache_tokens={cache} is more than rollout.max_response_tokens={limit}; use less")
     sequences = 2 if recipe.objective == "dpo" else 1  # number of sequences that must share a micro-batch
-    if config.learner.micro_batch_tokens < sequences * config.max_sequence_tokens:
-        longest = "eval" if (config.eval.max_response_tokens or 0) > limit else "rollout"
+    if config.learner.micro_batch_tokens < sequences * config.max_sample_tokens:
+        longest = f"{'eval' if (config.eval.max_response_tokens or 0) > limit else 'rollout'}.max_response_tokens"
+        longest = "environment.max_tokens" if config.max_sample_tokens > config.max_sequence_tokens else longest
         yield (
             f"learner.micro_batch_tokens={config.learner.micro_batch_tokens} is less than the longest "
             f"{'pair of sequences, 2 x (' if sequences == 2 else 'sequence, '}data.max_prompt_tokens + "
-            f"{longest}.max_response_tokens{')' if sequences == 2 else ''} = "
-            f"{sequences * config.max_sequence_tokens}; use at least that"
+            f"{longest}{')' if sequences == 2 else ''} = {sequences * config.max_sample_tokens}; use at least that"
         )
     yield from _tasks(config)
     if config.model.reference and not recipe.needs_reference and not config.run.track_kl:
@@ -95,7 +95,7 @@ def _tasks(config: Sections) -> Iterator[str]:
                 f"tasks.{name}.max_response_tokens={limit} is more than that of the run; set "
                 f"rollout.max_response_tokens={limit}"
             )
-        lines = [*_of_task(task), *score_contradictions(task, name in trained)]
+        lines = [*_of_task(task), *_episodes(task, name in trained), *score_contradictions(task, name in trained)]
         yield from (about(name, line) for line in (*lines, *(_taught(task) if name in trained else ())))
     if trained and all(task.teacher for task in trained.values()):
         if config.model.reference:
@@ -114,6 +114,23 @@ def _of_task(config: Sections) -> Iterator[str]:
         yield (
             "environment.name=calculator knows only the problems of data.train=arithmetic and "
             "data.eval=arithmetic; use a custom environment"
+        )
+
+
+def _episodes(config: Sections, is_trained: bool) -> Iterator[str]:
+    environment, limit = config.environment, config.rollout.max_response_tokens
+    for key in ("max_tokens", "turn_rewards"):
+        if getattr(environment, key) and not environment.has_episodes:
+            yield f"environment.{key} is for episodes, but there is no environment; remove it"
+    if (environment.max_tokens or limit) < limit:
+        yield (
+            f"environment.max_tokens={environment.max_tokens} is less than one conversation may use; set "
+            f"rollout.max_response_tokens={environment.max_tokens}"
+        )
+    if environment.turn_rewards and is_trained and config.recipe.baseline != "critic":
+        yield (
+            f"environment.turn_rewards=true, but recipe {config.recipe.name} has one advantage per episode; use "
+            "recipe=ppo, or add the turns' rewards to the score and set environment.turn_rewards=false"
         )
 
 

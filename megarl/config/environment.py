@@ -32,6 +32,13 @@ class EnvironmentConfig(Section):
     reasoning_parser: str | None = Field(
         None, description="vLLM's --reasoning-parser, which moves reasoning out of a message's content; null: none"
     )
+    max_tokens: int | None = Field(
+        None,
+        ge=1,
+        description="budget of an episode: the distinct tokens of all its branches after the first prompt; null: "
+        "rollout.max_response_tokens",
+    )
+    turn_rewards: bool = Field(False, description="the environment calls `episode.reward`; needs a critic")
     workers: Runtime[int | None] = Field(
         None, ge=1, description="processes per node; null: one per four cores, at most 16"
     )

@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import itertools
 import json
 import secrets
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from itertools import zip_longest
 from typing import Any
 
-from megarl.environments.episode import Episode, checked_tools
-from megarl.environments.messages import Turn
+from megarl.environments.episode import Branch, Episode, OutOfTokens, checked_tools
+from megarl.environments.messages import Said, Turn
 
 Json = dict[str, Any]
 
 MODEL = {"id": "policy", "object": "model", "created": 0, "owned_by": "megarl"}
 READ = {"messages", "model", "stop", "max_tokens", "max_completion_tokens", "tools", "parallel_tool_calls", "stream"}
+READ |= {"n"}
 OF_THE_RUN = {"temperature", "top_p", "top_k", "min_p", "seed"}  # ignored: the run decides how tokens are sampled
 IGNORED = {"user", "metadata", "store", "service_tier", "safety_identifier", "stream_options", "request_id", "priority"}
 IGNORED |= {"prompt_cache_key", "prompt_cache_retention", "cache_salt"}
 # The values that change nothing. For every other parameter, those are the empty ones: null, false, 0, [], {}.
 NEUTRAL: dict[str, tuple[Any, ...]] = {
-    "n": (1,),
     "best_of": (1,),
     "repetition_penalty": (1,),
     "length_penalty": (1,),
@@ -38,7 +39,9 @@ NEUTRAL: dict[str, tuple[Any, ...]] = {
     "spaces_between_special_tokens": (True, False),
 }
 RETRIED = "x-stainless-retry-count"  # header in which OpenAI's clients count their attempts
+MOST_CHOICES = 128  # as in OpenAI's API
 MAX_BYTES = 2**30  # of a conversation
+TOO_LONG = "maximum context length exceeded: rollout.max_response_tokens or environment.max_tokens is used up"
 END_SECONDS = 0.1  # patience with requests in progress when the episode ends: their tokens may never come
 
 
@@ -46,9 +49,9 @@ END_SECONDS = 0.1  # patience with requests in progress when the episode ends: t
 async def chat_endpoint(episode: Episode) -> AsyncIterator[str]:
     """Serve the policy on this machine until the block ends, and yield the base URL.
 
-    An episode is one conversation. The first request's messages and tools are its prompt; every later request repeats
-    the one before, followed by the policy's answer and new messages. Other requests are refused, as are parameters that
-    would change the sampling distribution. A request's temperature, top_p, top_k and seed are ignored.
+    A request that repeats an earlier one, followed by the policy's answer and new messages, continues its tokens. Any
+    other starts a branch of the episode. Parameters that would change the sampling distribution are refused; a
+    request's temperature, top_p, top_k and seed are ignored.
     """
     from aiohttp import web  # comes with vLLM
 
@@ -59,9 +62,9 @@ async def chat_endpoint(episode: Episode) -> AsyncIterator[str]:
         route = f"{request.method} /{request.match_info['route']}"
         return _error(f"{route} is not served; use POST /chat/completions or GET /models", 404)
 
-    app = web.Application(client_max_size=MAX_BYTES)
+    app, chat = web.Application(client_max_size=MAX_BYTES), _Chat(episode)
     path = f"/{secrets.token_urlsafe()}/v1"  # which no other user of the machine knows
-    app.router.add_post(f"{path}/chat/completions", _Chat(episode).answer)
+    app.router.add_post(f"{path}/chat/completions", chat.answer)
     app.router.add_get(f"{path}/models", models)
     app.router.add_get(f"{path}/models/{{name:.+}}", models)
     app.router.add_route("*", f"{path}/{{route:.*}}", unknown)
@@ -72,6 +75,7 @@ async def chat_endpoint(episode: Episode) -> AsyncIterator[str]:
         await site.start()
         yield f"http://127.0.0.1:{runner.addresses[0][1]}{path}"
     finally:
+        chat.close()
         await runner.cleanup()
 
 
@@ -82,34 +86,35 @@ class _Refused(Exception):
 class _Chat:
     def __init__(self, episode: Episode) -> None:
         self._episode = episode
-        self._known: list[Turn] = []  # the conversation up to the last answer, as `_compared` gives it
-        self._answers: list[Json] = []
-        self._busy = asyncio.Lock()
+        self._first: tuple[str, Sequence[Turn]] | None = None  # the first request's `_key`, and the tools it has got
+        self._answered: dict[str, tuple[Branch, int]] = {}  # `_key` of a conversation up to an answer -> its turn
+        self._requests: dict[int, asyncio.Task[Json | None]] = {}  # by the hash of their bodies, for retries
+        self._numbers = itertools.count()
 
     async def answer(self, request: Any) -> Any:
         from aiohttp import web
 
-        async with self._busy:
-            try:
-                asked = await request.json()
+        try:
+            asked, body = await request.json(), hash(await request.read())
+            if request.headers.get(RETRIED, "0") == "0" or body not in self._requests:
                 messages = [_message(message) for message in asked["messages"]]
-                compared = _compared(messages)
-                is_retry = self._answers and request.headers.get(RETRIED, "0") != "0" and compared == self._known[:-1]
-                if not is_retry:
-                    self._check_parameters(asked)
-                    self._take(messages, compared, checked_tools(asked.get("tools") or ()))
-            except _Refused as reason:
-                return _error(str(reason), 400)
-            except (ValueError, TypeError, KeyError, AttributeError) as error:
-                return _error(f"invalid chat completion request: {type(error).__name__}: {error}", 400)
-            if not is_retry:
-                await self._generate(asked, compared)
-            if not asked.get("stream"):
-                return web.json_response(self._answers[-1])
-            events = [*map(json.dumps, _chunks(self._answers[-1], asked.get("stream_options"))), "[DONE]"]
-            return web.Response(
-                text="".join(f"data: {event}\n\n" for event in events), content_type="text/event-stream"
-            )
+                self._check_parameters(asked)
+                branch = self._branch_for(messages, checked_tools(asked.get("tools") or ()))
+                self._requests[body] = asyncio.create_task(self._complete(asked, messages, branch))
+        except _Refused as reason:
+            return _error(str(reason), 400)
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            return _error(f"invalid chat completion request: {type(error).__name__}: {error}", 400)
+        if (completion := await asyncio.shield(self._requests[body])) is None:
+            return _error(TOO_LONG, 400, "context_length_exceeded")
+        if not asked.get("stream"):
+            return web.json_response(completion)
+        events = [*map(json.dumps, _chunks(completion, asked.get("stream_options"))), "[DONE]"]
+        return web.Response(text="".join(f"data: {event}\n\n" for event in events), content_type="text/event-stream")
+
+    def close(self) -> None:
+        for request in self._requests.values():
+            request.cancel()
 
     def _check_parameters(self, asked: Json) -> None:
         kwargs = self._episode.template_kwargs
@@ -125,72 +130,87 @@ class _Chat:
         for name in ("max_tokens", "max_completion_tokens"):
             if (limit := asked.get(name)) is not None and not (isinstance(limit, int) and limit > 0):
                 raise _Refused(f"{name}={limit!r} must be a positive integer")
+        if (n := asked.get("n")) is not None and not (isinstance(n, int) and 0 < n <= MOST_CHOICES):
+            raise _Refused(f"n={n!r} must be an integer from 1 to {MOST_CHOICES}")
         stops = asked.get("stop") or ()
         if not all(isinstance(stop, str) and stop.encode() for stop in ([stops] if isinstance(stops, str) else stops)):
             raise _Refused(f"stop={stops!r} must be a string or a list of strings, none empty")
 
-    def _take(self, messages: list[Turn], compared: list[Turn], tools: list[Json]) -> None:
-        """Add what is new in a request to the episode."""
-        episode, count = self._episode, len(self._known)
-        if not self._answers:
-            if compared != _compared(episode.conversation) or tools and tools != list(episode.tools):
-                episode.begin(messages, tools or None)
-            return
-        if compared == self._known[: len(compared)]:
-            raise _Refused("the policy has already answered this; an episode is one conversation, which can only grow")
-        for i, (known, given) in enumerate(zip_longest(self._known, compared[:count])):
-            if known != given:
-                raise _Refused(f"messages[{i}] is {_short(given)}, but the episode's conversation has {_short(known)}")
-        if any(message["role"] == "assistant" for message in messages[count:]):
-            raise _Refused("messages has an assistant message that the policy didn't generate")
-        if tools and tools != list(episode.tools):
-            raise _Refused(
-                "tools differ from the first request's, which are in the prompt; send all of them from the start"
-            )
-        episode.reply(messages[count:])
+    def _branch_for(self, messages: list[Turn], tools: list[Json]) -> Branch:
+        """Return a conversation of the episode that holds a request's messages, ready for the policy's turn."""
+        episode = self._episode
+        known = max((i + 1 for i, message in enumerate(messages) if message["role"] == "assistant"), default=0)
+        branch, turn = self._answered.get(_key(messages[:known]), (None, None))
+        if branch and known < len(messages) and tools in ([], list(branch.tools)):
+            branch = branch if branch.last_turn == turn else branch.fork(turn)
+            branch.reply(messages[known:])
+            return branch
+        key = _key(messages)
+        if self._first:
+            return episode.branch(messages, tools or (self._first[1] if key == self._first[0] else ()))
+        if key != _key(episode.conversation) or tools not in ([], list(episode.tools)):
+            if episode.has_begun:
+                return episode.branch(messages, tools)
+            episode.begin(messages, tools or None)
+        self._first = key, episode.tools
+        return episode
 
-    async def _generate(self, asked: Json, compared: list[Turn]) -> None:
+    async def _complete(self, asked: Json, messages: list[Turn], branch: Branch) -> Json | None:
+        """Return None if there is no room for any token."""
         limit = asked.get("max_completion_tokens") or asked.get("max_tokens")
         may_call = asked.get("tools") and asked.get("tool_choice") != "none"
-        said = await self._episode.turn(asked.get("stop") or (), limit, "tools" if may_call else "reasoning")
-        message, reason = dict(said.message), said.finish_reason
-        if "reasoning_content" in message:  # clients read one name or the other
-            message["reasoning"] = message["reasoning_content"]
-        if "tool_calls" in message:
-            reason = "tool_calls" if reason == "stop" else reason
-            if asked.get("parallel_tool_calls") is False:
-                message["tool_calls"] = message["tool_calls"][:1]
-        self._known = [*compared, *_compared([_message(message)])]
-        usage = {"prompt_tokens": said.read, "completion_tokens": said.written}
-        self._answers.append(
-            {
-                "id": f"chatcmpl-{len(self._answers)}",
-                "object": "chat.completion",
-                "created": int(time.time()),
-                "model": asked.get("model", MODEL["id"]),
-                "choices": [{"index": 0, "message": message, "finish_reason": reason}],
-                "usage": usage | {"total_tokens": said.read + said.written},
-            }
-        )
+
+        async def turn() -> Said:
+            try:
+                return await branch.turn(asked.get("stop") or (), limit, "tools" if may_call else "reasoning")
+            except OutOfTokens as end:
+                return end.said
+
+        turns = await asyncio.gather(*(turn() for _ in range(asked.get("n") or 1)))
+        if not (written := sum(said.written for said in turns)):
+            return None
+        choices = []
+        for index, said in enumerate(turns):
+            message, reason = {"role": "assistant", "content": ""} | said.message, said.finish_reason
+            if "reasoning_content" in message:  # clients read one name or the other
+                message["reasoning"] = message["reasoning_content"]
+            if "tool_calls" in message:
+                reason = "tool_calls" if reason == "stop" else reason
+                if asked.get("parallel_tool_calls") is False:
+                    message["tool_calls"] = message["tool_calls"][:1]
+            if said.written:
+                self._answered[_key([*messages, _message(message)])] = branch, said.turn
+            choices.append({"index": index, "message": message, "finish_reason": reason})
+        read = turns[0].read
+        return {
+            "id": f"chatcmpl-{next(self._numbers)}",
+            "object": "chat.completion",
+            "created": int(time.time()),
+            "model": asked.get("model", MODEL["id"]),
+            "choices": choices,
+            "usage": {"prompt_tokens": read, "completion_tokens": written, "total_tokens": read + written},
+        }
 
 
 def _chunks(completion: Json, options: Any) -> Iterator[Json]:
     """Yield a finished completion as the chunks of a stream."""
-    (choice,) = completion["choices"]
     head = {key: completion[key] for key in ("id", "created", "model")} | {"object": "chat.completion.chunk"}
-    text = {key: value for key, value in choice["message"].items() if key != "tool_calls"}
-    calls = [{"tool_calls": [{"index": i, **call}]} for i, call in enumerate(choice["message"].get("tool_calls", ()))]
-    for delta in (text, *calls):
-        yield head | {"choices": [{"index": 0, "delta": delta, "finish_reason": None}]}
-    yield head | {"choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}]}
+    for choice in completion["choices"]:
+        index, message = choice["index"], choice["message"]
+        text = {key: value for key, value in message.items() if key != "tool_calls"}
+        calls = [{"tool_calls": [{"index": i, **call}]} for i, call in enumerate(message.get("tool_calls", ()))]
+        for delta in (text, *calls):
+            yield head | {"choices": [{"index": index, "delta": delta, "finish_reason": None}]}
+        yield head | {"choices": [{"index": index, "delta": {}, "finish_reason": choice["finish_reason"]}]}
     if isinstance(options, dict) and options.get("include_usage"):
         yield head | {"choices": [], "usage": completion["usage"]}
 
 
-def _error(message: str, status: int) -> Any:
+def _error(message: str, status: int, code: str | None = None) -> Any:
     from aiohttp import web
 
-    return web.json_response({"error": {"message": message, "type": "invalid_request_error"}}, status=status)
+    error = {"message": message, "type": "invalid_request_error", "code": code}
+    return web.json_response({"error": error}, status=status)
 
 
 def _message(message: Json) -> Turn:
@@ -203,20 +223,21 @@ def _message(message: Json) -> Turn:
     return message | {"content": content}
 
 
-def _compared(messages: Sequence[Turn]) -> list[Turn]:
-    """Return what must stay the same when a message is repeated.
+def _key(messages: Sequence[Turn]) -> str:
+    """Return a digest of what must stay the same for a conversation to be continued.
 
-    Agents strip white space and reasoning, drop the text beside a tool call, and serialise its arguments anew. None of
-    that matters: the policy reads its own tokens.
+    Agents strip white space, drop the text beside a tool call, and serialise its arguments anew. None of that matters:
+    the policy reads its own tokens. Reasoning that an agent drops must leave the context, so it counts.
     """
     found = []
     for message in messages:
-        content: Any = message["content"]
+        content, thought = message["content"], ""
         if message["role"] == "assistant":
-            content = content.rpartition("</think>")[2]
+            thought, _, content = content.rpartition("</think>")
+            thought = message.get("reasoning_content") or message.get("reasoning") or thought.replace("<think>", "")
         calls = [_call(call.get("function", call)) for call in message.get("tool_calls") or ()]
-        found.append({"role": message["role"], "content": calls or content.strip()})
-    return found
+        found.append((message["role"], thought.strip(), calls or content.strip()))
+    return hashlib.blake2b(json.dumps(found).encode()).hexdigest()
 
 
 def _call(function: Json) -> str:
@@ -224,7 +245,3 @@ def _call(function: Json) -> str:
     with suppress(ValueError, TypeError, RecursionError):
         arguments = json.loads(arguments)
     return f"{function['name']}({json.dumps(arguments, sort_keys=True)})"
-
-
-def _short(message: Turn | None) -> str:
-    return f"{message['role']}: {message['content']!r:.80}" if message else "nothing"

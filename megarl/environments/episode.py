@@ -1,43 +1,80 @@
-"""An episode as the environment sees it: a problem, and a conversation in which it and the policy take turns."""
+"""An episode as the environment sees it: a problem, and conversations in which it and the policy take turns."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import json
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from megarl.environments.messages import Begin, Generate, Open, Parse, Said, Say, Turn
+from megarl.environments.messages import Begin, Begun, Fork, Generate, Open, Parse, Reward, Said, Say, ToolError, Turn
 
 
-class Episode:
-    """The argument of an environment `async def play(episode)`, which returns the score as a number, or None.
+class OutOfTokens(BaseException):
+    """A conversation has reached rollout.max_response_tokens, or the episode environment.max_tokens.
 
-    After None the verifier judges the policy's last turn. Tokens stay with the trainer: the policy learns from its
-    tokens as it sampled them. The environment's text is encoded separately, read by the policy, and never learned.
+    Catch it to return a score or to go on in a shorter conversation; else the episode counts as truncated. Like a
+    cancellation it is no `Exception`, so code that retries after errors doesn't loop on it.
     """
 
-    def __init__(self, begin: Begin, send: Callable[[Any], None]) -> None:
-        self.problem, self.answer = begin.problem, begin.answer
-        self.source, self.columns = begin.source, begin.columns  # the row's, as rewards get them
-        self.conversation = begin.conversation  # messages that the policy is to continue, each with role and content
-        self.tools = begin.tools  # that the prompt describes, as JSON schemas: the row's column `tools`
-        self.template_kwargs = begin.template_kwargs  # data.chat_template_kwargs
-        self._number, self._send = begin.number, send
-        self._has_begun = False
-        self.said: asyncio.Queue[Said] = asyncio.Queue()
-        self._turns = itertools.count()
+    def __init__(self, said: Said) -> None:
+        super().__init__("the tokens of rollout.max_response_tokens or environment.max_tokens are used up")
+        self.said, self.text = said, said.text  # the turn that was cut off, which may be empty
+
+
+class _Link:
+    """What the branches of an episode share: the way to the trainer, and the turns that wait for its answer."""
+
+    def __init__(self, number: int, send: Callable[[Any], None]) -> None:
+        self.number, self.send = number, send
+        self.turns, self.branches = itertools.count(), itertools.count(1)
+        self.waiting: dict[int, asyncio.Future[Said]] = {}
+        self.latest: int | None = None  # the turn that was answered last
+
+    def put_nowait(self, said: Said) -> None:
+        if (waiting := self.waiting.get(said.turn)) and not waiting.done():  # else it was given up
+            waiting.set_result(said)
+
+
+class Branch:
+    """One conversation of an episode. Each turn continues what was said in it before."""
+
+    def __init__(self, link: _Link, number: int, conversation: Sequence[Turn], tools: Sequence[Turn]) -> None:
+        self.conversation = conversation  # messages that the policy is to continue, each with role and content
+        self.tools = tools  # that the prompt describes, as JSON schemas: by default the row's column `tools`
+        self.has_begun = False
+        self.last_turn: int | None = None  # the number of the policy's turn, while nothing has followed it
+        self._link, self._branch = link, number
+        self._answered: int | None = None
+        self._running: int | None = None
 
     def begin(self, messages: Sequence[Turn] | None = None, tools: Sequence[Turn] | None = None) -> None:
         """Replace the prompt's messages, its tools, or both. Call this before anything is generated or said."""
-        if self._has_begun:
+        if self.has_begun:
             raise ValueError("begin() must come before the episode's first turn or message")
-        conversation = _messages(self.conversation if messages is None else messages)
-        if not conversation or conversation[-1]["role"] == "assistant":
-            raise ValueError("a prompt must end with a message that the assistant is to answer")
+        conversation = _prompt(self.conversation if messages is None else messages)
         self.conversation, self.tools = conversation, checked_tools(self.tools if tools is None else tools)
-        self._send(Open(self._number, self.conversation, self.tools))
+        self._link.send(Open(self._link.number, self.conversation, self.tools, self._branch))
+
+    def branch(self, messages: Sequence[Turn], tools: Sequence[Turn] = ()) -> Branch:
+        """Return a new conversation of this episode, such as a sub-agent's, or one that starts from a summary."""
+        new = Branch(self._link, next(self._link.branches), _prompt(messages), checked_tools(tools))
+        new.begin()
+        return new
+
+    def fork(self, turn: int | None = None, *, repeats: bool = False) -> Branch:
+        """Return a conversation that goes on right after a turn (`Said.turn`), by default this one's last.
+
+        `repeats`: it goes on right before that turn instead.
+        """
+        if (turn := self._answered if turn is None else turn) is None:
+            raise ValueError("fork() needs a turn to go on from; use branch(messages) before the first")
+        new = Branch(self._link, next(self._link.branches), self.conversation, self.tools)
+        new.has_begun, new._answered = True, None if repeats else turn
+        self._link.send(Fork(self._link.number, new._branch, turn, repeats))
+        return new
 
     async def chat(self, stop: str | Sequence[str] = (), max_tokens: int | None = None) -> Turn:
         """Do as `generate`, but return a message of OpenAI's API, with `tool_calls` if the policy made any."""
@@ -46,7 +83,7 @@ class Episode:
     async def generate(self, stop: str | Sequence[str] = (), max_tokens: int | None = None) -> str:
         """Return the policy's next words, until it ends its turn, writes a text in `stop`, or reaches `max_tokens`.
 
-        When rollout.max_response_tokens are used up, the episode is over and this never returns.
+        Raises OutOfTokens. Of concurrent calls, the first continues the conversation; the others are side branches.
         """
         return (await self.turn(stop, max_tokens)).text
 
@@ -54,13 +91,22 @@ class Episode:
         self, stop: str | Sequence[str] = (), max_tokens: int | None = None, parse: Parse = "nothing"
     ) -> Said:
         """Do as `generate`, but return a `Said`, which also has the reason for the end and, if parsed, a message."""
-        stops = tuple(map(_written, (stop,) if isinstance(stop, str) else stop))
+        link, stops = self._link, tuple(map(_written, (stop,) if isinstance(stop, str) else stop))
         if "" in stops or max_tokens is not None and max_tokens < 1:
             raise ValueError(f"generate(stop={stop!r}, max_tokens={max_tokens}) would end before it begins")
-        self._has_begun = True
-        self._send(Generate(self._number, turn := next(self._turns), stops, max_tokens, parse))
-        while (said := await self.said.get()).turn != turn:  # skip the answers to turns that were given up
-            pass
+        if self._running in link.waiting and not link.waiting[self._running].done():
+            return await self.fork(self._running, repeats=True).turn(stops, max_tokens, parse)
+        self._running = turn = next(link.turns)
+        self.has_begun, self.last_turn, link.waiting[turn] = True, None, asyncio.get_running_loop().create_future()
+        try:
+            link.send(Generate(link.number, turn, stops, max_tokens, parse, self._branch))
+            said = await link.waiting[turn]
+        finally:
+            del link.waiting[turn]
+        if said.written:
+            self.last_turn = self._answered = link.latest = turn
+        if said.is_exhausted:
+            raise OutOfTokens(said)
         return said
 
     def say(self, text: str, role: str | None = None) -> None:
@@ -68,16 +114,50 @@ class Episode:
 
         With a role, such as user or tool, it is a message of that role, after which the policy has the next turn.
         """
-        if role:
-            self.reply([{"role": role, "content": text}])
-        else:
-            self._has_begun = True
-            self._send(Say(self._number, _written(text)))
+        self._say(_messages([{"role": role, "content": text}]) if role else _written(text))
 
     def reply(self, messages: Sequence[Turn]) -> None:
         """Add these messages to the conversation, after which the policy has the next turn."""
-        self._has_begun = True
-        self._send(Say(self._number, _messages(messages)))
+        self._say(_messages(messages))
+
+    def reward(self, value: float) -> None:
+        """Reward the policy's last turn, besides the episode's score. Needs environment.turn_rewards=true."""
+        if (turn := self._rewarded()) is None or not math.isfinite(value):
+            raise ValueError(f"reward({value}) needs a finite number, and a turn of the policy before it")
+        self._link.send(Reward(self._link.number, turn, float(value)))
+
+    def count_tool_error(self) -> None:
+        """Count a tool call that has failed, for the metric episode/tool_errors."""
+        self._link.send(ToolError(self._link.number))
+
+    def keep_alive(self) -> None:
+        """Restart the clock of environment.seconds, such as while waiting in a queue."""
+        self._link.send(Begun(self._link.number))
+
+    def _rewarded(self) -> int | None:
+        return self._answered
+
+    def _say(self, words: str | Sequence[Turn]) -> None:
+        self.has_begun, self.last_turn = True, None
+        self._link.send(Say(self._link.number, words, self._branch))
+
+
+class Episode(Branch):
+    """The argument of an environment `async def play(episode)`, which returns the score as a number, or None.
+
+    After None the verifier judges the policy's last turn. Tokens stay with the trainer: the policy learns from its
+    tokens as it sampled them. The environment's text is encoded separately, read by the policy, and never learned.
+    """
+
+    def __init__(self, begin: Begin, send: Callable[[Any], None]) -> None:
+        super().__init__(_Link(begin.number, send), 0, begin.conversation, begin.tools)
+        self.problem, self.answer = begin.problem, begin.answer
+        self.source, self.columns = begin.source, begin.columns  # the row's, as rewards get them
+        self.template_kwargs = begin.template_kwargs  # data.chat_template_kwargs
+        self.said = self._link  # takes the trainer's answers
+
+    def _rewarded(self) -> int | None:
+        return self._link.latest  # of any branch: an agent behind the endpoint has no other handle
 
 
 def checked_tools(tools: Sequence[Turn]) -> list[Turn]:
@@ -92,6 +172,13 @@ def checked_tools(tools: Sequence[Turn]) -> list[Turn]:
         if not isinstance(function.get("description"), str | None):
             raise TypeError(f"the description of the tool {function['name']} must be a string")
     return plain
+
+
+def _prompt(messages: Sequence[Turn]) -> list[Turn]:
+    conversation = _messages(messages)
+    if not conversation or conversation[-1]["role"] == "assistant":
+        raise ValueError("a prompt must end with a message that the assistant is to answer")
+    return conversation
 
 
 def _messages(messages: Sequence[Turn]) -> list[Turn]:

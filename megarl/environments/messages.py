@@ -1,6 +1,7 @@
 """Messages between the trainer and a process that plays episodes, which the trainer numbers.
 
-The process gets a Said for each Generate, and answers Ping by Pong.
+The process gets a Said for each Generate, and answers Ping by Pong. It numbers an episode's turns and branches;
+branch 0 begins with the row's prompt.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class Said:
     read: int  # tokens, including the prompt's
     written: int
     message: Turn = field(default_factory=dict)  # if the turn was parsed
+    is_exhausted: bool = False  # the turn was cut off, or never began, because no tokens were left
 
 
 @dataclass(frozen=True)
@@ -73,15 +75,27 @@ class Generate:
     stop: tuple[str, ...]
     max_tokens: int | None
     parse: Parse = "nothing"
+    branch: int = 0
 
 
 @dataclass(frozen=True)
 class Open:
-    """Replace the prompt, before the policy's first turn."""
+    """Set a branch's prompt, before the policy's first turn in it."""
 
     number: int
     conversation: Sequence[Turn]
     tools: Sequence[Turn]
+    branch: int = 0
+
+
+@dataclass(frozen=True)
+class Fork:
+    """Start a branch right after a turn, or with `repeats` right before it."""
+
+    number: int
+    branch: int
+    turn: int
+    repeats: bool = False
 
 
 @dataclass(frozen=True)
@@ -90,6 +104,23 @@ class Say:
 
     number: int
     words: str | Sequence[Turn]
+    branch: int = 0
+
+
+@dataclass(frozen=True)
+class Reward:
+    """Add to the reward of one turn."""
+
+    number: int
+    turn: int
+    value: float
+
+
+@dataclass(frozen=True)
+class ToolError:
+    """A tool call has failed."""
+
+    number: int
 
 
 @dataclass(frozen=True)

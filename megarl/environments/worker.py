@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from megarl.environments.episode import Episode
+from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
 from megarl.workers.ipc import Stream
@@ -69,8 +69,11 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
     try:
         score = await play(episode)
         stream.send(Over(number, None if score is None else number_of(score)))
-    except (Exception, SystemExit) as error:  # an environment may raise anything
-        traceback.print_exc()
+    except asyncio.CancelledError:
+        raise
+    except BaseException as error:  # an environment may raise anything
+        if not isinstance(error, OutOfTokens):
+            traceback.print_exc()
         stream.send(Failed(number, f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR]))
 
 

@@ -86,5 +86,8 @@ class Grading:
 def _judged(reader: Reader, response: Response) -> str:
     """Return the policy's last turn, with what the prompt, or a message before it, had already written of it."""
     turn = response.last_turn
-    said, before = reader.text_of(response.token_ids[turn]), reader.text_of(response.token_ids[: turn.start])
+    read = response.token_ids[: turn.start]
+    if response.parents is not None and response.context_ids is not None:
+        read = response.context_ids[response.path_to(turn.start)[:-1]]
+    said, before = reader.text_of(response.token_ids[turn]), reader.text_of(read)
     return reader.opened + said if not turn.start or before.endswith(reader.opened) else said

@@ -46,12 +46,12 @@ def test_the_first_request_is_the_prompt_and_tool_results_follow_the_calls():
         (choice,) = (await ask(own, tools=TOOLS)).choices
         assert choice.finish_reason == "tool_calls" and [c.model_dump() for c in choice.message.tool_calls] == CALLS
         assert choice.message.reasoning == choice.message.reasoning_content == "Hm."
-        with pytest.raises(BadRequestError, match="tools differ from the first request's"):
-            await ask([*own, choice.message, *results], tools=TOOLS * 2)
-        with pytest.raises(BadRequestError, match=r"messages\[2\] is assistant: .* conversation has assistant: .*add"):
-            await ask([*own, {"role": "assistant", "tool_calls": CALLS[:1]}, *results], tools=TOOLS)
         again = [call | {"function": {"name": "add", "arguments": '{"a":6}'}} for call in CALLS]
-        last = await ask([*own, {"role": "assistant", "tool_calls": again}, *results], tools=TOOLS, tool_choice="none")
+        last = await ask(
+            [*own, {"role": "assistant", "tool_calls": again, "reasoning": "Hm."}, *results],
+            tools=TOOLS,
+            tool_choice="none",
+        )
         assert (last.choices[0].message.content, last.choices[0].finish_reason) == ("13", "stop")
 
     assert run(agent) == [
@@ -96,7 +96,7 @@ def test_what_changes_nothing_is_accepted_and_one_model_is_listed():
 
 
 def test_a_request_that_would_change_the_sampling_or_is_malformed_is_refused_and_changes_nothing():
-    wrong = {"n": 2, "tool_choice": "required", "response_format": {"type": "json_object"}, "frequency_penalty": 1}
+    wrong = {"n": 0, "tool_choice": "required", "response_format": {"type": "json_object"}, "frequency_penalty": 1}
     wrong |= {"add_generation_prompt": False, "chat_template_kwargs": {"enable_thinking": True}, "max_tokens": 0}
     wrong |= {"stop": [""], "logit_bias": {"1": 5}}
 
@@ -117,14 +117,11 @@ def test_a_request_that_would_change_the_sampling_or_is_malformed_is_refused_and
     assert run(agent) == []
 
 
-def test_an_episode_is_one_conversation_and_a_retry_gets_the_same_answer():
+def test_a_retry_of_the_client_gets_the_same_answer():
     async def agent(client, ask):
+        retried = {"x-stainless-retry-count": "1"}
         first = await ask(ASKED, tools=TOOLS, parallel_tool_calls=False)
         assert len(first.choices[0].message.tool_calls) == 1
-        assert await ask(ASKED, tools=TOOLS, extra_headers={"x-stainless-retry-count": "1"}) == first
-        with pytest.raises(BadRequestError, match="has already answered this"):
-            await ask(ASKED)
-        with pytest.raises(BadRequestError, match="an assistant message that the policy didn't generate"):
-            await ask([*ASKED, first.choices[0].message, *ASKED, {"role": "assistant", "content": "2"}])
+        assert await ask(ASKED, tools=TOOLS, parallel_tool_calls=False, extra_headers=retried) == first
 
     assert [type(message) for message in run(agent)] == [Open, Generate]

@@ -32,6 +32,8 @@ def balance_loss(run: Pass, counted: Tensor, experts_per_token: int, trace: Trac
 
 def micro_batch(learner, run: Pass, responses: list[Drawn], rows: list[int]) -> Tensor:
     """bool[T]: the tokens of these rows of the pass. Raises Unreplayable unless they are surely one micro-batch."""
+    if any(s.parents for s in responses):
+        raise Unreplayable("learner.router_aux_loss counts the tokens that the learner has computed for branches")
     tp, cp = learner.tensor_model_parallel_size, learner.context_parallel_size
     of_experts = learner.expert_model_parallel_size * (learner.expert_tensor_parallel_size or tp)
     ranks = (learner.world_size or 0) // learner.pipeline_model_parallel_size or math.lcm(tp * cp, of_experts)

@@ -8,10 +8,12 @@ from oracle.credit import deviation, mean
 from oracle.dual import Dual, clip, lift
 
 
-def gae(r, final_reward: float, values: list[float]) -> tuple[list[float], list[float]]:
+def gae(r, final_reward: float, values: list[float], of_turns=None) -> tuple[list[float], list[float]]:
     """GAE, equation 16: A_t = sum_k (gamma lambda)^k delta_{t+k}; and the returns A_t + V_t, with a lambda of their own
     (VC-PPO, arXiv 2503.01491). Of one response."""
     rewards = [0.0] * (len(values) - 1) + [final_reward]
+    if of_turns:
+        rewards = [reward + r.reward_coef * more for reward, more in zip(rewards, of_turns, strict=True)]
     after = [*values[1:], 0.0]
     deltas = [reward + r.gamma * v_next - v for reward, v_next, v in zip(rewards, after, values, strict=True)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(eq=False)
@@ -23,6 +23,29 @@ class Drawn:
     routes: list | None = None  # [tokens read, layers, experts a token]: the engine's, if the policy is to follow them
     support: list[list[int]] | None = None  # with sampling masks: the tokens that each own one was sampled among
     limit: int | None = None  # of its task's responses
+    parents: list[int] | None = None  # with branches: where in `context` the token before each is; -1: nowhere
+    turn_rewards: list[float] | None = None
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]
+
+    def calls(self) -> list[Drawn]:
+        """With branches, each call of the policy by itself, as the engine got it. Only for passes of a network."""
+        if self.parents is None:
+            return [self]
+        prompt = len(self.context) - len(self.tokens)
+        parents, runs = [*range(-1, prompt - 1), *self.parents], []
+        for i in self.of_own(range(len(self.tokens))):
+            if runs and runs[-1][-1] == i - 1 and parents[prompt + i] == prompt + i - 1:
+                runs[-1].append(i)
+            else:
+                runs.append([i])
+        calls = []
+        for run in runs:
+            path = [prompt + run[-1]]
+            while parents[path[0]] >= 0:
+                path.insert(0, parents[path[0]])
+            context, routes = ([values[i] for i in path] if values else None for values in (self.context, self.routes))
+            tokens, own = [self.tokens[i] for i in run], [True] * len(run)
+            calls.append(replace(self, context=context, tokens=tokens, own=own, routes=routes, parents=None))
+        return calls

@@ -56,6 +56,8 @@ class Network:
 
     def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
         """`routes`: those of another pass over the same responses, to follow; None: the responses' own, if any."""
+        support = [tokens for s in responses for tokens in s.support or ()]
+        responses = [call for s in responses for call in s.calls()]
         width = max(len(s.context) for s in responses) - 1
         inputs = torch.tensor([(s.context[:-1] + [0] * width)[:width] for s in responses])
         is_real = torch.arange(width) < torch.tensor([[len(s.context) - 1] for s in responses])
@@ -73,7 +75,7 @@ class Network:
             [gap[real] for gap in seen.gaps],
             [probabilities[real] for probabilities in self._routers],
             *is_real.nonzero().T,
-            [tokens for s in responses for tokens in s.support or ()],
+            support,
         )
 
     def _engines_routes(self, responses: list[Drawn], width: int) -> list[Tensor]:

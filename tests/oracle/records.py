@@ -80,6 +80,8 @@ class Run:
             raise Inconsistent(f"{name} has another length or other weight versions in the journal than in samples/")
         task = row.get("task", "")
         limit = self._tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
+        environment = vars(self.config.environment) | (self._tasks[task].get("environment") or {})
+        limit = environment.get("max_tokens") or limit
         if len(tokens) > limit:
             raise Inconsistent(f"{name} has {len(tokens)} tokens, more than its max_response_tokens")
         if not self._prompts.reads_as(tokens, row["response"]):
@@ -101,6 +103,8 @@ class Run:
             routes=response.get("routes"),
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
             limit=limit,
+            parents=response.get("parents"),
+            turn_rewards=response.get("turn_rewards"),
         )
 
     def _journal(self, step: int) -> dict[int, dict]:

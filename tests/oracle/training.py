@@ -146,7 +146,11 @@ class Stage:
         if not responses:
             return []
         if self.critic:
-            estimates = [critic.gae(r, x.advantages[-1], [token.value for token in x.tokens]) for x in responses]
+            turns = [s.turn_rewards and s.of_own(s.turn_rewards) for s in (batch.drawn[row] for batch, row in places)]
+            estimates = [
+                critic.gae(r, x.advantages[-1], [token.value for token in x.tokens], of_turns)
+                for x, of_turns in zip(responses, turns, strict=True)
+            ]
             rows = critic.whiten(r, [advantages for advantages, _ in estimates])
             responses = [replace(x, advantages=row) for x, row in zip(responses, rows, strict=True)]
             for (batch, _), (_, returns) in zip(places, estimates, strict=True):

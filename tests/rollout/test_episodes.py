@@ -13,7 +13,7 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.monitoring.reward_alarms import Alarm
 from megarl.rollout.controller import check_staleness
-from megarl.rollout.multi_turn import episodes, processes
+from megarl.rollout.multi_turn import branches, processes
 from megarl.rollout.multi_turn.episodes import Episodes, check_environment
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.types import RewardStatus, Rollout, UserError
@@ -347,8 +347,8 @@ def test_a_turn_that_was_given_up_is_not_taken_for_the_next(sampler, prompts):
 
 
 def test_a_stop_text_is_the_end_of_a_turns_text_whatever_its_last_token_holds():
-    assert episodes._up_to(("</search>", "!"), "a</search>\n!") == "a</search>"
-    assert episodes._up_to((), "a") == episodes._up_to(("b",), "a") == "a"
+    assert branches._up_to(("</search>", "!"), "a</search>\n!") == "a</search>"
+    assert branches._up_to((), "a") == branches._up_to(("b",), "a") == "a"
 
 
 def test_a_score_that_is_none_is_an_error(sampler, prompts):

@@ -8,7 +8,7 @@ followers get only Start.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -31,6 +31,9 @@ OF_SAMPLES = (
     "engine",
     "teacher_logprobs",
     "teacher_ids",
+    "parents",
+    "episode",
+    "turn_rewards",
 )
 
 
@@ -76,8 +79,11 @@ class Response:
     support_ids: np.ndarray | None = None
     engine: int = 0  # that generated it, or the last turn of an episode
     messages: list[dict[str, Any]] | None = None  # of an episode: what both sides have said after the prompt
-    teacher_logprobs: np.ndarray | None = None  # this and the next: as in Sample
+    teacher_logprobs: np.ndarray | None = None  # this and the rest: as in Sample
     teacher_ids: np.ndarray | None = None
+    parents: np.ndarray | None = None  # with these, there are `context_ids`
+    episode: dict[str, Any] | None = None
+    turn_rewards: np.ndarray | None = None
 
     def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
         shared = {name: getattr(self, name) for name in OF_SAMPLES}
@@ -92,10 +98,32 @@ class Response:
         """The slice of the policy's last turn: its last tokens, with none of the environment's in between."""
         if self.sampled is None:
             return slice(0, len(self.token_ids))
+        if self.parents is not None and self.episode:
+            last = self.episode["turns"][-1]
+            return slice(last["start"], last["start"] + last["tokens"])
         own = np.flatnonzero(self.sampled)
         end = int(own[-1]) + 1 if len(own) else 0
         others = np.flatnonzero(~self.sampled[:end])
         return slice(int(others[-1]) + 1 if len(others) else 0, end)
+
+    def path_to(self, place: int) -> np.ndarray:
+        """Return i64[depth]: the places in `context_ids` of a response token's context, and then its own."""
+        assert self.parents is not None and self.context_ids is not None
+        prompt = len(self.context_ids) - len(self.parents)
+        parents, path = [*range(-1, prompt - 1), *self.parents.tolist()], [prompt + place]
+        while (parent := parents[path[-1]]) >= 0:
+            path.append(parent)
+        return np.array(path[::-1])
+
+    def cut(self, tokens: int) -> Response:
+        """Return an engine's response as it would be with this limit."""
+        if (excess := len(self.token_ids) - tokens) <= 0:
+            return self
+        names = ("token_ids", "logprobs", "weight_versions", "routes", "support_sizes")
+        kept = {name: values[:-excess] for name in names if (values := getattr(self, name)) is not None}
+        if self.support_ids is not None:
+            kept["support_ids"] = self.support_ids[: kept["support_sizes"].sum()]
+        return replace(self, finish_reason="length", **kept)
 
 
 @dataclass(frozen=True)

@@ -1,13 +1,12 @@
-"""The tokens of one episode: the policy's as they were sampled, and between them the environment's, encoded apart.
-
-Nothing is ever decoded and encoded again.
+"""One conversation of an episode: the policy's tokens as they were sampled, and between them the environment's,
+encoded apart. Within a conversation, nothing is ever decoded and encoded again.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
-
-import numpy as np
+from copy import copy
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
@@ -25,6 +24,7 @@ from megarl.environments.messages import Failed, Over, Turn
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.multi_turn.parsing import Parsed, parse_harmony
+from megarl.rollout.multi_turn.tree import START, Call, Tip, Tree
 from megarl.types import Prompt, UserError
 
 
@@ -34,50 +34,73 @@ class Dialogue:
     Methods raise Unwritable for what the chat template rejects or drops; that costs only this episode.
     """
 
-    def __init__(self, config: Config, reader: Reader, prompt: Prompt, request: Request, limit: int) -> None:
-        self._config, self._reader, self._request, self._limit = config, reader, request, limit
+    def __init__(
+        self, config: Config, reader: Reader, prompt: Prompt, request: Request, limit: int, tree: Tree | None = None
+    ) -> None:
+        """`tree`: the episode's, if it has other conversations."""
+        self._config, self._reader, self._limit = config, reader, limit
+        self.tree = tree or Tree(request, max(limit, config.environment.max_tokens or 0))
         self.conversation: Sequence[Turn] = chat_of(
             config.data, prompt.text, prompt.turns, prompt.fields
         )  # of the prompt
         self.tools: Tools = prompt.tools
-        self._context = list(request.prompt_ids)  # what the policy reads: the prompt, then the response so far
-        self._token_ids: list[int] = []  # the response
-        self._turns: list[tuple[int, Response]] = []  # the policy's, each with its start in the response
+        self.last: Call | None = None  # the policy's last turn
+        self.messages: list[Turn] = []  # of both sides, from the policy's first turn on
+        self._tip = START  # of the context in the tree
+        self._pending = list(request.prompt_ids)  # the rest of it, which joins the tree when the policy reads it
+        self._prompt = len(self._pending)
+        self._given: list[Turn] = []  # since the policy's last turn
         self._waiting: list[Turn] = []  # messages are rendered together, before whatever follows them
         self._is_plain = False  # whether the last of them was said without a role
         self._calls: list[Turn] = []  # of the policy's last turn, if it was parsed
-        self._messages: list[Turn] = []  # of both sides, from the policy's first turn on
+        self._number = self._routes_from = 0  # of the last request
+        self._since = 0.0  # when the last turn, or the last tool result after it, arrived
 
     @property
     def room(self) -> int:
-        return self._limit - len(self._token_ids)
+        """The tokens that the policy's next turn may have."""
+        left = self.tree.left - self.tree.cost(self._tip, self._pending, self._prompt)
+        return max(0, min(self._context_limit - self._tip.depth - len(self._pending), left))
 
     @property
     def has_ended(self) -> bool:
         """Whether the policy's turn is over, as a chat template sees it: only a message can follow."""
-        return self._config.data.chat_template and bool(self._turns) and self._token_ids[-1] in self._reader.ends
+        return self._config.data.chat_template and self.last is not None and self._last_token in self._reader.ends
+
+    def fork(self) -> Dialogue:
+        """Return a conversation that goes on from here by itself."""
+        new = copy(self)
+        new._pending, new._given = [*self._pending], [*self._given]
+        new._waiting, new.messages = [*self._waiting], [*self.messages]
+        return new
 
     def open(self, conversation: Sequence[Turn], tools: Tools) -> None:
         """Replace the prompt by this conversation."""
         data, tokenizer, where = self._config.data, self._reader.tokenizer, "the episode's prompt"
         self._need_template()
-        if self._token_ids:
+        if self._tip.depth + len(self._pending) > self._prompt:
             raise Unwritable(
                 "before the policy's first turn, a message can't follow text without a role; give both a role"
             )
         if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
             raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
         token_ids = self._encoded(render(data, tokenizer, conversation, where, tools=tools))
-        if not 0 < len(token_ids) <= data.max_prompt_tokens:
+        if not token_ids or len(token_ids) > data.max_prompt_tokens and not self.tree.read:  # later ones use the budget
             raise Unwritable(
                 f"{where} has {len(token_ids)} tokens, but data.max_prompt_tokens={data.max_prompt_tokens}; increase it"
             )
-        self.conversation, self.tools, self._context = conversation, tools, token_ids
+        self.conversation, self.tools, self._given = conversation, tools, [*conversation]
+        self._tip, self._pending, self._prompt = START, token_ids, len(token_ids)
 
     def say(self, words: str | Sequence[Turn]) -> None:
         """Add the environment's text or messages. Text behind a turn that has ended is a user message."""
-        if self._turns:
-            self._messages += [{"role": "user", "content": words}] if isinstance(words, str) else words
+        said = [{"role": "user", "content": words}] if isinstance(words, str) else words
+        self._given += said
+        if self.last:
+            self.messages += said
+            if any(message["role"] == "tool" for message in said):
+                since, self._since = self._since, time.monotonic()
+                self.tree.tool_seconds += self._since - since
         if not isinstance(words, str):
             self._need_template()
             self._waiting, self._is_plain = [*self._waiting, *words], False
@@ -86,12 +109,12 @@ class Dialogue:
             self._waiting, self._is_plain = [*self._waiting, {"role": "user", "content": said + words}], True
         else:
             self.flush()
-            self._add(self._encoded(words))
+            self._pending += self._encoded(words)
 
     def flush(self) -> None:
         """Render the messages that wait, and the opening of the policy's next turn."""
         messages, self._waiting = self._waiting, []
-        if messages and not self._turns:
+        if messages and not self.last:
             self.open([*self.conversation, *messages], self.tools)
         elif messages:
             ids = iter([call["id"] for call in self._calls])
@@ -100,32 +123,38 @@ class Dialogue:
                     messages[i] = {"tool_call_id": call_id} | turn
             data, tokenizer = self._config.data, self._reader.tokenizer
             token_ids = messages_behind(data, tokenizer, messages, called=self._called(messages[0]))
-            if token_ids and (self.has_ended or token_ids[0] == self._token_ids[-1]):
+            if token_ids and (self.has_ended or token_ids[0] == self._last_token):
                 # The template may end an earlier turn with another token than the policy did (gpt-oss: <|end|> for
                 # <|return|>). The policy reads the template's and is trained on its own.
-                self._context[-1] = token_ids.pop(0)
-            self._add(token_ids)
+                self._read_last_as(token_ids.pop(0))
+            self._pending += token_ids
 
     def next_request(self) -> Request:
         """Return the request for the policy's next turn."""
         if self.has_ended:
             raise Unwritable("the policy had ended its turn, and is asked again with nothing said to it")
-        routed = sum(len(turn.routes) for _, turn in self._turns if turn.routes is not None)
-        seed = stable_hash(self._request.seed, len(self._turns))
-        return Request([*self._context], seed, self._request.due, routed)
+        tree = self.tree
+        self._commit()
+        self._number, self._routes_from, tree.requests = tree.requests, tree.routed(self._tip), tree.requests + 1
+        seed = stable_hash(tree.request.seed, self._number)
+        return Request(tree.context(self._tip), seed, tree.request.due, self._routes_from)
 
     def hear(self, turn: Response) -> None:
-        self._turns.append((len(self._token_ids), turn))
-        self._add(turn.token_ids.tolist())
-        self._calls = []
-        self._messages.append({"role": "assistant", "content": self._reader.text_of(turn.token_ids)})
+        message = {"role": "assistant", "content": self._reader.text_of(turn.token_ids)}
+        after = self.last.index if self.last else None
+        self.last = self.tree.add(self._tip, turn, self._routes_from, after, self._given, message)
+        self._tip = Tip(len(self.tree.read) - 1, self._tip.depth + len(turn.token_ids))
+        self._calls, self._given, self._since = [], [], time.monotonic()
+        self.messages.append(message)
 
     def message(self, parsed: Parsed) -> Turn:
         """Return the policy's last turn as a message of OpenAI's API."""
+        assert self.last
+        self._since = time.monotonic()
         self._calls = [
             {
                 # Some templates write ids into the context, so they are seeded; Mistral's require nine characters.
-                "id": f"{stable_hash(self._request.seed, 'tool call', len(self._turns), i):016x}"[-9:],
+                "id": f"{stable_hash(self.tree.request.seed, 'tool call', self._number + 1, i):016x}"[-9:],
                 "type": "function",
                 "function": {"name": name, "arguments": arguments},
             }
@@ -134,52 +163,47 @@ class Dialogue:
         message: Turn = {"role": "assistant", "content": parsed.content or (None if self._calls else "")}
         message |= {"reasoning_content": parsed.reasoning} if parsed.reasoning else {}
         calls = {"tool_calls": calls_of({"tool_calls": self._calls})} if self._calls else {}  # arguments as in TRL
-        self._messages[-1] = message | {"content": parsed.content or ""} | calls
+        self.messages[-1] = self.last.message = message | {"content": parsed.content or ""} | calls
         return message | ({"tool_calls": self._calls} if self._calls else {})
 
-    def response(self, version: int, end: Over | Failed | None) -> Response:
-        """Return the episode as a response. `version`: of the weights, for one without any sampled tokens."""
-        token_ids = self._token_ids or [self._reader.tokenizer.eos_token_id]
-        count = len(token_ids)
-        sampled, logprobs = np.zeros(count, bool), np.zeros(count, np.float32)
-        versions = np.full(count, self._turns[0][1].weight_versions[0] if self._turns else version, np.int32)
-        sizes = np.zeros(count, np.int32)
-        for start, turn in self._turns:
-            part = slice(start, start + len(turn.token_ids))
-            sampled[part], logprobs[part] = True, turn.logprobs
-            versions[part], versions[part.stop :] = turn.weight_versions, turn.weight_versions[-1]
-            sizes[part] = 0 if turn.support_sizes is None else turn.support_sizes
-        supports = [turn.support_ids for _, turn in self._turns if turn.support_ids is not None]
-        routes = [turn.routes for _, turn in self._turns if turn.routes is not None]
-        is_usual = not self._turns or self._context == [*self._request.prompt_ids, *token_ids]
-        return Response(
-            token_ids=np.array(token_ids, np.int32),
-            logprobs=logprobs,
-            finish_reason="stop" if end else "length",
-            weight_versions=versions,
-            sampled=sampled,
-            score=end.score if isinstance(end, Over) else None,
-            failure=end.reason if isinstance(end, Failed) else None,
-            routes=np.concatenate(routes) if routes else None,
-            context_ids=None if is_usual else np.array(self._context, np.int32),
-            support_sizes=sizes if supports else None,
-            support_ids=np.concatenate(supports) if supports else None,
-            engine=self._turns[-1][1].engine if self._turns else 0,
-            messages=self._messages,
-        )
+    def response(self, version: int, end: Over | Failed | None, is_cut: bool = False) -> Response:
+        """Return the episode, whose last turn is this conversation's, as a response.
+
+        `version`: of the weights, for one without any sampled tokens. `end`: None if it had no tokens left.
+        """
+        if self.tree.is_linear and self._tip.depth == len(
+            self.tree.read
+        ):  # what was said last stays, as far as it fits
+            room = min(self._context_limit - self._tip.depth, self.tree.left + (0 if self._tip.depth else self._prompt))
+            self._pending = self._pending[:room]
+            self._commit()
+        return self.tree.response(version, end, is_cut or not end, self.messages, self._reader.tokenizer.eos_token_id)
+
+    @property
+    def _context_limit(self) -> int:
+        return min(self._prompt, self._config.data.max_prompt_tokens) + self._limit
+
+    @property
+    def _last_token(self) -> int:
+        assert self.last
+        return self._pending[-1] if self._pending else self.tree.read[self._tip.place]
+
+    def _read_last_as(self, token: int) -> None:
+        if self._pending:
+            self._pending[-1] = token
+        elif not self.tree.reread(self._tip.place, token):
+            self._tip, self._pending = self.tree.before(self._tip), [token]
+
+    def _commit(self) -> None:
+        self._tip, self._pending = self.tree.extend(self._tip, self._pending, self._prompt), []
 
     def _called(self, result: Turn) -> str:
         """Return the name of the tool that a message answers, which gpt-oss's template writes before it."""
-        if result["role"] != "tool":
+        if result["role"] != "tool" or not self.last:
             return ""
         names = [call["function"]["name"] for call in self._calls]
-        names = names or [name for name, _ in parse_harmony(self._reader.text_of(self._turns[-1][1].token_ids)).calls]
+        names = names or [name for name, _ in parse_harmony(self._reader.text_of(self.last.response.token_ids)).calls]
         return str(names[0] if names else result.get("name") or "tool")
-
-    def _add(self, token_ids: list[int]) -> None:
-        token_ids = token_ids[: self.room]
-        self._token_ids += token_ids
-        self._context += token_ids
 
     def _encoded(self, text: str) -> list[int]:
         return list(self._reader.tokenizer(text, add_special_tokens=False)["input_ids"])

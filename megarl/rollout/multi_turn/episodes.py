@@ -4,32 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import Unwritable
-from megarl.environments.messages import (
-    Begin,
-    End,
-    Failed,
-    Generate,
-    Open,
-    Over,
-    Said,
-    Say,
-)
+from megarl.environments.messages import Begin, End, Failed, Over
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import Affinity
-from megarl.rollout.multi_turn.dialogue import Dialogue
+from megarl.rollout.multi_turn.branches import Branches, Generator
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import Process, snapshot, start_process
 from megarl.rollout.multi_turn.processes import check_environment as check_environment
@@ -40,7 +30,6 @@ from megarl.workers.process import HERE, Node
 
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
 SPREAD = 16  # processes for the second attempt, and at a time for the third
-Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
 
 
 class Episodes:
@@ -106,11 +95,11 @@ class Episodes:
         """Play an episode to its end; return its response, which names the failure if there was one."""
         reason = ""
         for attempt in range(ATTEMPTS):
-            dialogue = Dialogue(self.config, self.reader, prompt, request, sampling.max_tokens)
+            branches = Branches(self.config, self.reader, self._parser, prompt, request, sampling, generate)
             try:
                 async with self._process(attempt) as process:
-                    over = await self._episode(process, dialogue, prompt, sampling, generate)
-                    return dialogue.response(self.pool.version or 0, over)
+                    over = await self._episode(process, branches, prompt)
+                    return branches.response(self.pool.version or 0, over)
             except WorkerDied as lost:
                 reason = f"{lost}, {attempt + 1} times"
                 if not self._has_said:
@@ -118,63 +107,37 @@ class Episodes:
                     is_stuck = lost.cause is FailureCause.STUCK
                     fix = ": await what takes time, or call it by asyncio.to_thread" if is_stuck else ""
                     self._say(f"alarm: {lost}; its episodes are retried in separate processes{fix}")
-        return dialogue.response(self.pool.version or 0, Failed(0, reason))
+        return branches.response(self.pool.version or 0, Failed(0, reason))
 
-    async def _episode(
-        self,
-        process: Process,
-        dialogue: Dialogue,
-        prompt: Prompt,
-        sampling: Sampling,
-        generate: Generator,
-    ) -> Over | Failed | None:
-        """Play an episode in this process. Return how it ended; None: all tokens were used up."""
+    async def _episode(self, process: Process, branches: Branches, prompt: Prompt) -> Over | Failed | None:
+        """Play an episode in this process. Return how it ended; None: it kept asking without tokens left."""
         if process.is_lost:
             raise WorkerDied("the environment's process is gone")
         number = next(self._numbers)
-        process.episodes[number] = asyncio.Queue()
+        process.episodes[number] = inbox = asyncio.Queue[Any]()  # of its messages, and of its finished turns
         row = prompt.text, prompt.answer, prompt.source, columns_of(prompt)
-        kwargs = self.config.data.chat_template_kwargs
-        process.stream.send(Begin(number, *row, dialogue.conversation, dialogue.tools, kwargs))
+        kwargs, seconds = self.config.data.chat_template_kwargs, self.config.environment.seconds
+        process.stream.send(Begin(number, *row, branches.main.conversation, branches.main.tools, kwargs))
         try:
-            while True:
-                match await process.next(number, self.config.environment.seconds):
-                    case Open(_, conversation, tools):
-                        dialogue.open(conversation, tools)
-                    case Say(_, words):
-                        dialogue.say(words)
-                    case Generate() as asked:
-                        if not (said := await self._turn(dialogue, asked, sampling, generate)):
-                            return None
-                        process.stream.send(said)
-                    case Over() | Failed() as end:
-                        if isinstance(end, Over):
-                            dialogue.flush()
-                        return end
+            while not branches.is_hopeless:
+                may_be_silent = branches.is_generating or not inbox.empty()
+                match message := await (inbox.get() if may_be_silent else process.next(number, seconds)):
+                    case WorkerDied():
+                        raise message
+                    case asyncio.Task():
+                        process.stream.send(message.result())
+                    case _:
+                        await branches.follow(message, inbox.put_nowait)
+                        if isinstance(message, Over | Failed):
+                            return message
+            return None
         except Unwritable as reason:
             return Failed(0, str(reason))
         finally:
+            branches.close()
             del process.episodes[number]
             if not process.is_lost:
                 process.stream.send(End(number))
-
-    async def _turn(self, dialogue: Dialogue, asked: Generate, sampling: Sampling, generate: Generator) -> Said | None:
-        """Sample the policy's next turn. Return None if the episode's tokens are used up."""
-        dialogue.flush()
-        if not dialogue.room:
-            return None
-        request, limit = dialogue.next_request(), min(dialogue.room, asked.max_tokens or dialogue.room)
-        (response,) = await generate([request], replace(sampling, max_tokens=limit, stop=asked.stop))
-        dialogue.hear(response)
-        if response.finish_reason == "length" and not dialogue.room:
-            return None
-        text, message = _up_to(asked.stop, self.reader.text_of(response.token_ids)), {}
-        if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
-            content = min([text, *map(text.removesuffix, asked.stop)], key=len)
-            tools = dialogue.tools if asked.parse == "tools" else ()
-            message = dialogue.message(await self._parser.parse(content, tools))
-        counts = len(request.prompt_ids), len(response.token_ids)
-        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message)
 
     @asynccontextmanager
     async def _process(self, attempt: int) -> AsyncIterator[Process]:
@@ -210,9 +173,3 @@ class Episodes:
         process = Process(await start_process(self.config, node, self._files, self.log_path.absolute()))
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
         return process
-
-
-def _up_to(stop: Sequence[str], text: str) -> str:
-    """Cut off what follows the first stop text: the last token may go on behind it."""
-    ends = [text.find(one) + len(one) for one in stop if one in text]
-    return text[: min(ends)] if ends else text

@@ -9,6 +9,8 @@ from dataclasses import replace
 from os.path import commonprefix
 from typing import Any
 
+import numpy as np
+
 from megarl.config import Config
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.judge import RETRY_AFTER_SECONDS
@@ -40,8 +42,25 @@ class Teacher:
     async def taught(self, request: Request, response: Response) -> Response:
         """Return the response with the teacher's log-probs. Raises NoVerdict."""
         sampled, context = response.token_ids.tolist(), response.context_ids
+        if response.parents is not None:
+            return await self._taught_branches(response)
         asked = Question([*request.prompt_ids, *sampled] if context is None else context.tolist(), sampled, self._top_k)
-        return replace(response, **await asyncio.wrap_future(self._background.start(self._answer(asked))))
+        return replace(response, **await self._ask(asked))
+
+    async def _taught_branches(self, response: Response) -> Response:
+        """Ask for each branch that has sampled tokens of its own, in its own context."""
+        context, count, k = response.context_ids, len(response.token_ids), self._top_k
+        assert context is not None and response.sampled is not None
+        left, prompt = response.sampled.copy(), len(context) - count
+        logprobs, ids = np.zeros((count, 1 + k), np.float32), np.zeros((count, k), np.int32)
+        while left.any():
+            path = response.path_to(int(np.flatnonzero(left)[-1]))
+            places = path[path >= prompt] - prompt
+            places = places[left[places].argmax() :]
+            asked = Question(context[path].tolist(), response.token_ids[places].tolist(), k)
+            found = await self._ask(asked)
+            logprobs[places], ids[places], left[places] = found["teacher_logprobs"], found["teacher_ids"], False
+        return replace(response, teacher_logprobs=logprobs, teacher_ids=ids)
 
     def ask(self, asked: Question | list[int]) -> dict[str, Any]:
         """Wait for `Client.score`. Raises NoVerdict."""
@@ -49,6 +68,9 @@ class Teacher:
 
     def close(self) -> None:
         self._background.close()
+
+    def _ask(self, asked: Question) -> asyncio.Future[dict[str, Any]]:
+        return asyncio.wrap_future(self._background.start(self._answer(asked)))
 
     async def _answer(self, asked: Question | list[int]) -> dict[str, Any]:
         (score,) = await self._workers.call(asked)

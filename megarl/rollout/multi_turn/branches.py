@@ -1,0 +1,134 @@
+"""The trainer's side of one episode: carries out what the environment asks, with its turns running concurrently."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from megarl.config import Config
+from megarl.environments.messages import Failed, Fork, Generate, Open, Over, Reward, Said, Say, ToolError
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.multi_turn.dialogue import Dialogue
+from megarl.rollout.multi_turn.parsing import Parser
+from megarl.types import Prompt, UserError
+
+Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
+MOST_REFUSED = 256  # turns in a row without room, after which an environment that keeps asking is ended
+
+
+class Branches:
+    """The conversations of an episode, by the numbers that the environment gives to them and to their turns."""
+
+    def __init__(
+        self,
+        config: Config,
+        reader: Reader,
+        parser: Parser,
+        prompt: Prompt,
+        request: Request,
+        sampling: Sampling,
+        generate: Generator,
+    ) -> None:
+        self._config, self._reader, self._parser = config, reader, parser
+        self._sampling, self._generate = sampling, generate
+        self.main = Dialogue(config, reader, prompt, request, sampling.max_tokens)
+        self._unopened, self._latest = self.main.fork(), self.main  # the latter has the episode's last turn
+        self._branches = {0: self.main}
+        self._before: dict[int, Dialogue] = {}  # turn -> its conversation as it was asked for
+        self._after: dict[int, Dialogue] = {}
+        self._running: dict[int, asyncio.Task[Said]] = {}  # branch -> its turn
+        self._is_cut = False  # whether the last turn has run out of tokens
+        self._refused = 0
+
+    @property
+    def is_generating(self) -> bool:
+        return bool(self._running)
+
+    @property
+    def is_hopeless(self) -> bool:
+        return self._refused > MOST_REFUSED
+
+    async def follow(self, message: Any, on_turn: Callable[[asyncio.Task[Said]], object]) -> None:
+        """Carry out a message. A turn goes on in a task, which is passed to `on_turn` when it is done.
+
+        Raises Unwritable, and UserError.
+        """
+        if running := self._running.get(getattr(message, "branch", -1)):  # a turn that was given up stays in its branch
+            await asyncio.wait([running])
+        match message:
+            case Open(_, conversation, tools, branch):
+                if branch not in self._branches:
+                    self._branches[branch] = self._unopened.fork()
+                self._branches[branch].open(conversation, tools)
+            case Fork(_, branch, turn, repeats):
+                self._branches[branch] = (self._before if repeats else self._after)[turn].fork()
+            case Say(_, words, branch):
+                self._branches[branch].say(words)
+            case Generate():
+                self._start(message).add_done_callback(on_turn)
+            case Reward(_, turn, value):
+                if not self._config.environment.turn_rewards:
+                    raise UserError(
+                        "the environment calls episode.reward; set environment.turn_rewards=true, with recipe=ppo"
+                    )
+                call = self._after[turn].last
+                assert call
+                call.reward = (call.reward or 0.0) + value
+            case ToolError():
+                self.main.tree.tool_errors += 1
+            case Over() if self.main.tree.is_linear and not self._running:
+                self._latest.flush()
+
+    def close(self) -> None:
+        """Give up the turns that the environment hasn't waited for."""
+        for running in self._running.values():
+            running.cancel()
+
+    def response(self, version: int, end: Over | Failed | None) -> Response:
+        """An environment that fails for lack of tokens has not failed: its episode is truncated."""
+        return self._latest.response(version, None if self._is_cut and isinstance(end, Failed) else end, self._is_cut)
+
+    def _start(self, asked: Generate) -> asyncio.Task[Said]:
+        dialogue = self._branches[asked.branch]
+        dialogue.flush()
+        room = dialogue.room
+        request = dialogue.next_request() if room else None
+        self._before[asked.turn] = dialogue.fork()
+        self._running[asked.branch] = task = asyncio.create_task(self._turn(dialogue, asked, request, room))
+        task.add_done_callback(partial(self._finish, asked.branch))
+        return task
+
+    def _finish(self, branch: int, task: asyncio.Task[Said]) -> None:
+        del self._running[branch]
+        if not task.cancelled():
+            task.exception()  # whoever still waits for the turn raises it; else asyncio would log it
+
+    async def _turn(self, dialogue: Dialogue, asked: Generate, request: Request | None, room: int) -> Said:
+        if request:
+            sampling = replace(self._sampling, max_tokens=min(room, asked.max_tokens or room), stop=asked.stop)
+            (response,) = await self._generate([request], sampling)
+            room = dialogue.room  # concurrent turns may have used the budget meanwhile
+        if not request or not room:
+            self._is_cut, self._refused = True, self._refused + 1
+            return Said(asked.number, asked.turn, "", "length", 0, 0, is_exhausted=True)
+        dialogue.hear(response := response.cut(room))
+        self._is_cut = is_cut = response.truncated and not dialogue.room
+        self._latest, self._refused = dialogue, 0
+        text, message = _up_to(asked.stop, dialogue.messages[-1]["content"]), {}
+        if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
+            content = min([text, *map(text.removesuffix, asked.stop)], key=len)
+            tools = dialogue.tools if asked.parse == "tools" else ()
+            message = dialogue.message(await self._parser.parse(content, tools))
+        self._after[asked.turn] = dialogue.fork()
+        counts = len(request.prompt_ids), len(response.token_ids)
+        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message, is_cut)
+
+
+def _up_to(stop: Sequence[str], text: str) -> str:
+    """Cut off what follows the first stop text: the last token may go on behind it."""
+    ends = [text.find(one) + len(one) for one in stop if one in text]
+    return text[: min(ends)] if ends else text

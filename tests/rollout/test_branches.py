@@ -1,0 +1,278 @@
+"""Episodes with branches, from the openai client to the Response. The engine is scripted, and notes what it reads."""
+
+import asyncio
+import random
+from contextlib import asynccontextmanager
+
+import numpy as np
+import pytest
+from chat_templates import TEMPLATES, tokenizer_for
+from openai import AsyncOpenAI, BadRequestError
+
+from megarl.config import parse_config
+from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
+from megarl.data.templates import render
+from megarl.environments import Episode, OutOfTokens, chat_endpoint
+from megarl.environments.messages import Begin, Failed, Over
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.grading import _judged
+from megarl.rollout.journal import _decode, _encode
+from megarl.rollout.multi_turn.branches import Branches
+from megarl.rollout.multi_turn.parsing import Parser
+from megarl.rollout.teacher.served import Teacher
+from megarl.types import Prompt, UserError
+
+ASKED = [{"role": "user", "content": "What is 6 + 7?"}]
+WORDS = {"qwen2_5": "{}<|im_end|>", "gpt_oss": "<|channel|>final<|message|>{}<|return|>"}
+
+
+def user(text):
+    return {"role": "user", "content": text}
+
+
+def summary(token_ids):
+    """Stands in for what a model computes from a context."""
+    return hash(tuple(token_ids)) % 250
+
+
+class Played:
+    """Plays `play(episode)`. The engine's log-probs, routes and sampling masks tell the context that it has read."""
+
+    def __init__(self, play, family="qwen2_5", limit=2000, text="answer {}", seed=0, **environment):
+        self.tokenizer, self.family, self.text = tokenizer_for(TEMPLATES[family]), family, text
+        data = DataConfig(train="x", chat_template=True, max_prompt_tokens=600)
+        self.config = Config.model_construct(
+            model=ModelConfig(path="x"), data=data, environment=EnvironmentConfig(name="a:b", **environment)
+        )
+        self.reader, self.random, self.requests = Reader(self.config, self.tokenizer), random.Random(seed), []
+        with pytest.MonkeyPatch.context() as patch:
+            for name in ("no_proxy", "NO_PROXY"):
+                patch.setenv(name, "127.0.0.1")
+            self.response = asyncio.run(self._play(play, limit))
+
+    def encoded(self, text):
+        return self.tokenizer(text, add_special_tokens=False)["input_ids"]
+
+    def rendered(self, chat):
+        return render(self.config.data, self.tokenizer, chat)
+
+    @property
+    def contexts(self):
+        return [self.tokenizer.decode(request.prompt_ids) for request in self.requests]
+
+    @property
+    def afters(self):
+        return [turn["after"] for turn in self.response.episode["turns"]]
+
+    async def _generate(self, requests, sampling):
+        (request,) = requests
+        self.requests.append(request)
+        whole = self.encoded(WORDS[self.family].format(self.text.format(self.random.randrange(3))))
+        for _ in range(self.random.randrange(5)):
+            await asyncio.sleep(0)
+        ids = whole[: sampling.max_tokens]
+        read = [*request.prompt_ids, *ids]
+        logprobs = np.array([-summary(read[:i]) for i in range(len(request.prompt_ids), len(read))], np.float32)
+        routes = np.array([[[summary(read[: i + 1])]] for i in range(request.routes_from, len(read) - 1)], np.uint8)
+        masks = {"support_sizes": np.ones(len(ids), np.int32), "support_ids": np.array(ids, np.int32)}
+        reason, versions = "stop" if ids == whole else "length", np.zeros(len(ids), np.int32)
+        return [Response(np.array(ids, np.int32), logprobs, reason, versions, routes=routes, **masks)]
+
+    async def _play(self, play, limit):
+        self.prompt_ids = ids = self.encoded(self.rendered(ASKED))
+        prompt, inbox = Prompt("p", ASKED[0]["content"], np.array(ids), "13", "x"), asyncio.Queue()
+        parser, sampling = Parser(self.config, self.reader), Sampling(1, 1, 0, limit)
+        branches = Branches(self.config, self.reader, parser, prompt, Request(ids, 1), sampling, self._generate)
+        episode = Episode(Begin(0, prompt.text, "13", conversation=ASKED), inbox.put_nowait)
+        playing = asyncio.create_task(play(episode))
+        playing.add_done_callback(lambda t: inbox.put_nowait(Failed(0, "") if t.exception() else Over(0, t.result())))
+        while True:
+            if isinstance(message := await inbox.get(), asyncio.Task):
+                episode.said.put_nowait(message.result())
+                continue
+            await branches.follow(message, inbox.put_nowait)
+            if isinstance(message, Over | Failed):
+                if not isinstance(playing.exception(), OutOfTokens | BadRequestError | None):
+                    raise playing.exception()
+                return branches.response(0, message)
+
+    def context_of(self, place):
+        """Return the places that the learner reads before a token of the response, and the tokens at all places."""
+        response = self.response
+        read = [*self.prompt_ids, *response.token_ids] if response.context_ids is None else response.context_ids
+        prompt = len(read) - len(response.token_ids)
+        path = range(prompt + place) if response.parents is None else response.path_to(place)[:-1]
+        return list(path), [int(token) for token in read]
+
+    def check(self):
+        """Every sampled token is there once, behind the context that the engine has read, with that one's routes."""
+        response, turns = self.response, self.response.episode["turns"]
+        assert response.sampled.sum() == sum(turn["tokens"] for turn in turns)
+        assert response.as_sample(0).turns == len(turns) or response.parents is None
+        assert np.array_equal(response.support_ids, response.token_ids[response.sampled])
+        assert np.array_equal(response.support_sizes, response.sampled)
+        for turn in turns:
+            for place in (turn["start"], turn["start"] + turn["tokens"] - 1):
+                path, read = self.context_of(place)
+                context = [read[i] for i in path]
+                assert response.sampled[place] and response.logprobs[place] == -summary(context)
+            assert response.routes[path, 0, 0].tolist() == [summary(context[: i + 1]) for i in range(len(path))]
+        assert len({request.seed for request in self.requests}) == len(self.requests)
+        _, stored = _decode(_encode(1, response))
+        assert stored.episode == response.episode and np.array_equal(stored.parents, response.parents)
+        return self
+
+
+@asynccontextmanager
+async def asking(episode):
+    async with chat_endpoint(episode) as url, AsyncOpenAI(base_url=url, api_key="none", max_retries=0) as client:
+
+        async def ask(chat, **more):
+            choices = (await client.chat.completions.create(model="m", messages=chat, **more)).choices
+            messages = [choice.message.model_dump(exclude_none=True) for choice in choices]
+            return messages if "n" in more else messages[0]
+
+        yield ask
+
+
+@pytest.mark.parametrize("family", WORDS)
+@pytest.mark.parametrize("seed", range(12))
+def test_in_any_tree_each_token_is_trained_once_in_the_context_that_it_was_sampled_in(family, seed):
+    choose, budget = random.Random(seed), (5000, 700, 150)[seed % 3]
+
+    async def agent(episode, branch, depth):
+        for _ in range(choose.randrange(1, 4)):
+            await asyncio.gather(*(branch.generate(max_tokens=choose.choice([3, None])) for _ in range(1 + seed % 2)))
+            others = [branch.fork() for _ in range(choose.randrange(2) * bool(depth))]
+            for one in (branch, *others):
+                one.say(choose.choice(["Again.", "Why?"]), role="user")
+            others += [episode.branch([user(choose.choice("ab"))]) for _ in range(choose.randrange(2) * bool(depth))]
+            await asyncio.gather(*(agent(episode, other, depth - 1) for other in others))
+
+    played = Played(lambda episode: agent(episode, episode, 2), family, min(budget, 400), seed=seed, max_tokens=budget)
+    assert len(played.check().response.token_ids) <= budget
+    assert max(len(request.prompt_ids) for request in played.requests) < 600 + min(budget, 400)
+
+
+def test_a_request_that_extends_an_earlier_one_continues_it_and_any_other_starts_a_branch():
+    summarised = [user("Summary: it is about 6."), {"role": "assistant", "content": "Noted."}, user("Go on.")]
+
+    async def agent(episode):
+        async with asking(episode) as ask:
+            first = await ask(ASKED)
+            await ask([*ASKED, first, user("Sure?")])
+            await ask([*ASKED, first, user("Why?")])
+            await ask([user("You are a sub-agent.")])
+            await ask(ASKED)
+            last = await ask(summarised)
+            await ask([*summarised, last, user("Answer.")])
+        return 0.5
+
+    played = Played(agent).check()
+    assert played.afters == [None, 0, 0, None, None, None, 5] and played.response.score == 0.5
+    assert played.contexts[5] == played.rendered(summarised) and played.contexts[4] == played.contexts[0]
+    assert _judged(played.reader, played.response) == played.response.messages[-1]["content"]
+    assert played.tokenizer.decode(played.response.context_ids).count("What is 6 + 7?") == 1
+
+
+def test_choices_and_concurrent_requests_are_branches_that_can_each_go_on():
+    async def agent(episode):
+        async with asking(episode) as ask:
+            choices = await ask(ASKED, n=3)
+            await asyncio.gather(*(ask([*ASKED, choice, user("Sure?")]) for choice in choices))
+
+    played = Played(agent).check()
+    turns = played.response.episode["turns"]
+    assert played.afters[:3] == [None] * 3 and len(turns) == 6 and not played.response.truncated
+    continued = sorted(turns[turn["after"]]["message"]["content"] for turn in turns[3:])
+    assert continued == sorted(turn["message"]["content"] for turn in turns[:3])
+
+
+@pytest.mark.parametrize("drops", [False, True])
+def test_reasoning_that_an_agent_drops_leaves_the_context(drops):
+    async def agent(episode):
+        async with asking(episode) as ask:
+            first = await ask(ASKED)
+            first["content"] = first["content"].partition("</think>")[2] if drops else f" {first['content']}\n"
+            await ask([*ASKED, first, user("Sure?")])
+
+    played = Played(agent, text="<think>Hm.</think>{}").check()
+    assert ("Hm." not in played.contexts[1]) == drops == (played.response.parents is not None)
+
+
+@pytest.mark.parametrize("catches", [False, True])
+def test_an_episode_that_uses_up_its_budget_is_truncated_and_can_still_be_scored(catches):
+    async def agent(episode):
+        async with asking(episode) as ask:
+            try:
+                while True:
+                    await ask(ASKED, n=2)
+            except BadRequestError as error:
+                assert error.code == "context_length_exceeded"
+                if not catches:
+                    raise
+        return 0.25
+
+    response = Played(agent, limit=20, max_tokens=50).check().response
+    assert (len(response.token_ids), response.truncated, response.failure) == (50, True, None)
+    assert response.score == (0.25 if catches else None)
+
+
+def test_a_conversation_at_its_limit_can_be_replaced_by_a_shorter_one():
+    async def play(episode):
+        await episode.generate()
+        episode.say("x" * 100, role="user")
+        with pytest.raises(OutOfTokens):
+            await episode.generate()
+        await episode.branch([user("Short.")]).generate()
+
+    response = Played(play, limit=50, max_tokens=100).check().response
+    assert not response.truncated and len(response.episode["turns"]) == 2 and len(response.token_ids) < 100
+
+
+def test_a_turns_reward_stands_at_its_last_token():
+    async def play(episode):
+        await episode.generate()
+        side = episode.branch([user("Other.")])
+        episode.reward(1)
+        await side.generate()
+        episode.reward(0.25)
+        side.reward(-1)
+
+    response = Played(play, turn_rewards=True).response
+    ends = [turn["start"] + turn["tokens"] - 1 for turn in response.episode["turns"]]
+    assert response.turn_rewards.nonzero()[0].tolist() == ends and response.turn_rewards[ends].tolist() == [1, -0.75]
+    with pytest.raises(UserError, match="set environment.turn_rewards=true"):
+        Played(play)
+
+
+def test_a_served_teacher_reads_each_branch_in_its_own_context():
+    async def play(episode):
+        await asyncio.gather(episode.generate(), episode.generate())
+        episode.say("Sure?", role="user")
+        await asyncio.gather(episode.generate(), episode.branch([user("Other.")]).generate())
+
+    async def ask(question):
+        context, count = question.context_ids, len(question.response_ids)
+        logprobs = [[-summary(context[:i])] for i in range(len(context) - count, len(context))]
+        return {"teacher_logprobs": np.array(logprobs), "teacher_ids": np.zeros((count, 0))}
+
+    response, teacher = Played(play).check().response, Teacher.__new__(Teacher)
+    teacher._top_k, teacher._ask = 0, ask
+    taught = asyncio.run(teacher.taught(None, response))
+    assert np.array_equal(taught.teacher_logprobs[response.sampled, 0], response.logprobs[response.sampled])
+
+
+@pytest.mark.parametrize(
+    ("environment", "words"),
+    [
+        ({"name": "a:b", "turn_rewards": True}, "has one advantage per episode; use recipe=ppo"),
+        ({"max_tokens": 2000}, "there is no environment"),
+        ({"name": "a:b", "max_tokens": 10}, "set rollout.max_response_tokens=10"),
+        ({"name": "a:b", "max_tokens": 10**6}, "micro_batch_tokens=.* environment.max_tokens"),
+    ],
+)
+def test_what_no_episode_can_use_is_refused(environment, words):
+    with pytest.raises(UserError, match=words):
+        parse_config({"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "environment": environment})
