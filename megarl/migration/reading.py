@@ -72,7 +72,7 @@ def _of_yaml(file: str, text: str) -> Settings:
 def _of_script(file: str, text: str) -> Settings:
     settings: Settings = {}
     last: dict[str, Word] = {}
-    for word in _joined(words(file, text)):
+    for word in _of_the_job(file, [*_joined(words(file, text))]):
         where = f"{file}, line {word.line}"
         found: Settings = {}
         if match := OVERRIDE.fullmatch(word.text):
@@ -89,10 +89,21 @@ def _of_script(file: str, text: str) -> Settings:
             before = last.get(key)
             if word.is_conditional and not (before and before.text == word.text and not settings[key].doubt):
                 setting = replace(setting, doubt="only a shell knows whether this line applies")
-            elif before and before.text != word.text and (word.in_array or before.in_array):
+            elif before and before.text != word.text and (word.array or before.array):
                 setting = replace(setting, doubt=f"line {before.line} sets it too, and a shell orders the arrays")
             settings[key], last[key] = setting, word
     return settings
+
+
+def _of_the_job(file: str, found: list[Word]) -> list[Word]:
+    """Return the words without arrays that the script doesn't use. Raises UserError if it starts several jobs."""
+    overrides = [word for word in found if OVERRIDE.fullmatch(word.text)]
+    jobs = sorted({word.program for word in overrides if word.program and not word.is_conditional})
+    if len(jobs) > 1:
+        raise UserError(f"{file}: lines {jobs[0]} and {jobs[1]} each start a job; give --from a copy that has one")
+    arrays = {word.array for word in overrides} - {""}
+    used = arrays & {name for word in found if word.expands for name in re.findall(r"\$\{?(\w+)", word.text)}
+    return [word for word in found if not used or word.array not in arrays - used]
 
 
 def _joined(found: Iterator[Word]) -> Iterator[Word]:

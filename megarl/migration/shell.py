@@ -14,6 +14,7 @@ PRINTS = ("echo", "printf")
 HERE_DOCUMENT = re.compile(r"""<<-?[ \t]*['"\\]?([A-Za-z_]\w*)['"]?""")
 EXPANSION = re.compile(r"`|\$[\w{('@*#?$!-]")
 DOTTED = re.compile(r"\+*\w+\.[\w.]+=")
+SETTING = re.compile(r"[+~]*[a-z][^=]*=")  # in the place of a command
 CLOSING = {"(": ")", "{": "}", "'": "'", "`": "`"}
 
 
@@ -23,14 +24,15 @@ class Word:
     line: int
     expands: bool  # it has a variable or a command substitution
     is_conditional: bool
-    in_array: bool
+    array: str  # the name of the one that it is in
+    program: int  # the line on which its command names a program; 0: it is in a list of overrides, or in an array
 
 
 def words(file: str, script: str) -> Iterator[Word]:
     """Yield the words outside comments, here-documents and echo commands. Raises UserError for an unclosed quote."""
     at, line, depth = 0, 1, 0
-    command = previous = delimiter = ""
-    in_array = is_guarded = False  # guarded: after && or ||
+    command = previous = delimiter = array = ""
+    is_guarded, program = False, 0  # guarded: after && or ||
     while at < len(script):
         start, character = at, script[at]
         at += 1
@@ -47,8 +49,9 @@ def words(file: str, script: str) -> Iterator[Word]:
             delimiter, at = "", end.end() if end else len(script)
         elif character in "\n;&|()":
             if character in "()":
-                in_array = character == "(" and previous.endswith("=") and script[start - 1] == "="
-            if not in_array:
+                is_array = character == "(" and previous.endswith("=") and script[start - 1] == "="
+                array = previous.rstrip("+=") if is_array else ""
+            if not array:
                 continues = character == "\n" and script[max(start - 80, 0) : start].rstrip().endswith(("&&", "||"))
                 command, is_guarded = "", character in "&|" or continues
         elif not character.isspace() and character not in "<>":
@@ -56,11 +59,13 @@ def words(file: str, script: str) -> Iterator[Word]:
                 previous, expands, at = _word(script, start)
             except IndexError:
                 raise UserError(f"{file}, line {line}: a quote or bracket is never closed; close it") from None
-            if not command and not in_array and previous not in BEFORE_COMMAND:
-                command = previous
+            if not command and not array and previous not in BEFORE_COMMAND:
+                command, program = previous, 0 if SETTING.match(previous) else line
                 depth = max(depth + (command in OPENS) - (command in CLOSES), 0)
             if command not in PRINTS:
-                yield Word(previous, line, expands, depth > 0 or in_array and is_guarded, in_array)
+                yield Word(
+                    previous, line, expands, depth > 0 or bool(array) and is_guarded, array, program * (not array)
+                )
         line += script.count("\n", start, at)
 
 

@@ -101,10 +101,11 @@ def _lora_keys(is_megatron: bool) -> tuple[str, str, str]:
 def _data(draft: Draft) -> None:
     source = draft.source
     for key, part in (("train", "train"), ("eval", "val")):
-        draft.set(f"data.{key}", source.either(f"data.{part}_files", str, list), f"data.{part}_files")
+        draft.set(f"data.{key}", files := source.either(f"data.{part}_files", str, list), f"data.{part}_files")
         if (limit := source.get(most := f"data.{part}_max_samples", int)) > 0:
-            draft.set(f"data.{key}_limit", limit, most)
-            draft.differences.append(f"data.{key}_limit takes the first rows, not a random sample of all files.")
+            count = len(files) if files and isinstance(files, list) else 1
+            draft.set(f"data.{key}_limit", -(-limit // count), most, why=f"of each of {count} files" * (count > 1))
+            draft.differences.append(f"data.{key}_limit takes the first rows of each file, not a random sample of all.")
     draft.copy("data.shuffle", "data.shuffle", bool)
     draft.copy("data.prompt_key", "data.prompt_key", str)
     draft.set("data.answer_key", "reward_model.ground_truth")

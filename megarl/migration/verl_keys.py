@@ -19,6 +19,8 @@ RENAMED = {  # earlier name of a key or section -> today's
     "custom_reward_function": "reward.custom_reward_function",
     "reward_model.reward_manager": "reward.reward_manager.name",
     "reward_model.reward_kwargs": "reward.reward_kwargs",
+    "reward_model.overlong_buffer": OVERLONG,
+    "reward_model.sandbox_fusion": "reward.sandbox_fusion",
     "reward_model.reward_loop_source": "reward.reward_manager.source",
     "reward_model.enable": "reward.reward_model.enable",
     "sandbox_fusion": "reward.sandbox_fusion",

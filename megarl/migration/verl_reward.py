@@ -48,5 +48,5 @@ def _overlong(draft: Draft) -> None:
     draft.copy("recipe.overlong_cache_tokens", f"{OVERLONG}.len", int)
     if source.get(factor, float) != 1:
         source.refuse(factor, "megarl's penalty ends at -1; use 1")
-    if source.get(end, int) != limit:
+    if source.optional(end, int) not in (None, limit):
         source.refuse(end, f"megarl's penalty ends at the response limit; use {limit}", "data.max_response_length")

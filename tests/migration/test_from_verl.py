@@ -177,3 +177,15 @@ def test_a_command_line_of_no_form_is_refused(words):
     options = cli._parse(["init", *words])
     with pytest.raises(UserError, match="--from"):
         options.execute(options)
+
+
+def test_the_dapo_recipes_keys_for_its_penalty_are_not_ignored():
+    penalty = "reward_model.overlong_buffer={enable:true,len:128,penalty_factor:1.0} reward_model.reward_manager=dapo"
+    assert "sandbox_fusion.url" in refusals(f"{GRPO}reward_model.sandbox_fusion.url=http://box")[0]
+    recipe = translated(GRPO + penalty).recipe
+    assert (recipe.overlong, recipe.overlong_cache_tokens) == ("soft", 128)
+
+
+def test_a_limit_of_rows_is_shared_out_among_the_files():
+    data = translated(f"{GRPO}data.train_max_samples=4000 data.val_max_samples=50").data
+    assert (data.train_limit, data.eval_limit) == (2000, 50)

@@ -74,3 +74,11 @@ def test_the_last_override_wins_and_then_the_command_line(settings):
 def test_a_file_that_cannot_be_read_gets_one_line(settings, text, said):
     with pytest.raises(UserError, match=said):
         settings(text)
+
+
+def test_only_the_overrides_of_one_job_count(settings):
+    used = 'ONE=(a.x=1)\nMORE+=(a.y=2)\nUNUSED=(a.x=3 a.z=3)\nV=1 python -m t "${ONE[@]}" ${MORE[*]} # "${UNUSED[@]}"'
+    assert {key: (one.value, one.doubt) for key, one in settings(used).items()} == {"a.x": (1, ""), "a.y": (2, "")}
+    assert len(settings("model_engine=megatron\n+a.x=1 a.y=2\npython -m t a.z=3\n")) == 4
+    with pytest.raises(UserError, match="lines 1 and 3 each start a job"):
+        settings("V=1 python -m sft \\\n a.x=1\npython -m rl a.y=2\n")
