@@ -79,7 +79,9 @@ def config_of(port=1, name="judge", **judge):
 
 
 def grade(pool, texts):
-    reference = pool.reference(Prompt("rows:1", "12+3=", np.zeros(0), "15", "rows", row={"rubric": "Be kind."}))
+    reference = pool.reference(
+        Prompt("rows:1", "12+3=", np.zeros(0), "15", "rows", row={"rubric": "Be kind.", "a": {"b": "="}})
+    )
     return pool.grade([(text, reference, False) for text in texts])
 
 
@@ -103,7 +105,10 @@ def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server
         "<think>Score: 4</think>": "has no score",
         "cut. Score: 4": "truncated",
     }
-    judge = {"prompt": r"{rubric} {problem} \boxed{x} {typo} {answer}|{response}", "request": {"temperature": 0}}
+    judge = {
+        "prompt": r"{rubric} {problem} \boxed{x} {typo} {row.a.b}{answer}|{response}",
+        "request": {"temperature": 0},
+    }
     config, said = config_of(server.server_port, max_score=4, retries=1, timeout_seconds=2, concurrency=24, **judge), []
     with reward_pool(config.reward, say=said.append) as pool:
         verdicts = dict(zip([*scored, *failed], grade(pool, [*scored, *failed]), strict=True))
@@ -117,7 +122,7 @@ def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server
     assert {verdict.score for verdict in crowd} == {1} and server.most == 24
     path, authorization, body = server.requests[0]
     assert (path, authorization, body["temperature"]) == ("/v1/chat/completions", f"Bearer {KEY}", 0)
-    assert body["messages"][0]["content"].startswith(r"Be kind. 12+3= \boxed{x} {typo} 15|")
+    assert body["messages"][0]["content"].startswith(r"Be kind. 12+3= \boxed{x} {typo} =15|")
     assert said == ["warning: reward judge gets {typo} as it is: rows:1 has no such column"]
     assert KEY not in dump_config(config) + repr(verdicts)
 
