@@ -49,6 +49,10 @@ class Sections(Section):
     def _tasks_have_data(cls, values: Any) -> Any:
         return with_first_data(values)
 
+    def with_steps(self, steps: int) -> Self:
+        """Return the config with this length, in place of run.epochs."""
+        return self.model_copy(update={"run": self.run.model_copy(update={"steps": steps, "epochs": None})})
+
     @property
     def of_tasks(self) -> dict[str, Self]:
         """For each task, a config that has only it. Without `tasks` that is this one, with an empty name."""
@@ -64,6 +68,11 @@ class Sections(Section):
         """Of each task's responses or whole episodes, by the name that its prompts have."""
         tasks = self.of_tasks.items()
         return {name: task.environment.max_tokens or task.rollout.max_response_tokens for name, task in tasks}
+
+    @property
+    def truncated_scores(self) -> dict[str, float | None]:
+        """Of each task, likewise."""
+        return {name: task.reward.truncated_score for name, task in self.of_tasks.items()}
 
     @property
     def eval_sets(self) -> int:

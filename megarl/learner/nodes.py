@@ -39,7 +39,8 @@ def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path 
     if config.rollout.placement == "ray":
         reach_ray_engines()
     mesh = Mesh(config.learner)
-    check_ranks(config, mesh)
+    steps = mesh.broadcast(config.run.steps)  # only rank 0 reads the data, and has counted run.epochs
+    check_ranks(config.with_steps(steps) if config.run.epochs else config, mesh)
     store = _checkpoint_store(config, mesh)
     return mesh, store, store.latest() if resume else None
 

@@ -24,7 +24,7 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
-from megarl.run.epochs import counted_epochs, with_steps
+from megarl.run.epochs import counted_epochs
 from megarl.run.incidents import forget_incidents
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
@@ -64,7 +64,7 @@ class Job:
         if config.learner.cpu_threads:
             torch.set_num_threads(config.learner.cpu_threads)
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
-        self.config = config = with_steps(config, self.mesh.broadcast(config.run.steps))  # rank 0 has counted epochs
+        self.config = config = config.with_steps(self.mesh.broadcast(config.run.steps))  # rank 0 has counted epochs
         self.store.spared = partial(spared_steps, config)
         self.origin: Path | None = None  # another run's checkpoint, until this run has its own
         if config.run.init_from and not self.checkpoint:

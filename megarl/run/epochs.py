@@ -19,18 +19,14 @@ from megarl.runtime.terminal import findings_of
 from megarl.types import UserError
 
 
-def with_steps(config: Config, steps: int) -> Config:
-    return config.model_copy(update={"run": config.run.model_copy(update={"steps": steps, "epochs": None})})
-
-
 def counted_epochs(config: Config, command: str) -> Config:
     """Return the config with the steps of run.epochs, if that is set; it reads the data then. Raises UserError."""
     if (epochs := config.run.epochs) is None:
         return config
     counts: list[int] = []
     findings_of(lambda: counts.append(_prompts(config, command)))  # the checks report them
-    steps = math.ceil(epochs * (counts[0] // config.schedule.prompts_per_step))
-    config = with_steps(config, _first_step(config) + steps)
+    steps = math.ceil(round(epochs * (counts[0] // config.schedule.prompts_per_step), 9))
+    config = config.with_steps(_first_step(config) + steps)
     if line := next(length_contradictions(config), None):
         raise UserError(line)
     return config
