@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import numpy as np
 import torch
 from rich.table import Table
 from torch import Tensor
@@ -26,10 +27,11 @@ from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, mean_estim
 from megarl.monitoring.scores import part_means
 from megarl.preflight import check_data, check_lengths, check_machine, check_model, check_prompts, check_reward
 from megarl.preflight.data import check_services
+from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues, scores_of
 from megarl.run.models import pinned_models
-from megarl.types import RewardStatus, UserError
+from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 
 
 def evaluate(config: Config) -> None:
@@ -75,7 +77,7 @@ def _sample(config: Config, prompts: PromptSet, tokenizer: object, folder: Evalu
 
 def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> None:
     n = config.eval.samples_per_prompt
-    found = results(folder.rows, n)
+    found = results(as_a_whole(config, prompts.prompts, folder.rows), n)
     report = {
         "model": config.model.path,
         "samples_per_prompt": n,
@@ -118,6 +120,24 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
     folder.say(f"every sample: {folder.path}; numbers: {folder.folder / 'eval.json'}")
 
 
+def as_a_whole(config: Config, prompts: Sequence[Prompt], rows: list[Row]) -> list[Row]:
+    """Return the rows, which were graded in batches, with the scores that a run's evaluation would give them."""
+
+    def sample(saved: Row) -> Sample:
+        none, status = np.zeros(0), RewardStatus(saved["status"])
+        return Sample(0, none, none, "", "", none, status, score=saved.get("score"), parts=saved.get("parts") or {})
+
+    groups = [SampleGroup(prompt, [*map(sample, row["samples"])]) for prompt, row in zip(prompts, rows, strict=True)]
+    score_evaluation(groups, config.truncated_scores)
+    judges = {name: task.reward.correct_at is not None for name, task in config.of_tasks.items()}
+    whole = []
+    for row, group in zip(rows, groups, strict=True):
+        pairs = zip(row["samples"], group.samples, strict=True)
+        samples = [saved | {"score": one.reward, "parts": one.parts} for saved, one in pairs]
+        whole.append(row | {"samples": samples, "has_correctness": judges[group.prompt.task]})
+    return whole
+
+
 def results(rows: list[Row], n: int) -> dict[str, tuple[dict[str, Estimate], dict[str, float]]]:
     """Return set -> (metric -> estimate, further numbers); with several sets, `mean` comes last."""
     sets: dict[str, list[Row]] = {}
@@ -145,7 +165,8 @@ def _as_json(found: dict[str, tuple[dict[str, Estimate], dict[str, float]]]) -> 
 
 
 def _estimates(rows: list[Row], n: int) -> dict[str, Estimate]:
-    if any(sample["status"] == RewardStatus.SCORED for row in rows for sample in row["samples"]):
+    statuses = {sample["status"] for row in rows for sample in row["samples"]}
+    if RewardStatus.SCORED in statuses or not rows[0].get("has_correctness", True):
         return {}
     correct = [row["correct"] for row in rows]
     return {f"avg@{n}": estimate(correct, n, 1)} | {f"pass@{k}": estimate(correct, n, k) for k in reported_ks(n)}

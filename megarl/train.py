@@ -23,6 +23,7 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.monitoring.token_trace import record_tokens
+from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.journal import KeptResponses
 from megarl.rollout.sampler import Sampler
@@ -199,6 +200,7 @@ class Trainer:
             except Suspicion as suspicion:
                 self.guard.resolve(suspicion, self.learner, judged)
                 continue
+            score_evaluation(groups or [], self.config.truncated_scores)
             self.log.samples(f"eval_{self.job.done:06d}", groups or [])
             return (evaluation_metrics(groups, self.config.eval_sets) if groups else {}) | probed
         return {}

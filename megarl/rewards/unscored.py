@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 
 from megarl.types import RewardStatus, Sample, SampleGroup
 
 FINISHED = (RewardStatus.CORRECT, RewardStatus.WRONG, RewardStatus.SCORED)
+UNSCORED = (RewardStatus.TRUNCATED, RewardStatus.NO_ANSWER)
 
 
 def score_unscored(groups: Sequence[SampleGroup], truncated: float | None, across_prompts: bool = True) -> None:
@@ -23,8 +25,24 @@ def score_unscored(groups: Sequence[SampleGroup], truncated: float | None, acros
         for sample in own:
             if sample.status is RewardStatus.TRUNCATED and truncated is not None:
                 sample.score = truncated
-            elif sample.status in (RewardStatus.TRUNCATED, RewardStatus.NO_ANSWER):
+            elif sample.status in UNSCORED:
                 sample.score = lowest or None
+
+
+def score_evaluation(groups: Iterable[SampleGroup], truncated: Mapping[str, float | None]) -> None:
+    """Score them once an evaluation is complete: across the prompts of each set, and with 0 for every term of a sum.
+
+    Otherwise a checkpoint would gain by not finishing hard problems. `truncated`: reward.truncated_score of each task.
+    """
+    sets = defaultdict[str, list[SampleGroup]](list)
+    for group in groups:
+        sets[group.prompt.source].append(group)
+    for own in sets.values():
+        score_unscored(own, truncated[own[0].prompt.task])
+        samples = [sample for group in own for sample in group.drawn]
+        terms = dict.fromkeys((term for sample in samples for term in sample.parts), 0.0)
+        for sample in samples:
+            sample.parts = terms.copy() if sample.status in UNSCORED else sample.parts
 
 
 def _lowest(samples: Iterable[Sample]) -> float:

@@ -6,6 +6,7 @@ The best is read from metrics.jsonl, which is on disk before a checkpoint is com
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
@@ -20,6 +21,8 @@ from megarl.types import Metrics, UserError
 def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> int | None:
     """Return the best of these steps, the earliest of equals: the lowest loss, or the highest other metric."""
     sign = 1 if metric == "validation/loss" else -1
+    if of_scores := re.fullmatch(r"(.+?)/(score|part/.+)", metric):  # without any verdict they are 0, which may be high
+        rows = (row for row in rows if row.get(f"{of_scores[1]}/undecided") != 1)
     scored = [(sign * row.get(metric, math.nan), int(row["step"])) for row in rows if row["step"] in steps]
     return min(((value, step) for value, step in scored if math.isfinite(value)), default=(0, None))[1]
 
