@@ -14,6 +14,7 @@ from megarl.batch import Credit
 from megarl.types import Sample, SampleGroup
 
 ROUNDING = 1e-9  # largest standard deviation of advantages that differ by rounding only
+EQUAL = 1e-12  # largest relative difference of a reward and its baseline that is rounding only
 
 T = TypeVar("T")
 
@@ -104,6 +105,7 @@ def credit(
     else:  # none, or the advantages are whitened later
         baseline = torch.zeros(())
     advantages = reward - baseline
+    advantages[advantages.abs() <= EQUAL * reward.abs()] = 0  # a mean of equal scores is rounded, and so is their std
     if recipe.advantage and valid.any():
         given = (None if x is None else x[valid].clone() for x in (reward, prompt_ids, correct, lengths))
         advantages = torch.zeros_like(reward).masked_scatter(valid, own_advantages(recipe.advantage, *given))
