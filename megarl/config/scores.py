@@ -40,4 +40,7 @@ def ambiguity(reward: RewardConfig) -> str | None:
         return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
     if round(most - weights[main], 9) >= reward.correct_at:
         return f"{name}: a response is correct from {at} on, even without the largest term; {fix}"
+    penalties = sum(weight for weight in weights.values() if weight < 0)
+    if penalties and round(weights[main] + penalties, 9) < reward.correct_at:
+        return f"{name}: a penalty would make a right answer count as wrong, being less than {at}; {fix}"
     return None

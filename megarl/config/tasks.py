@@ -70,6 +70,19 @@ def sections_of(name: str, task: TaskConfig, top: Any) -> dict[str, Any]:
     return sections
 
 
+def unused_keys(config: Any) -> list[str]:
+    """Return the keys of the top-level sections that are set, but that every task overrides or doesn't inherit."""
+    tasks = config.of_tasks.values()
+    return [
+        f"{section}.{key}"
+        for section in SECTIONS
+        if (top := getattr(config, section))
+        for key in top.model_dump(exclude_defaults=True)
+        if all(getattr(getattr(task, section), key) != getattr(top, key) for task in tasks)
+        and not isinstance(getattr(top, key), Section)  # a task may take some of its keys
+    ]
+
+
 @contextmanager
 def naming(task: str) -> Iterator[None]:
     """Name the task, unless it is a config's only one, in a UserError of the block."""

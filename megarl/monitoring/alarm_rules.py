@@ -70,6 +70,12 @@ def has_no_groups(run: Run) -> bool:
     return run.settings.get("schedule.samples_per_prompt") == 1 or distils(run)
 
 
+def has_varied_scores(run: Run) -> bool:
+    """Whether groups have advantages, be their responses correct or not."""
+    equal = [row["groups/zero_variance"] for row in run.rows if "groups/zero_variance" in row]
+    return bool(equal) and recent(np.array(equal)) <= 0.9
+
+
 @dataclass(frozen=True)
 class Rule:
     """An alarm if `measure` of all values of a metric, a pattern as in charts, is above or below a limit."""
@@ -150,7 +156,7 @@ ALARMS = (
         "Use problems that the model sometimes solves, raise schedule.samples_per_prompt, or use dynamic sampling "
         "(recipe.backfill).",
         below=0.1,
-        unless=has_no_groups,
+        unless=lambda run: has_no_groups(run) or has_varied_scores(run),
     ),
     Rule(
         "updates/skipped",

@@ -29,7 +29,7 @@ def nothing_to_reward(
 ) -> str | None:
     """Return a one-line warning if a run's first responses show that nothing can be learned, else None.
 
-    None of them has the form that the reward `name` asks for, or their scores never reach `correct_at`.
+    None of them has the form that the reward `name` asks for, or their scores are all on one side of `correct_at`.
     """
     asked = [verdict.status for verdict in verdicts if verdict.status not in FORMLESS]  # the others reach no function
     if set(asked) == {RewardStatus.ABSTAINED}:
@@ -44,6 +44,13 @@ def nothing_to_reward(
         return (
             f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong, being "
             f"less than reward.correct_at={correct_at:g}; lower that, or recipes that filter have nothing to learn"
+        )
+    scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
+    if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
+        return (
+            f"warning: the first {len(verdicts)} scores are {min(scores):.3g} to {max(scores):.3g}, and with "
+            f"reward.correct_at={correct_at:g} all count as {'wrong' if min(scores) < correct_at else 'correct'}, "
+            "which is what this recipe goes by; start a run with another threshold, or with recipe=grpo"
         )
     if name == "format":
         met, wanted = (
@@ -78,6 +85,17 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
                     "responses, and may drop groups whose scores differ; start a run with "
                     "recipe.group_filter=zero_variance to keep them"
                 )
+    if (
+        recipe.sample_filter == "positive"
+        and recipe.baseline == "none"
+        and not (recipe.advantage or recipe.wrong_reward)
+    ):
+        unwanted = (one.reward for samples in finished for one in samples if one.correct and one.reward <= 0)
+        if (score := next(unwanted, None)) is not None:
+            return (
+                f"warning: recipe {recipe.name} weights a correct response by its score, so one of {score:g} doesn't "
+                "become likelier; make those scores positive, or start a run with recipe=grpo"
+            )
     outside = (one.reward for samples in finished for one in samples if not 0 <= one.reward <= 1)
     if recipe.wrong_reward and (score := next(outside, None)) is not None:
         return (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.scores import ambiguity
-from megarl.config.tasks import about, naming
+from megarl.config.tasks import about, naming, unused_keys
 from megarl.data.loading import Splits
 from megarl.data.problems import Problems
 from megarl.data.tasks import each_task, load_tasks
@@ -18,7 +18,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
-from megarl.rewards.trial import check_tests, try_reward
+from megarl.rewards.trial import check_tests, first_of_each_kind, try_reward
 from megarl.run.resume import held_by
 from megarl.runtime.terminal import findings_of, note, warn
 from megarl.types import UserError
@@ -28,6 +28,9 @@ Check = Callable[[Config, str, Splits], None]  # of a config, for a command
 
 def check_data(config: Config, command: str, resume: bool = False) -> Splits:
     """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
+    if unused := unused_keys(config):
+        words = f"{', '.join(unused)}: no task takes that from the top level; set it as tasks.NAME.{unused[0]}"
+        warn(words, unused[0])
     problems = load_tasks(config, command, resume)
     if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
         raise UserError(
@@ -182,7 +185,16 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
         with reward_pool(config.reward, say=lambda text: note(text, "reward.name")) as pool:
             pool.check()
             for split, members in problems.items():
-                try_reward(pool, config.reward.name, f"data.{split}", members[0].as_prompt(), size, config.run.steps)
+                tried = partial(
+                    try_reward, pool, config.reward.name, f"data.{split}", size=size, steps=config.run.steps
+                )
+                first, *others = first_of_each_kind(members)
+                tried(first)
+                for prompt in others:
+                    try:
+                        tried(prompt)
+                    except UserError as error:
+                        warn(f"{error}; if it fails on all such rows, nothing is learned from them", "reward.name")
     if "countdown" in terms(config.reward.name):
         for split, members in problems.items():
             for problem in members:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -10,6 +11,22 @@ from megarl.rewards.code.cases import tests_of
 from megarl.rewards.pool import Group, RewardPool
 from megarl.rewards.scoring import Completion, TrainerState
 from megarl.types import Prompt, UserError
+
+if TYPE_CHECKING:
+    from megarl.data.problems import Problem
+
+MOST_KINDS = 16
+
+
+def first_of_each_kind(problems: Iterable[Problem]) -> list[Prompt]:
+    """Return the first problem of each set and data_source: a reward may know only some of these."""
+    first: dict[tuple[str, str], Prompt] = {}
+    for problem in problems:
+        if (kind := (problem.source, problem.data_source)) not in first:
+            first[kind] = problem.as_prompt()
+        if len(first) == MOST_KINDS:
+            break
+    return [*first.values()]
 
 
 def try_reward(pool: RewardPool, name: str, where: str, prompt: Prompt, size: int, steps: int) -> None:

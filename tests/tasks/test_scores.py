@@ -1,9 +1,11 @@
 """Any finite number is a score; correctness is a second signal; user code runs in its own interpreter."""
 
+import json
 import re
 import subprocess
 import sys
 import time
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,14 +14,19 @@ import torch
 from megarl.algorithms import Recipe, credit
 from megarl.config import load_config
 from megarl.data.tasks import load_tasks
+from megarl.evaluate import as_a_whole, results
+from megarl.monitoring.alarm_rules import alarms
 from megarl.monitoring.logger import in_short
 from megarl.monitoring.metrics import evaluation_metrics
-from megarl.monitoring.reward_alarms import score_warning
+from megarl.monitoring.reward_alarms import nothing_to_reward, score_warning
 from megarl.plugins.loader import terms
 from megarl.preflight import check_reward
-from megarl.rewards.pool import Group, RewardPool
+from megarl.report.runs import Run
+from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion
-from megarl.rewards.unscored import score_unscored
+from megarl.rewards.unscored import score_evaluation, score_unscored
+from megarl.run.eval_store import _row
+from megarl.run.retention import best_step
 from megarl.runtime import bounded_log
 from megarl.runtime.terminal import findings_of
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
@@ -39,6 +46,9 @@ def sees(completions, completion_ids, **columns):
     print("printed")
     logging.info("logged")
     return [{"score": len(completion_ids[0]), "numpy": "numpy" in sys.modules, "said": completions[0]}]
+
+def by_source(data_source, solution_str):
+    return {"known": 1}[data_source]
 
 def verl(solution_str, extra_info):
     return extra_info["num_turns"]
@@ -126,6 +136,8 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
         ("reward.name=own:right+own:tidy reward.correct_term=own:right", None),
         ("reward.name=0.5*math recipe=grpo", "warning: .* nothing would be correct"),
         ("reward.name=0.5*math", "error: .* reward.correct_term=math"),
+        ("reward.name=math-0.1*format", "error: .* a penalty .* reward.correct_term=math"),
+        ("reward.name=2*math-0.1*format", None),
         ("reward.name=own:right reward.correct_at=null", "error: .* recipe.group_filter=zero_variance"),
         ("reward.correct_term=format", "error: .* no term of reward.name"),
         ("reward.name=own:right reward.python=missing/python", "error: reward.python=missing/python can't be run"),
@@ -183,3 +195,60 @@ def test_a_log_is_bounded_and_keeps_the_latest_lines(tmp_path, monkeypatch):
         time.sleep(0.01 * (not log.exists() or not log.read_bytes().endswith(b"end")))
     assert log.read_bytes().endswith(b"end")
     assert sorted(file.stat().st_size <= 1 << 17 for file in tmp_path.glob("own.log*")) == [True, True]
+
+
+def test_an_evaluation_gains_nothing_by_truncation_in_a_run_or_in_batches():
+    config = load_config("quickstart", ["reward.name=own:right-own:tidy", "recipe=grpo", "reward.correct_at=null"])
+    groups = [group(score, has_correctness=False) for score in (-1.0, 1.0, "truncated", "no_answer")]
+    for one in groups[:2]:
+        one.samples[0].parts = {"own:right": 1.0}
+    rows = as_a_whole(config, [PROMPT] * 4, [*map(_row, groups)])
+    score_evaluation(groups, config.truncated_scores)
+    metrics, (estimates, details) = evaluation_metrics(groups), results(rows, 1)["set"]
+    assert metrics["eval/score"] == details["score"] == -0.5 and not estimates
+    assert metrics["eval/part/own.right"] == details["part/own.right"] == 0.5
+    easy = replace(group("truncated"), prompt=replace(PROMPT, source="other"))
+    score_evaluation([*groups, easy], {"": None})
+    assert easy.samples[0].reward == 0
+
+
+@pytest.mark.parametrize(("metric", "of"), [("eval/score", "eval"), ("eval/a/b/part/own.tidy", "eval/a/b")])
+def test_an_evaluation_without_verdicts_is_not_the_best(metric, of):
+    rows = [{"step": 1, metric: -2, f"{of}/undecided": 0.5}, {"step": 2, metric: 0, f"{of}/undecided": 1}]
+    assert best_step(metric, rows, {1, 2}) == 1
+
+
+@pytest.mark.parametrize("name", ["grpo", "rloo", "reinforce_ada"])
+@pytest.mark.parametrize("score", [0.1, -1e12 - 0.1])
+def test_equal_scores_have_no_advantage(name, score):
+    scores, lengths = torch.full((7,), score, dtype=torch.float64), torch.ones(7, dtype=torch.int64)
+    assert not credit(Recipe.named(name, group_filter="none"), lengths, scores, lengths=lengths).advantages.any()
+
+
+def test_scores_that_a_recipe_which_counts_correct_responses_cannot_use_are_told():
+    def said(*scores):
+        verdicts = [Verdict(one.status, None, "", one.score) for one in group(*scores).samples]
+        return nothing_to_reward("own:right", verdicts, [""] * len(scores)) or ""
+
+    assert "-9 to -2, and with reward.correct_at=1 all count as wrong" in said(-9, -2, "truncated")
+    assert "all count as correct" in said(2, 7) and not said(-1, -1) + said(-1, 1) + said(1, 1, "truncated")
+    (penalised := group(1, 0)).samples[0].score = -0.5
+    assert "-0.5 doesn't become likelier" in score_warning(Recipe.named("raft_pp"), [penalised])
+    assert (
+        score_warning(Recipe.named("grpo"), [penalised]) is score_warning(Recipe.named("raft"), [group(1, -1)]) is None
+    )
+
+
+def test_groups_whose_scores_differ_raise_no_alarm_for_being_all_wrong():
+    def raised(equal):
+        return alarms(Run(None, {}, [{"step": 1, "groups/mixed": 0, "groups/zero_variance": equal}]))
+
+    assert raised(1.0) and not raised(0.2)
+
+
+def test_the_reward_is_tried_on_every_data_source(tmp_path):
+    rows = [{"question": "1+1=", "answer": "2", "data_source": name} for name in ("known", "known", "new")]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    config = load_config("quickstart", ["data.train=rows.jsonl", "data.eval=null", "reward.name=own:by_source"])
+    (found,) = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
+    assert re.search(r"fails on rows.*3 .*KeyError.*'new'", found.message)

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from megarl.commands.api import launch
 from megarl.config import dump_config, load_config
 from megarl.data.prompts import checked_prompts, prompt_texts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
+from megarl.preflight import check_data
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import CHANGEABLE, differing
 from megarl.runtime.terminal import findings_of
@@ -123,3 +125,21 @@ def test_lists_are_concatenated_and_read_in_order_for_so_many_epochs():
     assert [int(one.text[0]) for step in (2, 4) for one in prompts.at_step(step, 4, 0)] == [8, 0, 1, 2, 0, 1, 2, 3]
     assert (counted_epochs(config, "train").run.steps, counted_epochs(config, "train").run.epochs) == (10, None)
     assert load_config("quickstart", [*settings, "run.epochs=2", "run.steps=3"]).run.epochs is None
+    one_each = [*settings, "schedule.prompts_per_step=1", "schedule.minibatch_prompts=null", "data.train_limit=null"]
+    many = load_config("quickstart", [*one_each, "data.train=arithmetic", "data.train_limit=100", "run.epochs=0.07"])
+    assert counted_epochs(many, "train").run.steps == 7  # 0.07 * 100 is more than 7
+
+
+@pytest.mark.processes
+def test_epochs_work_on_ranks_that_do_not_read_the_data():
+    settings = ["data.train=a/train.jsonl", "data.eval=null", "schedule.prompts_per_step=4", "run.epochs=1"]
+    done = launch("quickstart", [*settings, "schedule.minibatch_prompts=null", "run.export=false"], command="sft")
+    assert [row["step"] for row in done.metrics] == [1, 2]
+
+
+@pytest.mark.parametrize("override", ["data.eval=a/test.jsonl", "reward.name=math+0.1*format", "data.eval_limit=2"])
+def test_a_top_level_key_that_no_task_takes_is_named(override):
+    config, key = load_config("tasks.yaml", [override, "tasks.sums.reward.name=math"]), override.partition("=")[0]
+    found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
+    said = f"{key}: no task takes that from the top level; set it as tasks.NAME.{key}"
+    assert found == [said] * (key != "data.eval_limit")
