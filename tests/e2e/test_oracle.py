@@ -94,6 +94,13 @@ FULL = {
         "recipe=remax recipe.length_penalty=0.3 reward.name=0.7*own:graded+0.3*own:logging_coin run.track_kl=true "
         'data.train={"arithmetic":1,"sums.jsonl":1} data.eval=[arithmetic,sums.jsonl] data.eval_limit=2',
     ),
+    "tasks": (
+        None,
+        "tasks.sums.data.train=sourced.jsonl tasks.sums.data.eval=sourced.jsonl tasks.sums.max_response_tokens=8 "
+        "tasks.sums.reward.name=own:coin-0.5*own:graded tasks.sums.reward.grade_truncated=true "
+        "tasks.sums.reward.correct_term=own:coin tasks.other.weight=3 tasks.other.data.eval=arithmetic "
+        "data.eval_limit=2",
+    ),
     "adaptive": ("gemma3", f"recipe=reinforce_ada recipe.samples_per_round=2 reward.name=own:graded {UPDATES}"),
     "stale": (
         "qwen3",
@@ -151,6 +158,8 @@ def prepare(folder):
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     sums = [{"question": f"{i}+3=", "answer": str(i + 3)} for i in range(12)]
     (folder / "sums.jsonl").write_text("".join(json.dumps(row) + "\n" for row in sums))
+    sourced = [row | {"data_source": f"org/{'ab'[i % 2]}"} for i, row in enumerate(sums)]
+    (folder / "sourced.jsonl").write_text("".join(json.dumps(row) + "\n" for row in sourced))
 
 
 def model_in(folder, name):
@@ -209,7 +218,7 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 @pytest.mark.processes
 @pytest.mark.full
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
-    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "stale", "sft")]
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft")]
     assert undocumented(*runs) == []
     assert unwritten(*runs) == ["memory/gpu_PHASE", "speed/mfu"]
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
