@@ -3,13 +3,39 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from megarl.config.section import PathText, Runtime, Section
 from megarl.plugins.loader import FUNCTION
+from megarl.types import UserError
 
 ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
+
+
+class McpServerConfig(Section):
+    """An MCP server: a command that each worker starts, or a URL."""
+
+    command: PathText | None = Field(None, description="program that serves MCP on its standard input and output")
+    args: list[str] = Field([], description="its arguments")
+    env: dict[str, str] = Field({}, description="its environment variables; ${NAME} is one of megarl's")
+    url: str | None = Field(None, pattern="^https?://", description="of a running server, for streamable HTTP")
+    headers: dict[str, str] = Field({}, description="of each request to it; ${NAME} is an environment variable")
+    tools: list[str] = Field([], description="the tools that the policy gets; empty: all")
+
+
+class SandboxConfig(Section):
+    """The limits of one call of the built-in tool `python`."""
+
+    seconds: float = Field(5.0, gt=0, description="CPU time; wall time is limited to three times that")
+    memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
+    processes: int = Field(16, ge=1, le=1024, description="processes and threads")
+    output_characters: int = Field(2000, ge=2, description="of a result; the middle of a longer one is left out")
+    python: str | None = Field(
+        None, description="interpreter; null: the worker's if the sandbox's user can run it, else the system's"
+    )
+    concurrency: Runtime[int] = Field(4, ge=1, description="programs that a worker runs at a time")
 
 
 class EnvironmentConfig(Section):
@@ -18,8 +44,23 @@ class EnvironmentConfig(Section):
     name: str | None = Field(
         None,
         description="module:function of yours, `async def play(episode)` | calculator (for the built-in arithmetic) | "
-        "null: responses have one turn",
+        "null: none",
     )
+    tools: list[str] = Field(
+        [], description="what the policy may call: module:function of yours | python (runs its program in a sandbox)"
+    )
+    factory: str | dict[str, str] | None = Field(
+        None,
+        description="module:Class as for TRL's environment_factory, whose methods are tools | {NAME: module:Class}, "
+        "chosen by the row's column `environment`",
+    )
+    mcp_servers: dict[str, McpServerConfig] = Field(
+        {}, description="servers whose tools the policy may call: {NAME: {command, args, env | url, headers; tools}}"
+    )
+    max_tool_rounds: int | None = Field(
+        None, ge=1, description="turns whose tool calls are answered; null: until the episode's tokens are used up"
+    )
+    sandbox: SandboxConfig = Field(SandboxConfig(), description="for the tool python: its limits")
     python: Runtime[PathText | None] = Field(
         None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
     )
@@ -53,14 +94,29 @@ class EnvironmentConfig(Section):
         return bool(self.setting)
 
     @property
+    def may_score(self) -> bool:
+        """Whether the environment may give a score itself, in place of the reward."""
+        return bool(self.name or self.factory)
+
+    @property
     def setting(self) -> str:
         """The key and value that choose the environment, for messages; empty without one."""
-        return f"environment.name={self.name}" if self.name else ""
+        return next(iter(self._settings), "")
+
+    @property
+    def _settings(self) -> list[str]:
+        chosen = {key: getattr(self, key) for key in ("name", "tools", "factory", "mcp_servers")}
+        return [
+            f"environment.{key}={value if isinstance(value, str) else ','.join(value)}"
+            for key, value in chosen.items()
+            if value
+        ]
 
     @property
     def functions(self) -> list[tuple[str, str]]:
         """The code that the environment names, as (key, module:function)."""
-        return [("environment.name", self.name)] if self.name and ":" in self.name else []
+        named = {"name": [self.name], "tools": self.tools, "factory": _factories(self.factory)}
+        return [(f"environment.{key}", name) for key, names in named.items() for name in names if name and ":" in name]
 
     @field_validator("name")
     @classmethod
@@ -68,3 +124,47 @@ class EnvironmentConfig(Section):
         if name is not None and name not in ENVIRONMENTS and not re.fullmatch(FUNCTION, name):
             raise ValueError(f"there is {', '.join(ENVIRONMENTS)}, or a function of yours as module:function")
         return name
+
+    @field_validator("tools", mode="before")
+    @classmethod
+    def _one_tool_is_a_list(cls, tools: Any) -> Any:
+        return [tools] if isinstance(tools, str) else tools
+
+    @field_validator("tools")
+    @classmethod
+    def _tools_exist(cls, tools: list[str]) -> list[str]:
+        if wrong := [name for name in tools if name != "python" and not re.fullmatch(FUNCTION, name)]:
+            raise ValueError(f"{wrong[0]!r} is no tool; list python, or functions of yours: [module:one, module:two]")
+        return tools
+
+    @field_validator("factory")
+    @classmethod
+    def _factories_exist(cls, factory: str | dict[str, str] | None) -> str | dict[str, str] | None:
+        if not all(re.fullmatch(FUNCTION, name) for name in _factories(factory)):
+            raise ValueError("name a class of yours as module:Class")
+        if isinstance(factory, dict) and "" in factory:
+            raise ValueError("give each class a name")
+        return factory
+
+    @model_validator(mode="after")
+    def _is_one_environment(self) -> EnvironmentConfig:
+        if self.name and len(self._settings) > 1:
+            raise UserError(
+                f"{self._settings[0]} and {self._settings[1]} both answer the policy; set environment.name=null, or "
+                "call the tools in that function"
+            )
+        for name, server in self.mcp_servers.items():
+            if bool(server.url or server.headers) == bool(server.command or server.args or server.env) or not (
+                server.url or server.command
+            ):
+                raise UserError(f"environment.mcp_servers.{name}: set either command (args, env) or url (headers)")
+        if "python" in self.tools and 3 * self.sandbox.seconds >= self.seconds:
+            raise UserError(
+                f"environment.sandbox.seconds={self.sandbox.seconds:g} lets a program outlast environment.seconds="
+                f"{self.seconds:g}; raise that above {3 * self.sandbox.seconds:g}"
+            )
+        return self
+
+
+def _factories(factory: str | dict[str, str] | None) -> list[str]:
+    return [factory] if isinstance(factory, str) else [*(factory or {}).values()]

@@ -12,7 +12,7 @@ from megarl.plugins.loader import gives_scores, terms
 def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[str]:
     reward, recipe = config.reward, config.recipe
     needs = recipe.correctness_fields if is_trained else []
-    if reward.correct_at not in (1, None) and not gives_scores(reward.name) and not config.environment.has_episodes:
+    if reward.correct_at not in (1, None) and not gives_scores(reward.name) and not config.environment.may_score:
         yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"
     if reward.correct_at is None and needs:
         other = "recipe.group_filter=zero_variance" if needs[0].startswith("group_filter") else "recipe=grpo"

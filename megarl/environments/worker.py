@@ -8,11 +8,14 @@ import os
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
+from megarl.environments.tools.loop import ToolLoop, load_tools
+from megarl.environments.tools.tool import Offer
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
 from megarl.workers.ipc import Stream
 from megarl.workers.user_code import MAX_ERROR, join_parent
@@ -32,10 +35,13 @@ def load(name: str) -> Callable[[Episode], Any]:
     return function
 
 
-async def _loaded(settings: dict[str, Any]) -> tuple[Callable[[Episode], Any], None]:
+async def _loaded(settings: dict[str, Any]) -> tuple[Callable[[Episode], Any], Offer | None]:
     """Import the environment in the running loop, which a client at the top of its module may need."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
-    return load(settings["name"]), None
+    if settings["name"]:
+        return load(settings["name"]), None
+    tools = await load_tools(settings)
+    return tools, tools.offer
 
 
 async def serve(stream: Stream, play: Callable[[Episode], Any]) -> None:
@@ -79,5 +85,9 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
 
 if __name__ == "__main__":
     loop = asyncio.new_event_loop()
-    loop.run_until_complete(serve(*join_parent(loop, lambda settings: loop.run_until_complete(_loaded(settings)))))
+    parent, environment = join_parent(loop, lambda settings: loop.run_until_complete(_loaded(settings)))
+    with suppress(EOFError):  # the trainer is gone
+        if isinstance(environment, ToolLoop):
+            environment.schemas = loop.run_until_complete(parent.receive())
+        loop.run_until_complete(serve(parent, environment))
     os._exit(0)  # don't wait for threads that the environment has left

@@ -58,12 +58,12 @@ def of_each_task(check: Check) -> Check:
 @of_each_task
 def check_services(config: Config, command: str, problems: Splits) -> None:
     """Check that the environment can be loaded, and that the teacher answers."""
-    from megarl.rollout.multi_turn.processes import check_environment
+    from megarl.preflight.environment import check_episodes
     from megarl.rollout.teacher.served import check_teacher
 
     if config.environment.has_episodes and command != "sft":
         _check_python("environment.python", config.environment.python, config.environment.name != "calculator")
-        check_environment(config)
+        check_episodes(config, problems)
     if config.teacher and command == "train" and "train" in problems:
         check_teacher(config, load_tokenizer(config.model.path))
 
@@ -168,7 +168,7 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
     _check_python("reward.python", config.reward.python, ":" in config.reward.name)
     if doubt := ambiguity(config.reward):
         warn(doubt, "reward.correct_term")
-    compares = set() if config.environment.has_episodes else CHECKED.keys() & terms(config.reward.name).keys()
+    compares = set() if config.environment.may_score else CHECKED.keys() & terms(config.reward.name).keys()
     unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
     if "eval" in unanswered or unanswered and config.learns_from_rewards:
         other = ", or remove data.eval" if command == "train" and not config.learns_from_rewards else ""

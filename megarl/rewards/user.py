@@ -40,7 +40,7 @@ Function = Callable[..., Any]
 Parameters = dict[str, inspect.Parameter]
 UNAVAILABLE = {  # parameter -> why it isn't passed
     "completion_ids": "RewardPool.grade has only texts",
-    "environments": "megarl has no environment objects: return the score from your environment",
+    "environments": "megarl has no environment objects: return the score from your environment or get_reward",
     "reward_router_address": "megarl starts no reward model: use reward.name=judge",
     "reward_model_tokenizer": "megarl starts no reward model: use reward.name=judge",
 }

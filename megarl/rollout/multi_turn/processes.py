@@ -11,6 +11,7 @@ from typing import Any
 
 from megarl.config import ENVIRONMENTS, Config
 from megarl.environments.messages import Failed, Ping, Pong
+from megarl.environments.tools.tool import Offer
 from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.processes import without_proxy
 from megarl.types import UserError
@@ -100,25 +101,39 @@ def snapshot(config: Config) -> Snapshot:
 
 async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> WorkerHandle:
     """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
+    return (await _start(config, node, files, log))[0]
+
+
+async def _start(config: Config, node: Node, files: Snapshot, log: Path | None) -> tuple[WorkerHandle, Offer | None]:
+    """Also return the tools that the process offers, if it is the built-in loop's."""
     environment = config.environment
     name = environment.name or ""
     variables = without_proxy("127.0.0.1")  # the chat endpoint is there
     try:
         spec = WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True)
         worker = await node.spawn(replace(spec, python=None if name in ENVIRONMENTS else environment.python).on(node))
-        await load_code(worker, files, environment.model_dump() | {"name": ENVIRONMENTS.get(name, name)})
-        return worker
+        offer = await load_code(worker, files, environment.model_dump() | {"name": ENVIRONMENTS.get(name, name)})
     except WorkerDied as lost:
         raise lost.prefixed("the environment's process ended at its start: it") from None
-
-
-def check_environment(config: Config) -> None:
-    """Raises UserError if the environment can't be loaded."""
-
-    async def start() -> None:
+    if offer:
         try:
-            (await start_process(config, HERE, snapshot(config))).kill()
-        except WorkerDied as lost:
-            raise UserError(f"{config.environment.setting} can't be imported: {lost}") from None
+            worker.stream.send(offer.schemas())
+        except UserError:
+            worker.kill()
+            raise
+    return worker, offer
 
-    asyncio.run(start())
+
+def check_environment(config: Config) -> Offer | None:
+    """Return the tools that the environment offers, if it tells. Raises UserError if it can't be loaded."""
+    environment = config.environment
+
+    async def start() -> Offer | None:
+        try:
+            worker, offer = await _start(config, HERE, snapshot(config), None)
+        except WorkerDied as lost:
+            raise UserError(f"{environment.setting} can't be imported: {lost}") from None
+        worker.kill()
+        return offer
+
+    return asyncio.run(start())

@@ -1,0 +1,149 @@
+"""The episode of `environment.tools`: the policy calls tools until it answers without a call.
+
+Schemas, results and errors are written as by TRL's GRPOTrainer, so a model reads the same in both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import traceback
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from megarl.environments.episode import Episode, OutOfTokens
+from megarl.environments.messages import Turn
+from megarl.environments.slots import slot
+from megarl.environments.tools.factories import Factory, called
+from megarl.environments.tools.signatures import signature_of
+from megarl.environments.tools.tool import Offer, Schema, Tool, ToolFailed, ToolUnavailable
+from megarl.plugins.loader import Unusable, load_function, number_of
+
+OPENINGS = ("<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")  # of a call; parsers leave a malformed one as text
+MALFORMED = "The tool call could not be parsed."
+
+
+class ToolLoop:
+    """An environment. Its `schemas` come from the trainer, in answer to its `offer`."""
+
+    def __init__(self, tools: Sequence[Tool], factories: dict[str, Factory], settings: dict[str, Any]) -> None:
+        self._tools, self._factories = tools, factories
+        self._rounds, self._seconds = settings["max_tool_rounds"], settings["seconds"]
+        self.schemas: dict[str, list[Schema]] = {}
+        sets = {name: [*tools, *factory.tools] for name, factory in factories.items()} or {"": [*tools]}
+        for names in ([tool.name for tool in members] for members in sets.values()):
+            if twice := [name for name in names if names.count(name) > 1]:
+                raise Unusable(f"environment has two tools called {twice[0]}; rename or remove one")
+        described = {name: [tool.description for tool in members] for name, members in sets.items()}
+        self.offer = Offer(described, any(factory.gives_scores for factory in factories.values()))
+
+    async def __call__(self, episode: Episode) -> float | None:
+        if not self._factories:
+            episode.begin(tools=self.schemas[""])
+            thread = ThreadPoolExecutor(1)
+            try:
+                await self._converse(episode, self._tools, thread)
+            finally:
+                thread.shutdown(wait=False, cancel_futures=True)
+            return None
+        row = dict(episode.columns)
+        name = "" if "" in self._factories else row.pop("environment", None)
+        if name not in self._factories:
+            raise ValueError(f"the row's environment is {name!r}, but environment.factory has {[*self._factories]}")
+        factory = self._factories[name]
+        async with factory.instance() as (instance, thread):
+            *earlier, last = episode.conversation
+            observation = await called(thread, instance.reset, row)
+            content = last["content"] + ("" if observation is None else _text(observation))
+            episode.begin([*earlier, last | {"content": content}], self.schemas[name])
+            try:
+                await self._converse(episode, [*self._tools, *factory.tools_of(instance)], thread)
+            except OutOfTokens:
+                if not factory.gives_scores:
+                    raise
+            return number_of(await called(thread, instance.get_reward, {})) if factory.gives_scores else None
+
+    async def _converse(self, episode: Episode, tools: Sequence[Tool], thread: ThreadPoolExecutor) -> None:
+        """A turn's synchronous calls run in order in `thread`, its asynchronous ones at once."""
+        by_name = {tool.name: tool for tool in tools}
+        for rounds in itertools.count():
+            said = await episode.turn(parse="tools")
+            if rounds == self._rounds:
+                return
+            if calls := said.message.get("tool_calls"):
+                results = [asyncio.create_task(self._result(episode, by_name, call, thread)) for call in calls]
+                try:
+                    episode.reply(await asyncio.gather(*results))
+                finally:
+                    for result in results:
+                        result.cancel()
+            elif tools and any(opening in _without_reasoning(said.message) for opening in OPENINGS):
+                episode.count_tool_error()
+                episode.reply([{"role": "tool", "name": "unknown", "content": str({"error": MALFORMED})}])
+            else:
+                return
+
+    async def _result(self, episode: Episode, tools: dict[str, Tool], call: Turn, thread: ThreadPoolExecutor) -> Turn:
+        name = call["function"]["name"]
+        try:
+            if name not in tools:
+                raise ToolFailed(f"Tool {name} not found.")
+            arguments = _arguments(call["function"]["arguments"])
+            async with slot(tools[name].slots, episode, self._seconds):
+                result = await called(thread, tools[name].function, arguments)
+        except ToolUnavailable:
+            raise
+        except Exception as error:  # a tool may raise anything
+            if not isinstance(error, ToolFailed):
+                traceback.print_exc()
+            episode.count_tool_error()
+            result = {"error": str(error) or type(error).__name__}
+        return {"role": "tool", "name": _text(name), "tool_call_id": call["id"], "content": _text(result)}
+
+
+async def load_tools(settings: dict[str, Any]) -> ToolLoop:
+    """Return the environment of the section `environment`. Raises Unusable."""
+    tools = []
+    for name in settings["tools"]:
+        if name == "python":
+            from megarl.environments.tools.python import python_tool
+
+            tools.append(python_tool(settings["sandbox"]))
+        else:
+            function = load_function("environment.tools", name)
+            signature = signature_of(f"environment.tools={name}", function)
+            tools.append(Tool(signature.name, function, signature))
+    for name, server in settings["mcp_servers"].items():
+        from megarl.environments.tools.mcp_servers import Server
+
+        tools += await Server(name, server).tools()
+    named = settings["factory"] or {}
+    named = {"": named} if isinstance(named, str) else named
+    return ToolLoop(tools, {name: await Factory.load(factory) for name, factory in named.items()}, settings)
+
+
+def _without_reasoning(message: Turn) -> str:
+    return (message.get("content") or "").rpartition("</think>")[2]
+
+
+def _arguments(text: str) -> dict[str, Any]:
+    try:
+        arguments = json.loads(text or "{}")
+    except (ValueError, RecursionError):
+        arguments = None
+    if not isinstance(arguments, dict):
+        raise ToolFailed("The arguments must be a JSON object.")
+    return arguments
+
+
+def _text(result: Any) -> str:
+    """Return a result, or a list of content blocks, as text that can be tokenised."""
+    blocks = result if isinstance(result, list) else []
+    kinds = [block.get("type") if isinstance(block, dict) else None for block in blocks]
+    if "image" in kinds:
+        raise TypeError("a tool has returned an image; return text")
+    if kinds and all(kind == "text" and "text" in block for kind, block in zip(kinds, blocks, strict=True)):
+        result = "".join(block["text"] for block in blocks)
+    return str(result).encode(errors="replace").decode()

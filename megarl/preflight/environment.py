@@ -1,0 +1,85 @@
+"""The checks that an environment loads, and that the model can use its tools."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+
+from megarl.config import Config, RewardConfig
+from megarl.data.loading import Splits
+from megarl.data.prompts import checked_prompts
+from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, messages_behind, render
+from megarl.data.tokenizer import load_tokenizer
+from megarl.rewards.scoring import columns_of
+from megarl.rollout.decoding import Reader
+from megarl.rollout.multi_turn.parsing import Parser
+from megarl.rollout.multi_turn.processes import check_environment
+from megarl.runtime.terminal import warn
+from megarl.types import Prompt, UserError
+
+
+def check_episodes(config: Config, problems: Splits) -> None:
+    """Raises UserError if episodes of these problems can't be played."""
+    environment = config.environment
+    if offer := check_environment(config):
+        _check_tools(config, offer.schemas(), problems)
+        if offer.gives_scores and config.reward.name != RewardConfig().name:
+            warn(f"reward.name={config.reward.name} is ignored: {environment.setting} gives the score", "reward.name")
+
+
+def _check_tools(config: Config, schemas: Mapping[str, Tools], problems: Splits) -> None:
+    """Check that the template writes tools and results, that a parser reads calls, and that prompts fit with the tools.
+
+    `schemas`: by the name of the factory, "" if there is at most one.
+    """
+    data, setting, tokenizer = config.data, config.environment.setting, load_tokenizer(config.model.path)
+    if not data.chat_template:
+        raise UserError(f"{setting} needs a chat template, which describes the tools; set data.chat_template=true")
+
+    def length(tools: Tools) -> int:
+        text = render(data, tokenizer, [QUESTION], setting, tools=tools)
+        return len(tokenizer(text, add_special_tokens=False)["input_ids"])
+
+    bare = length(())
+    added = {name: length(tools) - bare for name, tools in schemas.items()}
+    if tools := next(filter(None, schemas.values()), ()):
+        if not check_written(data, tokenizer, [QUESTION], setting, tools):
+            raise UserError(f"{setting}: this model's chat template drops tools; use a model whose template has tools")
+        try:
+            messages_behind(data, tokenizer, [{"role": "tool", "name": "tool", "content": "1"}])
+        except Unwritable as reason:
+            words = str(reason).rpartition(";")[0]
+            raise UserError(f"{setting}: {words}; use a model whose template has tools") from None
+        with closing(Parser(config, Reader(config, tokenizer))) as parser:
+            asyncio.run(parser.parse("1", tools))
+    for split, members in problems.items():
+        prompts = checked_prompts(config, split, tokenizer, members).prompts
+        own = [length(prompt.tools) - bare if prompt.tools else 0 for prompt in prompts]  # which the tools replace
+        lengths = [
+            len(prompt.token_ids) - replaced + added[_factory_of(prompt, [*added], split)]
+            for prompt, replaced in zip(prompts, own, strict=True)
+        ]
+        _check_lengths(config, split, lengths)
+
+
+def _factory_of(prompt: Prompt, names: Sequence[str], split: str) -> str:
+    name = "" if "" in names else columns_of(prompt).get("environment")
+    if name not in names:
+        raise UserError(
+            f"{prompt.id} (data.{split}): the column environment is {name!r}, but environment.factory has "
+            f"{', '.join(names)}; name one of them in each row"
+        )
+    return name
+
+
+def _check_lengths(config: Config, split: str, lengths: list[int]) -> None:
+    limit = config.data.max_prompt_tokens
+    if too_long := sum(length > limit for length in lengths):
+        words = (
+            f"data.max_prompt_tokens={limit}: with the tools' schemas, {too_long} of {len(lengths)} prompts of "
+            f"data.{split} are longer, so their episodes fail; raise it to {max(lengths)}"
+        )
+        if too_long > len(lengths) / 2:
+            raise UserError(words)
+        warn(words, "data.max_prompt_tokens")

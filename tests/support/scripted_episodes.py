@@ -1,0 +1,87 @@
+"""Play episodes in real workers against a policy that follows a script."""
+
+import asyncio
+import json
+
+import numpy as np
+from chat_templates import TEMPLATES, tokenizer_for
+
+from megarl.config import parse_config
+from megarl.data.prompts import load_prompts
+from megarl.data.tokenizer import load_tokenizer
+from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.multi_turn.episodes import Episodes
+
+
+def config_in(folder, environment, rows=({"question": "1?"},), family="gpt_oss", tokens=4000, **data):
+    """A config whose model is only a tokenizer. megarl parses gpt-oss's calls itself, which spares vLLM's start."""
+    model = folder / family
+    if not model.exists():
+        tokenizer_for(TEMPLATES[family]).save_pretrained(model)
+        (model / "config.json").write_text('{"model_type": "llama"}')
+    (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    usual = {"train": str(folder / "rows.jsonl"), "answer_key": None, "chat_template": True, "max_prompt_tokens": 4000}
+    return parse_config(
+        {
+            "model": {"path": str(model)},
+            "data": usual | data,
+            "schedule": {"prompts_per_step": 1},
+            "rollout": {"max_response_tokens": tokens},
+            "environment": {"workers": 1} | environment,
+        }
+    )
+
+
+def call(name, arguments):
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments)
+    return f" to=functions.{name}<|channel|>commentary json<|message|>{text}<|call|>"
+
+
+def answer(text):
+    return f"<|channel|>final<|message|>{text}<|return|>"
+
+
+class ScriptedPool:
+    """Stands in for the engines. `policy(context)` returns the text of the next turn."""
+
+    version = 0
+
+    def __init__(self, tokenizer, policy):
+        self.tokenizer, self.policy, self.contexts = tokenizer, policy, []
+
+    async def generate(self, requests, sampling, **_):
+        return [self._response(request, sampling.max_tokens) for request in requests]
+
+    def _response(self, request, limit):
+        self.contexts.append(context := self.tokenizer.decode(request.prompt_ids))
+        whole = self.tokenizer(self.policy(context), add_special_tokens=False)["input_ids"]
+        ids = np.array(whole[:limit], np.int32)
+        reason = "length" if len(whole) > limit else "stop"
+        return Response(ids, np.zeros(len(ids), np.float32), reason, np.zeros(len(ids), np.int32))
+
+
+def in_turns(*turns):
+    """Return the policy that writes these turns of gpt-oss, one after the other."""
+    return lambda context: turns[context.count("<|start|>assistant") - 1]
+
+
+def play(config, folder, policy):
+    """Return a response for each problem of data.train, and the contexts that the policy has read."""
+    tokenizer = load_tokenizer(config.model.path)
+    prompts, pool = load_prompts(config.data, "train", tokenizer).prompts, ScriptedPool(tokenizer, policy)
+    requests = [Request(prompt.token_ids.tolist(), seed) for seed, prompt in enumerate(prompts)]
+
+    async def played():
+        episodes = Episodes(config, Reader(config, tokenizer), pool, folder, print)
+        try:
+            sampling = Sampling(1.0, 1.0, 0, config.rollout.max_response_tokens)
+            return await episodes.play(prompts, requests, sampling, lambda *_: None)
+        finally:
+            episodes.close()
+
+    return asyncio.run(played()), pool.contexts
+
+
+def results_of(response):
+    return [message["content"] for message in response.messages if message["role"] == "tool"]
