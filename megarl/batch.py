@@ -1,14 +1,15 @@
 """A step's sequences as flat tensors: their Credit (what each is worth) and the Batch to learn from.
 
 Per-token arrays of a Batch align with the *predicted* token: entry j of a sequence describes the prediction of its
-token j from the tokens before it. Entry 0 of a sequence therefore describes nothing; its mask is 0.
+token j from the tokens before it. Entry 0 of a sequence therefore describes nothing; its mask is 0. An episode
+with branches is one sequence too: `parents` says which of the earlier tokens are the context of each.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -24,6 +25,14 @@ class Credit:
     keep: Tensor  # bool[S], whether the sample is in the loss and its denominator
     advantages: Tensor  # f64[S], 0 where not kept
     rewards: Tensor | None = None  # f64[S], what the advantages were computed from, penalties included
+
+
+class Contexts(NamedTuple):
+    """One sequence, as a prefix tree takes it."""
+
+    read: np.ndarray  # int[L], what the model reads; contexts are shared as far as these are equal
+    parents: np.ndarray | None  # int[L], as in Batch
+    trained: np.ndarray  # bool[L], whether the token is in the loss
 
 
 @dataclass
@@ -51,6 +60,8 @@ class Batch:
     support_ids: Tensor | None = None  # i32[N], shared by all parts of a batch
     teacher_logprobs: Tensor | None = None  # f32[T, 1 + k], as in Sample; NaN in responses without a served teacher
     teacher_ids: Tensor | None = None  # i32[T, k]
+    # i64[T], the place in its sequence of the token before each in its context; -1: none. None: always the one before
+    parents: Tensor | None = None
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -74,6 +85,31 @@ class Batch:
     @property
     def teaches(self) -> Tensor:  # bool[S], whether the sequence has a nonzero advantage
         return self.of_sequences((self.mask * self.advantages != 0).long()) > 0
+
+    @property
+    def branches(self) -> Tensor:  # bool[S], whether the sequence is more than one context
+        if self.parents is None:
+            return torch.zeros(len(self), dtype=torch.bool)
+        return self.of_sequences((self.parents != _places(self.cu_seqlens) - 1).long()) > 0
+
+    @property
+    def single_turn(self) -> Tensor:  # bool[S], whether the sequence is its group's prompt and one sampled response
+        return (self.response_tokens == self.lengths - self.prompt_lengths) & ~self.branches
+
+    @property
+    def read(self) -> Tensor:  # i64[T]
+        return self.tokens if self.inputs is None else self.inputs
+
+    def contexts(self, sequence: int) -> Contexts:
+        own = slice(*self.cu_seqlens[sequence : sequence + 2].tolist())
+        parents = None if self.parents is None else self.parents.numpy()[own]
+        return Contexts(self.read.numpy()[own], parents, self.mask.numpy()[own] > 0)
+
+    def previous(self, tokens: Tensor) -> Tensor:
+        """The tokens from which these are predicted; both are indices of the flat arrays."""
+        if self.parents is None:
+            return tokens - 1
+        return self.cu_seqlens[torch.searchsorted(self.cu_seqlens, tokens, right=True) - 1] + self.parents[tokens]
 
     def of_sequences(self, values: Tensor) -> Tensor:
         """The sum over each sequence's tokens, [S]."""
@@ -126,9 +162,6 @@ class Kept:
         self.prompt_index = torch.tensor([i for i, _, _ in self._kept], dtype=torch.int64)
         prompts = [_prompt_ids(prompt, sample) for _, prompt, sample in self._kept]
         self.prompt_lengths = torch.tensor([len(ids) for ids in prompts], dtype=torch.int64)
-        neighbours = pairwise(zip(self.prompt_index.tolist(), prompts, strict=True))
-        # Whether the episodes of a group have different prompts, which then can't be shared.
-        self.prompts_differ = any(i == j and a is not b and not np.array_equal(a, b) for (i, a), (j, b) in neighbours)
         self.response_tokens = torch.tensor([sample.own_tokens for _, _, sample in self._kept], dtype=torch.int64)
         responses = torch.tensor([len(sample.response_ids) for _, _, sample in self._kept], dtype=torch.int64)
         self.lengths = self.prompt_lengths + responses
@@ -136,6 +169,22 @@ class Kept:
     @property
     def teaches(self) -> Tensor:  # bool[S], whether the sequence has a nonzero advantage
         return self._advantages != 0
+
+    @property
+    def branches(self) -> Tensor:  # bool[S], whether the sequence may be more than one context
+        return torch.tensor([sample.parents is not None for _, _, sample in self._kept], dtype=torch.bool)
+
+    @property
+    def single_turn(self) -> Tensor:  # bool[S], whether the sequence is its group's prompt and one sampled response
+        plain = [sample.parents is None and sample.context_ids is None for _, _, sample in self._kept]
+        return torch.tensor(plain, dtype=torch.bool) & (self.response_tokens == self.lengths - self.prompt_lengths)
+
+    def contexts(self, sequence: int) -> Contexts:
+        _, prompt, sample = self._kept[sequence]
+        asked = len(_prompt_ids(prompt, sample))
+        parents = None if sample.parents is None else np.concatenate([np.arange(-1, asked - 1), sample.parents])
+        trained = np.concatenate([np.zeros(asked, bool), _own(sample)])
+        return Contexts(np.concatenate(_read(prompt, sample)), parents, trained)
 
     def sample(self, sequence: int) -> Sample:
         return self._kept[sequence][2]
@@ -155,7 +204,11 @@ class Kept:
         if any(sample.support_ids is not None for _, _, sample in kept):
             sizes, ids = zip(*(_support(sample) for _, _, sample in kept), strict=True)
             support = _joined([*sizes], np.int32), _joined([*ids], np.int32)
+        parents = None
+        if any(sample.parents is not None for _, _, sample in kept):
+            parents = _joined([_parents(prompt, sample) for _, prompt, sample in kept], np.int32)
         return Samples(
+            parents=parents,
             support=support,
             teacher=_taught([sample for _, _, sample in kept]),
             tokens=_joined(parts, np.int32),
@@ -190,6 +243,7 @@ class Samples:
     inputs: np.ndarray | None = None  # i32[T], what the policy read; None: `tokens`
     support: tuple[np.ndarray, np.ndarray] | None = None  # Sample.support_sizes and support_ids, joined
     teacher: tuple[np.ndarray, np.ndarray] | None = None  # Sample.teacher_logprobs and teacher_ids, joined
+    parents: np.ndarray | None = None  # i32[sum of responses], as in Sample; None: no sample has branches
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -211,6 +265,9 @@ class Samples:
                 values.new_zeros(len(response), values.size(1)).index_put_((response,), values)
                 for values in map(torch.from_numpy, self.teacher)
             )
+        if self.parents is not None:
+            linear = _places(batch.cu_seqlens) - 1
+            batch.parents = linear.masked_scatter_(response, torch.from_numpy(self.parents).long())
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
         return batch
@@ -236,6 +293,17 @@ def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
 
 def _own(sample: Sample) -> np.ndarray:
     return np.ones(len(sample.response_ids), bool) if sample.sampled is None else sample.sampled
+
+
+def _parents(prompt: Prompt, sample: Sample) -> np.ndarray:
+    if sample.parents is not None:
+        return sample.parents
+    return np.arange(len(sample.response_ids)) + len(_prompt_ids(prompt, sample)) - 1
+
+
+def _places(cu_seqlens: Tensor) -> Tensor:
+    """Return i64[T]: the place of each token in its sequence."""
+    return torch.arange(int(cu_seqlens[-1])) - torch.repeat_interleave(cu_seqlens[:-1], cu_seqlens.diff())
 
 
 def _support(sample: Sample) -> tuple[np.ndarray, np.ndarray]:

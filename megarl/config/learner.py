@@ -70,8 +70,8 @@ class LearnerConfig(Section):
     )
     share_prompts: Changeable[Literal["auto", True, False]] = Field(
         "auto",
-        description="compute a prompt once per micro-batch; auto: if it saves tokens, except with Transformer "
-        "Engine's attention",
+        description="compute common prefixes (prompts, episodes' histories) once per micro-batch; auto: if it saves "
+        "tokens, except with Transformer Engine's attention",
     )
     lora: Checkpointed[LoraConfig | None] = Field(
         None, description="LoRA: rank, alpha, targets; null: full fine-tuning"

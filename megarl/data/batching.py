@@ -1,6 +1,6 @@
 """Deal a step's sequences to optimizer updates, data-parallel ranks and micro-batches.
 
-Rank 0 makes the plan deterministically, from lengths, prompt numbers and which sequences have an advantage. Every rank
+Rank 0 makes the plan deterministically, from lengths, shared prefixes and which sequences have an advantage. Every rank
 gets the plan and its own sequences.
 """
 
@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import chain
 
 import torch
 from torch import Tensor
 
-from megarl.batch import Batch, Kept, Sequences
+from megarl.batch import Batch, Sequences
+from megarl.data.prefix_tree import PrefixTree
 
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]
-WORTH_SHARING = 0.95  # share prompts if a pass then takes at most this part of the tokens
+WORTH_SHARING = 0.95  # share prefixes if a pass then takes at most this part of the tokens
 
 
 @dataclass(frozen=True)
@@ -48,9 +49,9 @@ class Plan:
     responses: Tensor  # i64[S], the tokens of each sequence that are in the loss
     members: list[list[int]]  # the sequences that each update's loss counts
     updates: list[list[MicroBatches]]  # update -> data-parallel rank -> its micro-batches, equally many on every rank
-    share_prompts: bool  # neighbours in a micro-batch that answer the same prompt hold it once
+    share_prompts: bool  # a micro-batch is laid out as a prefix tree
     tokens: int  # in a pass over all sequences
-    unshared_tokens: int  # in such a pass if each sequence held its own prompt
+    unshared_tokens: int  # in such a pass if nothing were shared
 
     def __len__(self) -> int:
         return len(self.prompts)
@@ -161,25 +162,24 @@ class Deal:
 def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     """Plan how a step is dealt to updates, ranks and micro-batches.
 
-    A unit is a sequence, a pair, or the sequences that share a prompt. Units go, largest first, to the rank with the
-    fewest tokens, then fill its micro-batches. Ranks with fewer micro-batches than others get empty ones.
+    A unit is a sequence, a pair, or sequences of a group that share prefixes. Units go, largest first, to the rank with
+    the fewest tokens, then fill its micro-batches. Ranks with fewer micro-batches than others get empty ones.
     """
-    lengths = (sequences.lengths - 1).tolist()  # a sequence of L tokens gives L - 1 predictions
-    prefixes = (sequences.prompt_lengths - 1).tolist()  # a prompt's last token predicts each response's first
-    prompts = sequences.prompt_index.tolist()
-    idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(lengths))).tolist()
-    run = [i for i in range(len(lengths)) if not idle[i]]
-    unshared = sum(lengths[i] for i in run)
-    shared = unshared - sum(prefixes[i] for i in run) + sum({prompts[i]: prefixes[i] for i in run}.values())
-    share = rules.share_prompts == "auto" and rules.packing and shared <= WORTH_SHARING * unshared
-    share = (share or rules.share_prompts is True) and not (isinstance(sequences, Kept) and sequences.prompts_differ)
-    if rules.pad_each:
-        lengths = [rules.padded(length) for length in lengths]
+    sizes = _Sizes(sequences, rules)
+    idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sizes.prompts))).tolist()
+    run = [i for i in range(len(idle)) if not idle[i]]
+    shared = unshared = sum(sum(sizes.rows[i]) for i in run)
+    trees: dict[int, int] = {}  # prompt -> the tokens of its group's prefix tree
+    if share := rules.share_prompts is True or rules.share_prompts == "auto" and rules.packing:
+        trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
+        shared = sum(trees.values())
+        share = rules.share_prompts is True or shared <= WORTH_SHARING * unshared
     members = _updates(sequences.prompt_index, rules)
     updates = []
     for update in members:
-        units = _units([i for i in update if not idle[i]], lengths, prefixes, prompts, rules, share)
-        updates.append(_deal(units, lengths, rules))
+        running = [i for i in update if not idle[i]]
+        units = _shared_units(running, sizes, trees, rules) if share else _units(running, sizes, rules)
+        updates.append(_deal(units, sizes.rows, rules))
     return Plan(
         sequences.prompt_index,
         sequences.response_tokens,
@@ -200,43 +200,71 @@ def _updates(prompts: Tensor, rules: Rules) -> list[list[int]]:
     return [(update == i).nonzero().flatten().tolist() for i in update.unique()]
 
 
+class _Sizes:
+    """The tokens that sequences take in a micro-batch."""
+
+    def __init__(self, sequences: Sequences, rules: Rules) -> None:
+        self._sequences, self._rules = sequences, rules
+        self.prompts = sequences.prompt_index.tolist()
+        self._single_turn = sequences.single_turn.tolist()
+        self._responses = (sequences.lengths - sequences.prompt_lengths).tolist()
+        # Unshared, a sequence has a row for each branch. A row of L tokens gives L - 1 predictions.
+        self.rows: list[tuple[int, ...]] = list(zip((sequences.lengths - 1).tolist()))
+        for i in sequences.branches.nonzero().flatten().tolist():
+            tree = PrefixTree(share=False)
+            tree.add(sequences.contexts(i))
+            self.rows[i] = tuple(tree.segments().rows.tolist())
+
+    def groups(self, members: Iterable[int]) -> dict[int, list[int]]:
+        groups: dict[int, list[int]] = {}
+        for i in members:
+            groups.setdefault(self.prompts[i], []).append(i)
+        return groups
+
+    def unshared(self, i: int) -> int:
+        return sum(map(self._rules.padded, self.rows[i]) if self._rules.pad_each else self.rows[i])
+
+    def added(self, group: list[int]) -> Iterator[int]:
+        """Yield the tokens that each sequence of a group adds to the prefix tree of those before it."""
+        if all(self._single_turn[i] for i in group):  # the tree's count, without reading tokens
+            return chain(self.rows[group[0]], (self._responses[i] for i in group[1:]))
+        tree = PrefixTree()
+        return (tree.add(self._sequences.contexts(i)) for i in group)
+
+
 Unit = tuple[int, list[int]]  # tokens, sequences
 
 
-def _units(
-    members: list[int], lengths: list[int], prefixes: list[int], prompts: list[int], rules: Rules, share: bool
-) -> list[Unit]:
-    """Group the sequences that stay together.
+def _units(members: list[int], sizes: _Sizes, rules: Rules) -> list[Unit]:
+    """Group the sequences that stay together if they share nothing."""
+    if not rules.pairs:
+        return [(sizes.unshared(i), [i]) for i in members]
+    groups = sizes.groups(members).values()  # more than two are scored, not compared
+    parts = chain.from_iterable([group] if len(group) == 2 else [[i] for i in group] for group in groups)
+    return [(sum(map(sizes.unshared, part)), part) for part in parts]
 
-    A group that shares its prompt is split if it exceeds a micro-batch, or a rank's part of the update.
-    """
-    if not share and not rules.pairs:
-        return [(lengths[i], [i]) for i in members]
-    groups: dict[int, list[int]] = {}
-    for i in members:
-        groups.setdefault(prompts[i], []).append(i)
-    if not share:  # more than two are scored, not compared
-        parts = chain.from_iterable([group] if len(group) == 2 else [[i] for i in group] for group in groups.values())
-        return [(sum(lengths[i] for i in part), part) for part in parts]
 
-    def tokens(group: list[int]) -> int:
-        return prefixes[group[0]] + sum(lengths[i] - prefixes[i] for i in group)
-
-    room = min(rules.micro_batch_tokens, sum(map(tokens, groups.values())) // rules.ranks)
+def _shared_units(members: list[int], sizes: _Sizes, trees: dict[int, int], rules: Rules) -> list[Unit]:
+    """Keep each group together, but split one that exceeds a micro-batch, or a rank's part of the update."""
+    groups = sizes.groups(members)
+    room = min(rules.micro_batch_tokens, sum(trees[prompt] for prompt in groups) // rules.ranks)
     units: list[Unit] = []
-    for group in groups.values():
-        unit = [group[0]]
-        for i in group[1:]:
-            if rules.pairs and len(group) == 2 or tokens([*unit, i]) <= room:
-                unit.append(i)
-            else:
-                units.append((tokens(unit), unit))
-                unit = [i]
-        units.append((tokens(unit), unit))
+    for prompt, group in groups.items():
+        if trees[prompt] <= room or rules.pairs and len(group) == 2:
+            units.append((trees[prompt], group))
+            continue
+        while group:
+            tokens = count = 0
+            for added in sizes.added(group):
+                if count and tokens + added > room:
+                    break
+                tokens, count = tokens + added, count + 1
+            units.append((tokens, group[:count]))
+            group = group[count:]
     return units
 
 
-def _deal(units: list[Unit], lengths: list[int], rules: Rules) -> list[MicroBatches]:
+def _deal(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> list[MicroBatches]:
     """Deal the units to ranks; return the micro-batches of each."""
     hands: list[list[Unit]] = [[] for _ in range(rules.ranks)]
     loads = [(0, rank) for rank in range(rules.ranks)]
@@ -244,7 +272,7 @@ def _deal(units: list[Unit], lengths: list[int], rules: Rules) -> list[MicroBatc
         load, rank = loads[0]
         heapq.heapreplace(loads, (load + unit[0], rank))
         hands[rank].append(unit)
-    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, lengths, rules) for hand in hands]
+    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, rows, rules) for hand in hands]
     most = max(map(len, dealt))
     return [cuts + [[] for _ in range(most - len(cuts))] for cuts in dealt]
 
@@ -262,15 +290,15 @@ def _pack(units: list[Unit], rules: Rules) -> MicroBatches:
     return cuts
 
 
-def _cut(units: list[Unit], lengths: list[int], rules: Rules) -> MicroBatches:
+def _cut(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> MicroBatches:
     """Cut units into padded micro-batches of neighbours, which are of similar size, so that padding stays small."""
     cuts: MicroBatches = []
-    longest = 0  # of the last cut
+    height = longest = 0  # of the last cut
     for _, members in units:
-        longest_member = max(lengths[i] for i in members)
-        longest = max(longest, longest_member)
-        if not cuts or (len(cuts[-1]) + len(members)) * rules.padded(longest) > rules.micro_batch_tokens:
+        own = [row for i in members for row in rows[i]]
+        height, longest = height + len(own), max(longest, *own)
+        if not cuts or height * rules.padded(longest) > rules.micro_batch_tokens:
             cuts.append([])
-            longest = longest_member
+            height, longest = len(own), max(own)
         cuts[-1] += members
     return cuts

@@ -1,37 +1,45 @@
-"""Lay a micro-batch out: packed into one row without padding, or padded, with a shared prompt held once."""
+"""Lay a micro-batch out: packed into one row without padding, or padded, and as a prefix tree or unrolled."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from megarl.batch import Batch
+from megarl.batch import Batch, Contexts
 from megarl.data.batching import Share
+from megarl.data.prefix_tree import PrefixTree, Segments, before, paths
 
 
 @dataclass(frozen=True)
 class MicroBatch:
     """Inputs and targets of one forward pass; a sequence of L tokens gives L - 1 predictions.
 
-    Packed: one row of segments with their boundaries in cu_seqlens; padding is a segment of its own at the end. A
-    segment is a whole sequence, a shared prompt without its last token, or that last token and a response. In the last
-    case, `prefix` is the segment of the prompt. Padded: one row per sequence, cu_seqlens is None.
+    Packed: one row of segments with their boundaries in cu_seqlens; padding is a segment of its own at the end. With
+    `prefix`, the segments form a prefix tree. Without, each is a whole context: a sequence, or a branch of one, which
+    repeats what it has in common with earlier branches. Padded: one row per context, cu_seqlens is None.
     """
 
     inputs: Tensor  # i64[B, S]
     targets: Tensor  # i64[B, S]
-    token: Tensor  # i64[B, S], index of the predicted token in the batch's flat arrays; -1: padding
+    token: Tensor  # i64[B, S], index of the predicted token in the batch's flat arrays; -1: padding, or repeated
     cu_seqlens: Tensor | None  # i32[segments + 1]
     prefix: Tensor | None = None  # i64[segments], the segment that each one continues; -1: none. None: all have none
+    repeated: Tensor | None = None  # i64[B, S], `token` with the repeated ones; None: there are none
+
+    @property
+    def computed(self) -> Tensor:  # i64[B, S], the token whose prediction each place computes; -1: padding
+        return self.token if self.repeated is None else self.repeated
 
     def part(self, tokens: Tensor) -> MicroBatch:
         """Return the micro-batch with only these tokens (i64[K]), in this order; cu_seqlens stays that of all."""
         inputs, targets, token = (values[:, tokens] for values in (self.inputs, self.targets, self.token))
-        return replace(self, inputs=inputs, targets=targets, token=token)
+        repeated = None if self.repeated is None else self.repeated[:, tokens]
+        return replace(self, inputs=inputs, targets=targets, token=token, repeated=repeated)
 
     def of_token(self, values: Tensor) -> Tensor:
         """Lay a flat per-token array of the batch out as this micro-batch, with 0 on padding."""
@@ -41,15 +49,10 @@ class MicroBatch:
 
 
 def segment_positions(cu_seqlens: Tensor, prefix: Tensor | None) -> Tensor:
-    """Return i64[S]: the position of each token in its sequence, counting the segment that its own continues."""
+    """Return i64[S]: the position of each token in its context, counting the segments that lead to its own."""
     lengths = cu_seqlens.diff()
     first = cu_seqlens[:-1] if prefix is None else cu_seqlens[:-1] - before(lengths, prefix)
     return torch.arange(int(cu_seqlens[-1]), device=cu_seqlens.device) - torch.repeat_interleave(first, lengths)
-
-
-def before(lengths: Tensor, prefix: Tensor) -> Tensor:
-    """Return i64[segments]: the number of tokens in the segment that each one continues."""
-    return torch.where(prefix >= 0, lengths[prefix.clamp(min=0)], 0)
 
 
 def context_parts(cu_seqlens: Tensor, ranks: int) -> Tensor:
@@ -68,7 +71,7 @@ def lay_out(
     """Yield the share's micro-batches, then empty ones until their number is a multiple of `turns`.
 
     There is at least one, so that every rank joins every collective. Rows are padded to a length divisible by
-    `multiple`; with `pad_each`, every packed sequence is too.
+    `multiple`; with `pad_each`, every packed context is too.
     """
     cuts = share.micro_batches or [[]]
     for sequences in cuts + [[]] * (-len(cuts) % turns):
@@ -80,57 +83,64 @@ def _micro_batch(
 ) -> MicroBatch:
     if not sequences:
         return _nothing(packing, multiple)
-    chosen = torch.tensor(sequences)
-    starts, counts = batch.cu_seqlens[chosen], batch.lengths[chosen] - 1
-    prefix = cu_seqlens = None
+    tree = segments_of(batch, sequences, share_prompts)
     if share_prompts:
-        starts, counts, prefix = _segments(batch, chosen)
+        slots, counts, prefix = torch.arange(len(tree.token)), tree.cu_seqlens.diff(), tree.prefix
+    else:
+        slots, counts, prefix = paths(tree.cu_seqlens, tree.prefix, tree.leaves), tree.rows, None
     widths = -(-counts // multiple) * multiple if pad_each else counts
-    columns = torch.arange(int(widths.max()))
-    source = torch.where(columns < counts[:, None], starts[:, None] + columns, -1)
-    if packing:
-        source = source[columns < widths[:, None]].unsqueeze(0)
-        cu_seqlens = torch.cat([torch.zeros(1, dtype=torch.int64), widths.cumsum(0)]).int()
-    if padding := -source.size(1) % multiple:
-        source = F.pad(source, (0, padding), value=-1)
-        if cu_seqlens is not None:  # padding is a segment of its own
-            cu_seqlens = torch.cat([cu_seqlens, cu_seqlens[-1:] + padding])
-            prefix = None if prefix is None else F.pad(prefix, (0, 1), value=-1)
-    real, inputs = source >= 0, batch.tokens if batch.inputs is None else batch.inputs
-    token = torch.where(real, source + 1, -1)
-    return MicroBatch(
-        inputs=torch.where(real, inputs[source.clamp(min=0)], 0),
-        targets=torch.where(real, batch.tokens[token.clamp(min=0)], 0),
-        token=token,
-        cu_seqlens=cu_seqlens,
-        prefix=prefix,
+    if not packing:
+        widths = torch.full_like(widths, -(-int(widths.max()) // multiple) * multiple)
+    elif padding := -int(widths.sum()) % multiple:  # a segment of its own
+        widths, counts = F.pad(widths, (0, 1), value=padding), F.pad(counts, (0, 1))
+        prefix = None if prefix is None else F.pad(prefix, (0, 1), value=-1)
+    ends = F.pad(widths.cumsum(0), (1, 0))
+    real = (segment_positions(ends, None) < counts.repeat_interleave(widths)).view(1 if packing else len(widths), -1)
+    token = torch.full(real.shape, -1).masked_scatter_(real, tree.token[slots])
+    inputs, targets = _gather(batch, token)
+    micro = MicroBatch(inputs, targets, token, ends.int() if packing else None, prefix)
+    if len(slots) == len(tree.token):
+        return micro
+    places = torch.arange(len(slots))
+    is_first = (
+        places == torch.zeros_like(tree.token).scatter_reduce(0, slots, places, "amin", include_self=False)[slots]
     )
+    return replace(micro, token=torch.where(real.masked_scatter(real, is_first), token, -1), repeated=token)
 
 
-def _segments(batch: Batch, sequences: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the segments of these sequences: the first token of each in the batch, its predictions, and its prefix.
+def _gather(batch: Batch, token: Tensor) -> tuple[Tensor, Tensor]:
+    """Return what the model reads and predicts, i64[B, S] each, for the predictions of these tokens; -1: padding."""
+    real = token >= 0
+    read, predicted = batch.previous(token[real]), token[real]
+    blank = torch.zeros_like(token)
+    return blank.masked_scatter(real, batch.read[read]), blank.masked_scatter(real, batch.tokens[predicted])
 
-    Neighbours that answer the same prompt share it; its tokens are those of the first neighbour. A prompt of one token
-    isn't shared: each response begins with it.
+
+def segments_of(batch: Batch, sequences: list[int], share: bool) -> Segments:
+    """Return the slots of a micro-batch's sequences; with `share`, common prefixes have them once.
+
+    Episodes share whatever they have in common. Among single turns, only neighbours that answer the same prompt do.
     """
-    segments: list[tuple[int, int, int]] = []
-    starts, lengths = batch.cu_seqlens[sequences].tolist(), batch.lengths[sequences].tolist()
-    prompts, prompt_lengths = batch.prompt_index[sequences].tolist(), batch.prompt_lengths[sequences].tolist()
-    shared = -1
-    for i, (start, length, prompt) in enumerate(zip(starts, lengths, prompt_lengths, strict=True)):
-        if i == 0 or prompts[i] != prompts[i - 1]:
-            alone = i + 1 == len(starts) or prompts[i] != prompts[i + 1]
-            if alone or prompt == 1:
-                shared = -1
-            else:
-                shared = len(segments)
-                segments.append((start, prompt - 1, -1))
-            first = start
-        elif not torch.equal(batch.tokens[start : start + prompt], batch.tokens[first : first + prompt]):
-            raise ValueError(f"sequences of prompt {prompts[i]} begin with different tokens, so they can't share them")
-        behind = prompt - 1 if shared >= 0 else 0
-        segments.append((start + behind, length - 1 - behind, shared))
-    return tuple(torch.tensor(values, dtype=torch.int64) for values in zip(*segments, strict=True))  # type: ignore[return-value]
+    tree, contexts = PrefixTree(share), [batch.contexts(i) for i in sequences]
+    starts, prompts = batch.cu_seqlens[sequences].tolist(), batch.prompt_index[sequences].tolist()
+    by_prompt = share and all(map(_is_single_turn, contexts, batch.prompt_lengths[sequences].tolist()))
+    for i, (sequence, start) in enumerate(zip(contexts, starts, strict=True)):
+        if by_prompt and i and prompts[i] != prompts[i - 1]:
+            tree.forget()
+        tree.add(sequence, start)
+    return tree.segments()
+
+
+def _is_single_turn(sequence: Contexts, prompt: int) -> bool:
+    is_linear = sequence.parents is None or np.array_equal(sequence.parents, np.arange(len(sequence.read)) - 1)
+    return is_linear and bool(sequence.trained[prompt:].all())
+
+
+def positions_of(share: Share) -> Tensor:
+    """Return i64[K]: the position in its context of every token that a pass over the share computes."""
+    micros = lay_out(share, packing=True)
+    found = (segment_positions(m.cu_seqlens, m.prefix)[m.computed[0] >= 0] for m in micros if m.cu_seqlens is not None)
+    return torch.cat([*found])
 
 
 def _nothing(packing: bool, multiple: int) -> MicroBatch:

@@ -68,7 +68,7 @@ def run_pass(
         return output, loss_function
 
     if balances:
-        weigh_balance(chunks[0].config, mesh, sum(int((micro.token >= 0).sum()) for micro in micros))
+        weigh_balance(chunks[0].config, mesh, sum(int((micro.computed >= 0).sum()) for micro in micros))
     with torch.set_grad_enabled(loss is not None):
         get_forward_backward_func()(
             forward_step_func=forward_step,

@@ -38,5 +38,5 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
     plan, part = mesh.broadcast(plan), mesh.scatter(parts)
     batch = part.batch()
     if isinstance(part, Samples) and part.routes is not None:
-        batch.routes = engine_routes(learner.policy.module, part.routes, batch.cu_seqlens)
+        batch.routes = engine_routes(learner.policy.module, part.routes, batch.cu_seqlens, batch.parents)
     return Deal(plan, mesh.dp_rank, batch)

@@ -170,11 +170,12 @@ def test_a_prompt_of_one_token_has_nothing_to_share():
     assert positions(micro).tolist() == [[0, 1, 2, 0]] and micro.prefix.tolist() == [-1, -1]
 
 
-def test_sequences_that_begin_differently_can_not_share_a_prompt():
+def test_sequences_that_begin_differently_share_only_what_they_have_in_common():
     batch = group_of(4, 3, 2)
     batch.tokens[8] = 99  # in the second one's prompt
-    with pytest.raises(ValueError, match="different tokens"):
-        micro_batches(batch, 0, 1, 100, True, share_prompts=True)
+    (micro,) = micro_batches(batch, 0, 1, 100, True, share_prompts=True)
+    assert micro.inputs.tolist() == [[0, 1, 2, 3, 100, 101, 99, 2, 3, 200]]
+    assert positions(micro).tolist() == [[0, 1, 2, 3, 4, 5, 1, 2, 3, 4]]
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ def test_the_learner_reads_what_the_engine_read_and_predicts_what_it_sampled(sys
         expected.append((context + "13", episode.sampled))
     kept = Kept([SampleGroup(episode.prompt, samples)], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
     plan = make_plan(kept, Rules(1, 10_000, share_prompts=True))
-    assert plan.share_prompts == (systems[0] == systems[1])
+    assert plan.share_prompts and plan.tokens < plan.unshared_tokens
     assert list(lay_out(Deal(plan, 0, kept.select(plan.numbers(0)).batch()).whole(), packing=True))
     for i, (read, sampled) in enumerate(expected):
         share = Deal(make_plan(batch := kept.select(torch.tensor([i])).batch(), Rules(1, 10_000)), 0, batch).whole()

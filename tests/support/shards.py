@@ -15,7 +15,8 @@ class Shard(NamedTuple):
 SHARDS = {
     "numerics": Shard(
         "algorithms/ ops/ learner/",
-        "megarl/algorithms/ megarl/ops/ megarl/learner/ megarl/batch.py megarl/data/batching.py megarl/data/packing.py",
+        "megarl/algorithms/ megarl/ops/ megarl/learner/ megarl/batch.py megarl/data/batching.py megarl/data/packing.py "
+        "megarl/data/prefix_tree.py",
     ),
     "families": Shard(
         "models/ resharding/ e2e/test_families learner/test_round_trip learner/round_trip learner/test_wrappers "

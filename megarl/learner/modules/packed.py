@@ -10,7 +10,8 @@ from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_group
 from torch import Tensor
 
-from megarl.data.packing import before, context_parts, segment_positions
+from megarl.data.packing import context_parts, segment_positions
+from megarl.data.prefix_tree import before, paths
 from megarl.ops.transfer import upload
 
 
@@ -42,7 +43,7 @@ class PackedSequences(PackedSeqParams):
 
     @cached_property
     def positions(self) -> Tensor:
-        """i64[T]: each token's position in its sequence."""
+        """i64[T]: each token's position in its context."""
         return self._upload(segment_positions(self.ends, self.prefix))
 
     @cached_property
@@ -56,15 +57,18 @@ class PackedSequences(PackedSeqParams):
         return self.dealt.argsort()
 
     @cached_property
-    def keys(self) -> tuple[Tensor, Tensor]:
-        """With shared prompts: i64[K], each segment's prefix and then its own tokens; i32[segments + 1], their ends."""
+    def _paths(self) -> tuple[Tensor, Tensor]:
+        """`keys` on the host."""
         assert self.prefix is not None
-        starts, lengths = self.ends[:-1], self.ends.diff()
-        behind = before(lengths, self.prefix)
-        firsts, counts = (torch.stack(x, 1).flatten() for x in ((starts[self.prefix], starts), (behind, lengths)))
-        ends = torch.nn.functional.pad(counts.cumsum(0), (1, 0))
-        tokens = segment_positions(ends, None) + firsts.repeat_interleave(counts)
-        return self._upload(tokens), self._upload(ends[::2].int())
+        lengths = self.ends.diff()
+        ends = torch.nn.functional.pad((lengths + before(lengths, self.prefix)).cumsum(0), (1, 0))
+        return paths(self.ends, self.prefix, torch.arange(len(lengths))), ends
+
+    @cached_property
+    def keys(self) -> tuple[Tensor, Tensor]:
+        """In a prefix tree: i64[K], each segment's prefix and then its own tokens; i32[segments + 1], their ends."""
+        tokens, ends = self._paths
+        return self._upload(tokens), self._upload(ends.int())
 
     @cached_property
     def rectangles(self) -> list[Rectangle]:
@@ -83,7 +87,8 @@ class PackedSequences(PackedSeqParams):
             if behind[rows].any():
                 ahead = torch.arange(int(behind[rows].max()))
                 seen = ahead < behind[rows, None]
-                key = torch.cat([self._upload((starts[prefix[rows], None] + ahead) * seen), query], 1)
+                tokens, ends = self._paths
+                key = torch.cat([self._upload(tokens[(ends[rows, None] + ahead) * seen]), query], 1)
                 causal = torch.ones(len(columns), len(columns), dtype=torch.bool, device=query.device).tril()
                 shape = (len(rows), len(columns), -1)
                 mask = torch.cat([self._upload(seen)[:, None].expand(shape), causal.expand(shape)], 2).unsqueeze(1)

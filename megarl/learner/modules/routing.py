@@ -71,7 +71,7 @@ def weigh_balance(config: TransformerConfig, mesh: Mesh, tokens: int) -> None:
 def padding_mask(micro: MicroBatch, mesh: Mesh, chunk: Any) -> Tensor:
     """Return bool[B, S] for a chunk's routers, true on padding. Under sequence parallelism, Megatron divides it over
     the ranks only in the chunk that has the embedding."""
-    padding = micro.token < 0
+    padding = micro.computed < 0
     return padding if chunk.pre_process else _own_part(padding.T, mesh, chunk.config).T
 
 
@@ -116,7 +116,7 @@ class Routes:
             return
         chosen = torch.stack([packed.chosen[place] for place in passed], dim=1).contiguous()
         if cut or mesh.tp_rank == 0:
-            real = (_own_part(micro.token.flatten(), mesh, self.config) >= 0).nonzero().flatten()
+            real = (_own_part(micro.computed.flatten(), mesh, self.config) >= 0).nonzero().flatten()
             first = upload(torch.tensor(passed) * self._counts.size(1), chosen.device)
             places = (chosen[upload(real, chosen.device)] + first[:, None]).flatten()
             self._counts.view(-1).index_add_(0, places, torch.ones_like(places, dtype=torch.float64))
@@ -135,7 +135,9 @@ class Routes:
         return self.mesh.sum(total)[torch.tensor(self.config.layers_with_experts) > 0]
 
 
-def engine_routes(model: Stage, routes: Sequence[np.ndarray | None], cu_seqlens: Tensor) -> Tensor:
+def engine_routes(
+    model: Stage, routes: Sequence[np.ndarray | None], cu_seqlens: Tensor, parents: Tensor | None = None
+) -> Tensor:
     """Return the engine's routes of a batch's sequences as `Routes.of_tokens` has them, for this stage's layers.
 
     The engine gives [tokens run, all layers, topk], by input token. Tokens beyond these get a free choice.
@@ -144,14 +146,17 @@ def engine_routes(model: Stage, routes: Sequence[np.ndarray | None], cu_seqlens:
     aligned = np.full((int(cu_seqlens[-1]), len(layers), model.config.moe_router_topk), -1, np.int16)
     for rows, start, end in zip(routes, cu_seqlens[:-1].tolist(), cu_seqlens[1:].tolist(), strict=True):
         if rows is not None:
-            assert len(rows) < end - start and rows.shape[1] == model.config.num_layers, "routes of another sequence"
-            aligned[start + 1 : start + 1 + len(rows)] = rows[:, layers]
+            read = np.arange(-1, end - start - 1) if parents is None else parents.numpy()[start:end]
+            most = end - start - (parents is None)  # branches have filler for the tokens that nothing reads
+            assert len(rows) <= most and rows.shape[1] == model.config.num_layers, "routes of another sequence"
+            known = np.flatnonzero((read >= 0) & (read < len(rows)))
+            aligned[start + known] = rows[:, layers][read[known]]
     return torch.from_numpy(aligned)
 
 
 def of_micro_batch(routes: Tensor, micro: MicroBatch, mesh: Mesh, config: TransformerConfig) -> Tensor:
     """Select from `Routes.of_tokens` the tokens that this rank's routers see: i64[layers, S, topk]; -1: free choice."""
-    token = _own_part(micro.token.flatten(), mesh, config)
+    token = _own_part(micro.computed.flatten(), mesh, config)
     chosen = routes.new_full((len(token), *routes.shape[1:]), -1)  # a rank may have no sequences, so no routes
     chosen[token >= 0] = routes[token[token >= 0]]
     return chosen.transpose(0, 1).long()

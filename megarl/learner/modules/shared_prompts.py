@@ -1,7 +1,7 @@
-"""Shared prompts in Transformer Engine's attention.
+"""Prefix trees in Transformer Engine's attention.
 
-A shared prompt passes through all GEMMs once. Only its keys and values are repeated, in front of each response's, and
-the causal mask is aligned to the bottom right, so that a response's queries see them.
+A shared prefix passes through all GEMMs once. Only its keys and values are repeated, in front of those of each segment
+that continues it, and the causal mask is aligned to the bottom right, so that the segment's queries see them.
 """
 
 from __future__ import annotations
