@@ -44,6 +44,7 @@ WORDS = {
         for name in ("bias_activation_fusion", "gradient_accumulation_fusion", "moe_permute_fusion", "moe_grouped_gemm")
     ],
     "balance": ["learner.router_aux_loss=1.0", "learner.micro_batch_tokens=4096"],  # defined per micro-batch: one
+    "branches": ["run.seed=1"],  # the batch is of episodes, generated with this seed
     "triton": [],  # megarl's kernels run in Triton's interpreter
     "apex": [],  # Apex is installed
 }
@@ -111,6 +112,10 @@ BF16_ONLY = [
     "gemma3_text 2 tp=2 sequence_parallel=false unfused packing=false",
     "gemma3_text 4 tp=2 cp=2 apex",
     "gemma3 2 pp=2",
+    "gemma3_text 1 branches share_prompts=true recompute=full",
+    "gpt_oss 2 tp=2 branches share_prompts=true",
+    "deepseek_v3 1 branches share_prompts=true",
+    "qwen3 2 cp=2 branches",
 ]
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
 FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
@@ -140,9 +145,8 @@ class Case:
     @property
     def reference(self) -> "Case":
         """The same training on one rank."""
-        return Case(
-            " ".join([self.model, "1", *(word for word in self.words if word in ("critic", "lora", "balance"))])
-        )
+        kept = (word for word in self.words if word in ("critic", "lora", "balance", "branches"))
+        return Case(" ".join([self.model, "1", *kept]))
 
     def config(self, folder: str, precision: str = "bf16") -> Config:
         values = yaml.safe_load(BASE) | {"model": {"path": f"{folder}/{self.model}", "precision": precision}}

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from dealing import collected, dealt, only_update
 from layout_ranks import make_batch, unsettle
+from trees import kept_of, random_groups
 
 from megarl.learner.learner import Learner, _value_head
 from megarl.learner.modules.routing import Routes, watch_routers
@@ -43,6 +44,8 @@ def make_learner(config, mesh):
 
 
 def the_batch(learner_or_config):
+    if seed := getattr(learner_or_config, "config", learner_or_config).run.seed:
+        return kept_of(random_groups(seed, groups=3)).select(torch.arange(9)).batch()
     return make_batch(learner_or_config.recipe).select(torch.arange(10))
 
 

@@ -5,6 +5,8 @@ import pytest
 import torch
 from dealing import collected, only_update
 from layout_ranks import config_for
+from trees import episodes_of, kept_of
+from trees import random_groups as random_trees
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Credit, Kept
@@ -95,3 +97,25 @@ def test_the_policy_is_scored_and_updated_with_the_engines_experts_and_the_refer
     scored, updated = learner.score(deal.whole())[0], learner.backward(only_update(learner, deal))[0]
     for ours, expected in ((scored, forced), (updated, forced), (deal.batch.ref_logprobs, free)):
         torch.testing.assert_close(collected(learner, deal, ours)[responses], expected, atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share_prompts", [False, True])
+def test_branches_follow_the_experts_of_their_own_calls(qwen3_moe, mesh, share_prompts):
+    def routes(read):  # as an engine's, they depend on the context alone
+        chosen = [np.random.default_rng(read[: i + 1]).random((LAYERS, EXPERTS)) for i in range(len(read))]
+        return np.stack(chosen).argsort()[..., :CHOSEN].astype(np.uint8)
+
+    kept, calls = kept_of(groups := random_trees(0)), []
+    for i, episode in enumerate(episodes_of(groups)):
+        rows = np.stack([routes(episode.path(place))[-1] for place in range(len(episode.tokens))])
+        kept.sample(i).routes = rows[:-1] if kept.sample(i).parents is None else rows
+        for call in episode.calls:
+            sample = Sample(0, np.array(call.sampled), np.zeros(0), "", "stop", np.zeros(0))
+            sample.routes = routes(call.context + call.sampled[:-1])
+            calls.append(SampleGroup(Prompt("", "", np.array(call.context), "", ""), [sample]))
+    config = config_for(str(qwen3_moe), (1, 1, 200, True, "none", share_prompts))
+    learner = Learner(config, RECIPES["reinforce"], read_hf_config(qwen3_moe), mesh, temperature=TEMPERATURE)
+    deal = scatter(learner, kept)
+    found = collected(learner, deal, learner.score(deal.whole())[0])[collected(learner, deal, deal.batch.mask) > 0]
+    torch.testing.assert_close(found, by_transformers(qwen3_moe, calls, forced=True), atol=1e-4, rtol=0)

@@ -4,8 +4,16 @@ import json
 from pathlib import Path
 
 import pytest
-from layout_ranks import Layout
-from tree_ranks import check
+import torch
+from dealing import collected, only_update
+from layout_ranks import Layout, config_for, gradients_of, unsettle
+from tree_ranks import TOLERANCE, check
+from trees import kept_of, random_groups
+
+from megarl.algorithms.recipes import RECIPES
+from megarl.learner.learner import Learner
+from megarl.learner.scatter import scatter
+from megarl.models.family import read_hf_config
 
 UNROLLED = {"share_prompts": False}
 LAYOUTS = {
@@ -22,6 +30,26 @@ KINDS = ("gpt_oss", "gemma3_text", "deepseek_v3", "qwen3_5_text")  # sinks, wind
 def test_gradients_are_those_of_separate_calls(request, mesh, family, layout):
     shares = LAYOUTS[layout].share_prompts and family != "qwen3_5_text"
     check(request.getfixturevalue(family), LAYOUTS[layout]._replace(share_prompts=shares), mesh, seeds=(0, 1))
+
+
+@pytest.mark.full
+def test_a_critic_and_replayed_routes_learn_the_same_in_every_layout(qwen3_moe, mesh):
+    found = []
+    for layout in LAYOUTS.values():
+        config = config_for(str(qwen3_moe), layout)
+        options = config.learner.model_copy(update={"replay_routes": layout.packing})
+        config = config.model_copy(update={"learner": options})
+        learner = Learner(config, RECIPES["ppo"], read_hf_config(qwen3_moe), mesh, shard_optimizer=False)
+        unsettle(learner.critic.module, mesh)
+        deal = learner.annotate(scatter(learner, kept_of(random_groups(5))))
+        learner.backward_critic(share := only_update(learner, deal))
+        learner.backward(share)
+        gradients = [
+            tensor for model in learner.trainables.values() for tensor in gradients_of(model, learner).values()
+        ]
+        found.append([collected(learner, deal, deal.batch.returns), torch.cat([x.flatten() for x in gradients])])
+    for other in found[1:]:
+        assert all((a - b).norm() <= TOLERANCE * b.norm() for a, b in zip(other, found[0], strict=True))
 
 
 @pytest.mark.full
