@@ -136,13 +136,6 @@ def _is_single_turn(sequence: Contexts, prompt: int) -> bool:
     return is_linear and bool(sequence.trained[prompt:].all())
 
 
-def positions_of(share: Share) -> Tensor:
-    """Return i64[K]: the position in its context of every token that a pass over the share computes."""
-    micros = lay_out(share, packing=True)
-    found = (segment_positions(m.cu_seqlens, m.prefix)[m.computed[0] >= 0] for m in micros if m.cu_seqlens is not None)
-    return torch.cat([*found])
-
-
 def _nothing(packing: bool, multiple: int) -> MicroBatch:
     """Return a micro-batch of minimal padding: a rank without sequences still runs its share of the schedule."""
     zero = torch.zeros(1, multiple, dtype=torch.int64)

@@ -6,7 +6,7 @@ import torch
 from trees import Episode, episodes_of, kept_of, random_groups
 
 from megarl.data.batching import Deal, Rules, make_plan
-from megarl.data.packing import lay_out, positions_of, segment_positions
+from megarl.data.packing import lay_out, segment_positions
 
 RULES = {
     "shared": {"share_prompts": True, "multiple": 8},
@@ -68,7 +68,6 @@ def test_only_sampled_tokens_are_computed_again_and_the_plan_counts_what_is_comp
             ((micro, _, batch),) = laid_out(kept, rules := Rules(1, 10_000, share_prompts=share))
             plan = make_plan(kept, rules)
             assert plan.tokens == make_plan(batch, rules).tokens == micro.inputs.numel()
-            assert len(positions_of(Deal(plan, 0, batch).whole())) == plan.tokens
         contexts = contexts_of(micro)
         assert all(read not in contexts[:i] for i, read in enumerate(contexts) if not batch.mask[micro.token[0, i]])
 
