@@ -216,3 +216,21 @@ def test_named_parsers_are_used_or_refused_and_their_process_is_replaced_if_it_d
     text = '<think>Hm.</think>Well.<tool_call>{"name": "add", "arguments": {}}</tool_call>'
     assert asyncio.run(parser.parse(text, TOOLS)) == ("Hm.", "Well.", [("add", "{}")])
     assert asyncio.run(parser.parse("<think>Hm.</think>13")) == ("Hm.", "13", [])
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_concurrent_turns_are_parsed_in_batches_and_each_gets_its_own_answer(parser, monkeypatch):
+    monkeypatch.setattr(parser, "_tool", "hermes")
+    sizes, ask = [], parser._ask
+    monkeypatch.setattr(parser, "_ask", lambda turns, *names: sizes.append(len(turns)) or ask(turns, *names))
+    texts = [f'<tool_call>{{"name": "add", "arguments": {{"a": {i}}}}}</tool_call>' for i in range(300)]
+
+    async def parse_all():
+        tasks = [asyncio.create_task(parser.parse(text, TOOLS)) for text in texts]
+        await asyncio.sleep(0)
+        tasks[1].cancel()
+        return await asyncio.gather(*tasks[2:])
+
+    assert [parsed.calls for parsed in asyncio.run(parse_all())] == [[("add", f'{{"a": {i}}}')] for i in range(2, 300)]
+    assert sum(sizes) == 300 and 1 < max(sizes) <= 64

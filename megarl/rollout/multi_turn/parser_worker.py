@@ -1,8 +1,8 @@
 """Run vLLM's tool and reasoning parsers: `python -m megarl.rollout.multi_turn.parser_worker FD`.
 
 They need a process of their own because vLLM can't be imported beside the learner. Over the socket FD it gets a
-tokenizer and the chat template's kwargs, and then answers each (text, tools, tool parser, reasoning parser) with
-(reasoning, content, [(name, arguments)]), or with a string that says why the parsers can't be used.
+tokenizer and the chat template's kwargs, and then answers lists of (text, tools, tool parser, reasoning parser): each
+with (reasoning, content, [(name, arguments)]), or with a string that says why the parsers can't be used.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def serve(connection: Connection) -> None:
     tokenizer, kwargs = connection.recv()
     tokenizer = get_cached_tokenizer(tokenizer)  # every parser asks for the vocabulary
     while True:
-        connection.send(_parse(tokenizer, kwargs, *connection.recv()))
+        connection.send([_parse(tokenizer, kwargs, *question) for question in connection.recv()])
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import json
 import re
 from concurrent.futures import Future
 from contextlib import suppress
+from itertools import count, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ CANDIDATES = ("hermes", "qwen3_coder", "glm45", "mistral", "llama3_json", "pytho
 HARMONY = "openai"  # vLLM's name for gpt-oss's format
 WORKER = "megarl.rollout.multi_turn.parser_worker"
 SECONDS = 600.0  # for a parser to answer, its imports included
+BATCH = 64  # turns in one message to the parsers
 
 
 class Parsed(NamedTuple):
@@ -54,7 +56,9 @@ class Parser:
         self._tool, self._reasoning = config.environment.tool_parser, config.environment.reasoning_parser
         self._background: Background | None = None  # the only user of the process, which ends with it
         self._worker: WorkerHandle | None = None
-        self._lock = asyncio.Lock()
+        self._lock, self._numbers = asyncio.Lock(), count()
+        self._waiting: dict[int, tuple[str, Tools]] = {}
+        self._answers: dict[int, Parsed | str] = {}
         has_channels = config.data.chat_template and "<|channel|>" in str(reader.tokenizer.chat_template)
         self.is_harmony = self._tool == HARMONY or self._tool == "auto" and has_channels
 
@@ -82,11 +86,20 @@ class Parser:
         return self._background.start(self._parse(text, tools))
 
     async def _parse(self, text: str, tools: Tools) -> Parsed:
-        async with self._lock:
-            if tools and self._tool == "auto":
-                self._tool = await self._choose()
-            tool = self._tool if tools else None
-            parsed = await self._ask(text, tools, tool, self._reasoning)
+        """Whoever holds the lock also asks for the turns that wait for it."""
+        number = next(self._numbers)
+        self._waiting[number] = text, tools
+        try:
+            async with self._lock:
+                if number not in self._answers:
+                    batch = dict(islice(self._waiting.items(), BATCH))  # the lock is fair, so this turn is the first
+                    if self._tool == "auto" and any(own for _, own in batch.values()):
+                        self._tool = await self._choose()
+                    answers = await self._ask([*batch.values()], self._tool, self._reasoning)
+                    self._answers |= zip(batch, answers, strict=True)
+        finally:
+            del self._waiting[number]
+        parsed, tool = self._answers.pop(number), self._tool if tools else None
         if isinstance(parsed, str):
             names = {"tool_parser": tool, "reasoning_parser": self._reasoning}
             keys = " with ".join(f"environment.{key}={name}" for key, name in names.items() if name)
@@ -98,7 +111,7 @@ class Parser:
         tokenizer = self._reader.tokenizer
         call = tokenizer(probe_call(self._config.data, tokenizer), add_special_tokens=False)["input_ids"]
         for name in CANDIDATES if call else ():
-            parsed = await self._ask(self._reader.text_of(call), [TOOL], name, None)
+            (parsed,) = await self._ask([(self._reader.text_of(call), [TOOL])], name, None)
             with suppress(ValueError):
                 calls = [] if isinstance(parsed, str) else [(tool, json.loads(text)) for tool, text in parsed.calls]
                 if calls == [(TOOL_NAME, {"text": ANSWER})]:
@@ -108,17 +121,21 @@ class Parser:
             "template; name the model's parser, as for vllm serve --tool-call-parser"
         )
 
-    async def _ask(self, text: str, tools: Tools, tool: str | None, reasoning: str | None) -> Parsed | str:
+    async def _ask(self, turns: list[tuple[str, Tools]], tool: str, reasoning: str | None) -> list[Parsed | str]:
         """Return what the process answers; one that has died or hangs is replaced once."""
-        functions = [{"type": "function", "function": one.get("function", one)} for one in tools]
+        questions = [
+            (text, functions, tool if tools else None, reasoning)
+            for text, tools in turns
+            for functions in [[{"type": "function", "function": one.get("function", one)} for one in tools]]
+        ]
         for _ in range(2):
             with suppress(EOFError, OSError):  # which includes TimeoutError
                 if not self._worker:
                     self._worker = await HERE.spawn(WorkerSpec(WORKER, log=self._log_path))
                     self._worker.stream.send((self._reader.tokenizer, self._config.data.chat_template_kwargs))
-                self._worker.stream.send((text, functions, tool, reasoning))
-                answer = await asyncio.wait_for(self._worker.stream.receive(), SECONDS)
-                return answer if isinstance(answer, str) else Parsed(*answer)
+                self._worker.stream.send(questions)
+                answers = await asyncio.wait_for(self._worker.stream.receive(), SECONDS)
+                return [answer if isinstance(answer, str) else Parsed(*answer) for answer in answers]
             self._kill()
         raise RuntimeError(f"the process of vLLM's parsers exited or hung twice; its log: {self._log_path}")
 
