@@ -194,9 +194,10 @@ class RunLog:
                         "finish_reason": sample.finish_reason,
                         "tokens": len(sample.response_ids),
                         "weight_versions": [int(sample.weight_versions[i]) for i in (0, -1)],
+                        **({"turns": sample.episode["turns"]} if sample.episode else {}),
                         **({"by_token": sample.by_token} if sample.by_token else {}),
                     }
-                    file.write(json.dumps(row) + "\n")
+                    file.write(json.dumps(row, default=str) + "\n")
 
     def say(self, text: str) -> None:
         self.console.print(text)

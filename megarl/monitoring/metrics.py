@@ -19,7 +19,7 @@ from megarl.data.batching import Plan, Update
 from megarl.monitoring.pass_at_k import pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import pass_rates, score_metrics, split_metrics
-from megarl.types import Metrics, RewardStatus, Rollout, SampleGroup
+from megarl.types import Metrics, RewardStatus, Rollout, Sample, SampleGroup
 
 
 def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
@@ -63,6 +63,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "tokens/pass": plan.tokens,  # through the model in one pass over all that has a gradient, prompts included
         "response/length": float(np.mean([len(sample.response_ids) for sample in samples])),
         "response/turns": float(np.mean([sample.turns for sample in samples])),
+        **episode_metrics(samples),
         # Estimated from the sampling policy's own log-probs; those of an environment's tokens are 0.
         "response/entropy": float(-logprobs.sum() / max(own_tokens, 1)),
         "response/truncated": float(np.mean([sample.truncated for sample in samples])),
@@ -74,6 +75,24 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         **rollout.engines,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
     }
+
+
+def episode_metrics(samples: list[Sample]) -> Metrics:
+    """Return means over those samples that are episodes; nothing if none is."""
+    episodes = [sample.episode for sample in samples if sample.episode]
+    if not episodes:
+        return {}
+    turns = [turn for episode in episodes for turn in episode["turns"]]
+    continued = sum(len({turn["after"] for turn in episode["turns"]} - {None}) for episode in episodes)
+    rewards = [turn["reward"] for turn in turns if "reward" in turn]
+    sums = {
+        "episode/branches": len(turns) - continued,
+        "episode/tool_calls": sum(len(turn["message"].get("tool_calls") or ()) for turn in turns),
+        "episode/tool_errors": sum(episode["tool_errors"] for episode in episodes),
+        **({"episode/turn_rewards": sum(rewards)} if rewards else {}),
+        "time/tools": sum(episode["tool_seconds"] for episode in episodes),
+    }
+    return {name: value / len(episodes) for name, value in sums.items()}
 
 
 def _correctness(right: np.ndarray) -> Metrics:

@@ -19,7 +19,7 @@ from megarl.report.runs import Run
 from megarl.report.samples import choose_samples
 
 FILES = Path(__file__).parent / "browser"
-BROWSER = ("page.html", "page.css", "page.js", "charts.js", "samples.js")
+BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "samples.js")
 NOT_COMPARED = ("run.dir",)
 
 

@@ -10,7 +10,7 @@ from megarl.report.runs import Run, read_lines
 
 BYTES = 32_000_000  # of sample files, half of it for held-out samples; the page has them compressed
 FIELDS = ("sample", "status", "reward", "finish_reason", "tokens", "weight_versions", "extracted", "response")
-OPTIONAL = ("reason", "by_token", "parts")
+OPTIONAL = ("reason", "by_token", "parts", "turns")
 
 
 def choose_samples(runs: list[Run]) -> dict[str, Any]:

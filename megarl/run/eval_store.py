@@ -50,6 +50,7 @@ class _SavedSample(BaseModel):
     finish_reason: str
     tokens: int
     response: str
+    turns: list[dict[str, Any]] = []  # of an episode
 
 
 class _SavedRow(BaseModel):
@@ -143,7 +144,7 @@ class EvaluationFolder:
     def append(self, groups: list[SampleGroup]) -> None:
         """Save a batch durably, and report the evaluation's progress."""
         rows = [_row(group) for group in groups]
-        content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode()
+        content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode(errors="replace")
         with writing(self.path, GO_ON):
             self.path.touch()
             with self.path.open("r+b") as file:
@@ -284,6 +285,7 @@ def _row(group: SampleGroup) -> Row:
             "finish_reason": sample.finish_reason,
             "tokens": len(sample.response_ids),
             "response": sample.text,
+            **({"turns": sample.episode["turns"]} if sample.episode else {}),
         }
         for sample in group.samples
     ]

@@ -119,10 +119,17 @@ function showSample(row) {
     factLine([`reward ${row.reward}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
     ...(row.reason ? [make("h3", {}, "Why there is no verdict"), make("pre", {}, row.reason)] : []),
     make("h3", {}, "Prompt"), make("pre", {}, marked(prompt)),
-    ...(row.by_token ? shadedResponse(row) : [make("h3", {}, "Response"), make("pre", {}, marked(row.response))]),
+    ...(row.turns?.length ? conversation(row.turns) : []),
+    ...(row.by_token ? shadedResponse(row) : [plainResponse(row)].flat()),
     make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),
     make("h3", {}, "All responses to this prompt ", make("button", { onclick: onlyThese }, "list them")),
     make("div", { className: "responses" }, responses(row)));
+}
+
+function plainResponse(row) {
+  const text = make("pre", {}, marked(row.response));
+  if (!row.turns?.length) return [make("h3", {}, "Response"), text];
+  return make("details", {}, make("summary", {}, "Response as text"), text);
 }
 
 function shadedResponse({ by_token: tokens, tokens: length }) {
