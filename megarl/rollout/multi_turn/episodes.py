@@ -29,6 +29,7 @@ from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node
 
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
+WAVE = 16  # episodes that begin at a time, so that the first reach an engine before the last have begun
 SPREAD = 16  # processes for the second attempt, and at a time for the third
 
 
@@ -78,8 +79,12 @@ class Episodes:
             on_response(place, response)
             return response
 
-        tasks = [asyncio.create_task(one(place, request)) for place, request in enumerate(requests)]
+        tasks: list[asyncio.Task[Response]] = []
         try:
+            for place, request in enumerate(requests):
+                tasks.append(asyncio.create_task(one(place, request)))
+                if len(tasks) % WAVE == 0:
+                    await asyncio.sleep(0)
             return await asyncio.gather(*tasks)
         finally:
             for task in tasks:
