@@ -218,9 +218,9 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 @pytest.mark.processes
 @pytest.mark.full
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
-    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft")]
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "episodes")]
     assert undocumented(*runs) == []
-    assert unwritten(*runs) == ["memory/gpu_PHASE", "speed/mfu"]
+    assert unwritten(*runs) == ["episode/turn_rewards", "memory/gpu_PHASE", "speed/mfu"]  # no run has turn rewards
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
     assert 'f"memory/gpu_{' in code and '"speed/mfu"' in code
 
