@@ -12,7 +12,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs trl quickstart test test-fast test-full test-faults test-gpu-emulated pairs soak case lint base-model study study-base study-chains bench docs clean
+.PHONY: help env programs trl libraries quickstart test test-fast test-full test-faults test-gpu-emulated pairs soak case lint base-model study study-base study-chains bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -26,6 +26,7 @@ help:
 	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
+	@echo "make libraries    install verifiers and reasoning-gym for test-full, apart from the environment"
 	@echo "make lint         run ruff and mypy"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
@@ -63,7 +64,7 @@ test-fast: env
 test: env
 	@$(PYTEST) -m "not full" $(ARGS)
 
-test-full: env programs trl
+test-full: env programs trl libraries
 	@CI=true $(PYTEST) --require-programs --shards=$(SHARDS) $(if $(filter yes,$(RESUME)),--resume) $(ARGS)
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.
@@ -77,6 +78,16 @@ programs:
 trl: $(VENV)/trl/.ready
 $(VENV)/trl/.ready: requirements-trl.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/trl -r requirements-trl.lock
+	@touch $@
+
+# Libraries of environments and tasks, which test-full trains on. verifiers needs other releases of openai and mcp.
+libraries: $(VENV)/verifiers/.ready $(VENV)/reasoning-gym/.ready
+$(VENV)/verifiers/.ready: requirements-verifiers.lock | env
+	@$(VENV)/bin/python -m venv --clear $(VENV)/verifiers
+	@$(VENV)/verifiers/$(INSTALL) -r requirements-verifiers.lock
+	@touch $@
+$(VENV)/reasoning-gym/.ready: requirements-reasoning-gym.lock | env
+	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/reasoning-gym -r requirements-reasoning-gym.lock
 	@touch $@
 
 test-faults: env

@@ -54,6 +54,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
         "rollout/weight_sync/vllm_",
     ],
     "mcp": ["environments/tools/mcp_servers.py"],
+    "verifiers": ["environments/verifiers/"],
     "ray": ["rollout/engines/ray.py"],
     "triton": ["ops/kernels.py"],
     "math_verify": ["rewards/"],

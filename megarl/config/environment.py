@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import PathText, Runtime, Section
+from megarl.environments.verifiers.loading import module_of
 from megarl.plugins.loader import FUNCTION
 from megarl.types import UserError
 
@@ -38,6 +39,27 @@ class SandboxConfig(Section):
     concurrency: Runtime[int] = Field(4, ge=1, description="programs that a worker runs at a time")
 
 
+class VerifiersConfig(Section):
+    """An environment of the verifiers library, which environment.python has."""
+
+    taskset: str = Field(min_length=1, description="its id: an installed package, or a module in the working folder")
+    env: dict[str, JsonValue] = Field(
+        {}, description="verifiers' own `env` settings; agents default to the null harness and the subprocess runtime"
+    )
+    agent: str | None = Field(None, description="the agent that the policy plays, if there are several")
+    allow_code_execution: bool = Field(
+        False, description="allow a harness that executes the model's output in the subprocess runtime, unsandboxed"
+    )
+    concurrency: Runtime[int] = Field(8, ge=1, description="episodes that a worker plays at a time, each in processes")
+
+    @field_validator("env")
+    @classmethod
+    def _taskset_has_settings(cls, env: dict[str, JsonValue]) -> dict[str, JsonValue]:
+        if not isinstance(taskset := env.get("taskset", {}), dict) or "id" in taskset:
+            raise ValueError("`taskset` holds the task set's settings; its id is environment.verifiers.taskset")
+        return env
+
+
 class EnvironmentConfig(Section):
     """The code that answers the policy, for responses of several turns."""
 
@@ -61,6 +83,7 @@ class EnvironmentConfig(Section):
         None, ge=1, description="turns whose tool calls are answered; null: until the episode's tokens are used up"
     )
     sandbox: SandboxConfig = Field(SandboxConfig(), description="for the tool python: its limits")
+    verifiers: VerifiersConfig | None = Field(None, description="an environment of that library: taskset, env, agent")
     python: Runtime[PathText | None] = Field(
         None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
     )
@@ -96,7 +119,7 @@ class EnvironmentConfig(Section):
     @property
     def may_score(self) -> bool:
         """Whether the environment may give a score itself, in place of the reward."""
-        return bool(self.name or self.factory)
+        return bool(self.name or self.factory or self.verifiers)
 
     @property
     def setting(self) -> str:
@@ -105,7 +128,8 @@ class EnvironmentConfig(Section):
 
     @property
     def _settings(self) -> list[str]:
-        chosen = {key: getattr(self, key) for key in ("name", "tools", "factory", "mcp_servers")}
+        chosen: dict[str, Any] = {"name": self.name, "verifiers.taskset": self.verifiers and self.verifiers.taskset}
+        chosen |= {"tools": self.tools, "factory": self.factory, "mcp_servers": self.mcp_servers}
         return [
             f"environment.{key}={value if isinstance(value, str) else ','.join(value)}"
             for key, value in chosen.items()
@@ -115,7 +139,8 @@ class EnvironmentConfig(Section):
     @property
     def functions(self) -> list[tuple[str, str]]:
         """The code that the environment names, as (key, module:function)."""
-        named = {"name": [self.name], "tools": self.tools, "factory": _factories(self.factory)}
+        named: dict[str, Any] = {"name": [self.name], "tools": self.tools, "factory": _factories(self.factory)}
+        named["verifiers.taskset"] = [f"{module_of(self.verifiers.taskset)}:__all__"] if self.verifiers else []
         return [(f"environment.{key}", name) for key, names in named.items() for name in names if name and ":" in name]
 
     @field_validator("name")
@@ -148,11 +173,8 @@ class EnvironmentConfig(Section):
 
     @model_validator(mode="after")
     def _is_one_environment(self) -> EnvironmentConfig:
-        if self.name and len(self._settings) > 1:
-            raise UserError(
-                f"{self._settings[0]} and {self._settings[1]} both answer the policy; set environment.name=null, or "
-                "call the tools in that function"
-            )
+        if (self.name or self.verifiers) and len(self._settings) > 1:
+            raise UserError(f"{self._settings[0]} and {self._settings[1]} both answer the policy; remove one")
         for name, server in self.mcp_servers.items():
             if bool(server.url or server.headers) == bool(server.command or server.args or server.env) or not (
                 server.url or server.command

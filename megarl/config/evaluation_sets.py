@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 GYM = "reasoning_gym:"  # begins a source that this library generates
+VERIFIERS = re.compile(r"verifiers(\(.*)?", re.DOTALL)  # a source that is the tasks of environment.verifiers
 
 
 class EvalSet(NamedTuple):
@@ -37,7 +38,7 @@ def eval_sets(value: str | list[str] | dict[str, str] | None) -> list[EvalSet]:
         if equals and re.fullmatch(r"[\w.-]+", name) and source:
             sets.append(EvalSet(name, source, True))
         elif re.fullmatch(r"[a-z0-9]+", text):
-            sets.append(EvalSet(text, text, text != "arithmetic"))
+            sets.append(EvalSet(text, text, text not in ("arithmetic", "verifiers")))
         else:
             sets.append(EvalSet(set_name(text), text, False))
     names = [one.name for one in sets]
@@ -49,6 +50,8 @@ def set_name(source: str) -> str:
     """Return the last part of a file, folder or hub data set; of a pattern its fixed characters, else its folder."""
     if source.startswith(GYM):
         return source.removeprefix(GYM).partition("(")[0].strip()
+    if VERIFIERS.fullmatch(source):
+        return "verifiers"
     path = Path(source)
     name = path.name.removesuffix(".jsonl").removesuffix(".parquet")
     if not re.search(r"[*?[]", name):

@@ -8,8 +8,9 @@ from functools import partial
 from typing import Literal
 
 from megarl.config import DataConfig
-from megarl.config.evaluation_sets import GYM, set_name
-from megarl.data import arithmetic, gym
+from megarl.config.environment import EnvironmentConfig
+from megarl.config.evaluation_sets import GYM, VERIFIERS, set_name
+from megarl.data import arithmetic, gym, verifiers
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
@@ -24,7 +25,14 @@ ARITHMETIC_SEED = 0  # the problems are the same in every run; run.seed orders t
 ARITHMETIC_SIZES = {"train": 20_000, "eval": 128}
 
 
-def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resume: bool = False) -> Splits:
+def load_splits(
+    data: DataConfig,
+    command: str,
+    *,
+    whole_rows: bool = True,
+    resume: bool = False,
+    environment: EnvironmentConfig | None = None,
+) -> Splits:
     """Load the problems of the splits that a command uses. Raises UserError for settings that don't fit the command.
 
     A run that is resumed must go on with the problems that it began with, so doubtful answers only get a warning.
@@ -42,7 +50,9 @@ def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resu
                 f"data.train={source} has reference answers alone, sft learns from solutions: name the hub data set "
                 f"({known.hub}) or a file, and its column in data.answer_key"
             )
-    load = partial(load_problems, data, whole_rows=whole_rows, strict=command != "sft" and not resume)
+    load = partial(
+        load_problems, data, whole_rows=whole_rows, strict=command != "sft" and not resume, environment=environment
+    )
     held_out: Splits = {"eval": load("eval")} if data.eval and command != "sft" else {}
     train: Splits = {"train": load("train")} if command != "eval" else {}
     if data.validation and command == "sft":
@@ -50,23 +60,35 @@ def load_splits(data: DataConfig, command: str, *, whole_rows: bool = True, resu
     return {**train, **held_out}
 
 
-def load_problems(data: DataConfig, split: Split, *, whole_rows: bool = True, strict: bool = True) -> Problems:
+def load_problems(
+    data: DataConfig,
+    split: Split,
+    *,
+    whole_rows: bool = True,
+    strict: bool = True,
+    environment: EnvironmentConfig | None = None,
+) -> Problems:
     """Return all problems of a split, in the order of their source; evaluation sets follow one another.
 
     Without `whole_rows`, Problem.row stays empty. Raises UserError naming the file and row that can't be read or, if
     `strict`, whose answer has lost a backslash.
     """
     revisions: dict[str, str] = {}
-    problems = Problems(read_problems(data, split, whole_rows, strict, revisions))
+    problems = Problems(read_problems(data, split, whole_rows, strict, revisions, environment))
     problems.revisions = revisions
     return problems
 
 
 def read_problems(
-    data: DataConfig, split: Split, whole_rows: bool, strict: bool, revisions: dict[str, str]
+    data: DataConfig,
+    split: Split,
+    whole_rows: bool,
+    strict: bool,
+    revisions: dict[str, str],
+    environment: EnvironmentConfig | None = None,
 ) -> Iterator[Problem]:
     """Yield what `load_problems` returns, and add the commits of hub data sets to `revisions`."""
-    loader = _Loader(data, split, whole_rows, strict, revisions)
+    loader = _Loader(data, split, whole_rows, strict, revisions, environment)
     return loader.evaluation() if split == "eval" else loader.training()
 
 
@@ -88,6 +110,7 @@ class _Loader:
     whole_rows: bool
     strict: bool
     revisions: dict[str, str] = field(default_factory=dict)  # source -> commit of its hub data set
+    environment: EnvironmentConfig | None = None  # which may have the problems
 
     def training(self) -> Iterator[Problem]:
         data, several = self.data, len(_sources(self.data)) > 1
@@ -117,6 +140,9 @@ class _Loader:
     def _problems(self, source: str, rows: Rows, limit: int | None, known: ProblemSet | None) -> Iterator[Problem]:
         """Yield the first `limit` problems of a source, read by the layouts of `known`, or else by the data section."""
         data, templated = self.data, named_columns(self.data)
+        if VERIFIERS.fullmatch(rows.name):
+            yield from verifiers.problems(self.environment, rows.name, self.split, source, limit)
+            return
         if rows.name == "arithmetic" or rows.name.startswith(GYM):
             generate = _arithmetic if rows.name == "arithmetic" else partial(gym.problems, rows.name)
             for problem in generate(self.split, source, limit):

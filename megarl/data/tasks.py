@@ -22,7 +22,9 @@ def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
         check_held_out(task.data for task in config.of_tasks.values())
     _check_gym_rewards(config)
     if not config.tasks:
-        return load_splits(config.data, command, whole_rows=config.reads_rows, resume=resume)
+        return load_splits(
+            config.data, command, whole_rows=config.reads_rows, resume=resume, environment=config.environment
+        )
     if command == "sft":
         raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
     splits: dict[Split, Problems] = {}
@@ -59,7 +61,7 @@ def _problems(config: Config, split: Split, strict: bool, revisions: dict[str, s
             continue
         found: dict[str, str] = {}
         with naming(name):
-            for problem in read_problems(task.data, split, task.reads_rows, strict, found):
+            for problem in read_problems(task.data, split, task.reads_rows, strict, found, task.environment):
                 source = _source(name, problem.source, len(own))
                 yield replace(problem, id=f"{name}/{problem.id}", source=source, task=name)
         revisions |= {_source(name, source, len(own)): commit for source, commit in found.items()}

@@ -16,6 +16,7 @@ from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer
+from megarl.environments.verifiers.adapter import Adapter
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
 from megarl.workers.ipc import Stream
 from megarl.workers.user_code import MAX_ERROR, join_parent
@@ -40,6 +41,10 @@ async def _loaded(settings: dict[str, Any]) -> tuple[Callable[[Episode], Any], O
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     if settings["name"]:
         return load(settings["name"]), None
+    if settings["verifiers"]:
+        adapter = Adapter(settings)
+        await adapter.start()
+        return adapter, adapter.offer
     tools = await load_tools(settings)
     return tools, tools.offer
 

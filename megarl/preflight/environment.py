@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from megarl.config import Config, RewardConfig
+from megarl.config.evaluation_sets import VERIFIERS
 from megarl.data.loading import Splits
 from megarl.data.prompts import checked_prompts
 from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, messages_behind, render
@@ -22,10 +23,22 @@ from megarl.types import Prompt, UserError
 def check_episodes(config: Config, problems: Splits) -> None:
     """Raises UserError if episodes of these problems can't be played."""
     environment = config.environment
+    if environment.verifiers:
+        _check_verifiers(config, problems)
     if offer := check_environment(config):
         _check_tools(config, offer.schemas(), problems)
         if offer.gives_scores and config.reward.name != RewardConfig().name:
             warn(f"reward.name={config.reward.name} is ignored: {environment.setting} gives the score", "reward.name")
+
+
+def _check_verifiers(config: Config, problems: Splits) -> None:
+    data, setting = config.data, config.environment.setting
+    train = data.train if isinstance(data.train, list) else [*data.train_shares]
+    sources = [*(train if "train" in problems else ()), *(one.source for one in data.eval_sets)]
+    if other := [source for source in sources if not VERIFIERS.fullmatch(source)]:
+        raise UserError(f"{setting} plays only its own tasks, not {other[0]}; use the source verifiers in its place")
+    if data.system_prompt or data.prompt_template != "{problem}":
+        raise UserError(f"{setting} writes its own prompts; remove data.system_prompt and data.prompt_template")
 
 
 def _check_tools(config: Config, schemas: Mapping[str, Tools], problems: Splits) -> None:
@@ -35,7 +48,7 @@ def _check_tools(config: Config, schemas: Mapping[str, Tools], problems: Splits)
     """
     data, setting, tokenizer = config.data, config.environment.setting, load_tokenizer(config.model.path)
     if not data.chat_template:
-        raise UserError(f"{setting} needs a chat template, which describes the tools; set data.chat_template=true")
+        raise UserError(f"{setting} needs a chat template; set data.chat_template=true")
 
     def length(tools: Tools) -> int:
         text = render(data, tokenizer, [QUESTION], setting, tools=tools)

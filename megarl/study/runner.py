@@ -156,7 +156,7 @@ def _check(study: Study, pending: list[Row]) -> None:
             if row in pending:
                 check_unclaimed(row.folder, "study")
             if firsts.get((row.recipe, row.is_trial)) is row:
-                check_run(config, "train", resume=True)
+                check_run(config, "train", resume=True, environment=config.environment)
             if is_stored(row):
                 known[read] = _check_stored(row, known.get(read))
             elif (row.folder / "inputs.json").is_file():
@@ -173,7 +173,7 @@ def _check_stored(row: Row, now: dict[str, str] | None) -> dict[str, str] | None
     if not record:
         return now
     if now is None:
-        splits = load_splits(config.data, "train", resume=True)
+        splits = load_splits(config.data, "train", resume=True, environment=config.environment)
         now = inputs(config, Path(config.model.path), {f"data.{split}": of for split, of in splits.items()})
     for name in compared(now, record):
         if now.get(name) != record.get(name):

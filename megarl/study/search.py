@@ -60,4 +60,4 @@ def check_validation(trial: Row, row: Row) -> None:
 
 
 def _problems(row: Row, split: Split) -> Problems:
-    return load_problems(row.config.data, split, whole_rows=False, strict=False)
+    return load_problems(row.config.data, split, whole_rows=False, strict=False, environment=row.config.environment)

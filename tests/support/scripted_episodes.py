@@ -8,6 +8,7 @@ from chat_templates import TEMPLATES, tokenizer_for
 
 from megarl.config import parse_config
 from megarl.data.prompts import load_prompts
+from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
@@ -69,7 +70,8 @@ def in_turns(*turns):
 def play(config, folder, policy):
     """Return a response for each problem of data.train, and the contexts that the policy has read."""
     tokenizer = load_tokenizer(config.model.path)
-    prompts, pool = load_prompts(config.data, "train", tokenizer).prompts, ScriptedPool(tokenizer, policy)
+    prompts = load_prompts(config.data, "train", tokenizer, load_tasks(config, "train")["train"]).prompts
+    pool = ScriptedPool(tokenizer, policy)
     requests = [Request(prompt.token_ids.tolist(), seed) for seed, prompt in enumerate(prompts)]
 
     async def played():

@@ -105,7 +105,7 @@ async def start_process(config: Config, node: Node, files: Snapshot, log: Path |
 
 
 async def _start(config: Config, node: Node, files: Snapshot, log: Path | None) -> tuple[WorkerHandle, Offer | None]:
-    """Also return the tools that the process offers, if it is the built-in loop's."""
+    """Also return the tools that the process offers, unless it runs a function of the user's."""
     environment = config.environment
     name = environment.name or ""
     variables = without_proxy("127.0.0.1")  # the chat endpoint is there
@@ -115,7 +115,7 @@ async def _start(config: Config, node: Node, files: Snapshot, log: Path | None) 
         offer = await load_code(worker, files, environment.model_dump() | {"name": ENVIRONMENTS.get(name, name)})
     except WorkerDied as lost:
         raise lost.prefixed("the environment's process ended at its start: it") from None
-    if offer:
+    if offer and not environment.verifiers:
         try:
             worker.stream.send(offer.schemas())
         except UserError:

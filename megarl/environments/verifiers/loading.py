@@ -1,0 +1,133 @@
+"""Load an environment of verifiers with defaults that stay on this machine and execute nothing that a model writes.
+
+verifiers' own are a cloud runtime, a harness that runs the model's shell commands, and a download of uv.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import shutil
+import sys
+import uuid
+from copy import deepcopy
+from importlib.machinery import PathFinder
+from typing import Any
+
+from megarl.plugins.loader import Unusable, first_line
+
+KEY = "environment.verifiers"
+RELEASE = "0.4."
+
+
+def load(settings: dict[str, Any]) -> Any:
+    """Return the `Env` of the section environment.verifiers. Raises Unusable."""
+    _prepare(settings["taskset"])
+    from verifiers.v1.utils.loaders import load_environment
+
+    try:
+        config = _config(settings)
+        _check_harnesses(config, settings["allow_code_execution"])
+        environment = load_environment(config)
+        _check_tool_servers(environment, settings["env"])
+    except Unusable:
+        raise
+    except Exception as error:  # the task set's own code may raise anything
+        raise Unusable(f"{KEY}.taskset={settings['taskset']} can't be loaded: {reason(error)}") from None
+    return environment
+
+
+def module_of(taskset: str) -> str:
+    """Return the module of a task set's id, which may be OWNER/NAME@VERSION."""
+    return taskset.rpartition("/")[2].partition("@")[0].replace("-", "_").lower()
+
+
+def reason(error: Exception) -> str:
+    if callable(errors := getattr(error, "errors", None)):  # pydantic's
+        return f"{'.'.join(map(str, errors()[0]['loc']))}: {errors()[0]['msg']}"
+    return f"{type(error).__name__}: {first_line(error)}"
+
+
+def _prepare(taskset: str) -> None:
+    from importlib.metadata import version
+
+    found = version("verifiers") if importlib.util.find_spec("verifiers") else "none"
+    if not found.startswith(RELEASE):
+        raise Unusable(
+            f"{KEY} needs verifiers {RELEASE}x, but {sys.executable} has {found}; install it in a virtual environment "
+            "of its own, and name its interpreter in environment.python"
+        )
+    if PathFinder.find_spec(module_of(taskset).partition(".")[0], [here := os.getcwd()]):
+        sys.path.append(here)  # tool servers, which start in other folders, import the task set too
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), here]))
+    os.environ.setdefault("VF_RUN_ID", uuid.uuid4().hex)
+    _run_scripts_without_downloads()
+
+
+def _run_scripts_without_downloads() -> None:
+    """Have the subprocess runtime run the null and bash harnesses by this interpreter, which has what they need."""
+    from verifiers.v1.harnesses.utils.launch import CHAT_PROGRAM_SOURCE
+    from verifiers.v1.runtimes import Runtime, SubprocessRuntime
+
+    async def prepare_uv_script(runtime: Any, script: str | bytes, *arguments: Any, **options: Any) -> list[str]:
+        if script == CHAT_PROGRAM_SOURCE:
+            await runtime.write(".harness.py", CHAT_PROGRAM_SOURCE.encode())
+            return [sys.executable, str(runtime.workdir / ".harness.py")]
+        if not shutil.which("uv"):
+            raise RuntimeError("this task set runs a script with uv, which is not on PATH; install it")
+        return await Runtime.prepare_uv_script(runtime, script, *arguments, **options)
+
+    SubprocessRuntime.prepare_uv_script = prepare_uv_script
+
+
+def _config(settings: dict[str, Any]) -> Any:
+    """Return verifiers' config. An agent has the user's harness and runtime, else the author's, else the safe one."""
+    from verifiers.v1.configs.agent import agent_config_fields
+    from verifiers.v1.runtimes import runtime_is_local
+    from verifiers.v1.utils.loaders import default_harness_id, resolve_env_config
+
+    given = deepcopy(settings["env"])
+    given["taskset"] = given.get("taskset", {}) | {"id": settings["taskset"]}
+    for name, agent in agent_config_fields(resolve_env_config(deepcopy(given))).items():
+        own = given.setdefault(name, {})
+        if "type" not in own.get("runtime", {}) and not runtime_is_local(agent.runtime):
+            own["runtime"] = own.get("runtime", {}) | {"type": "subprocess"}
+        if agent.harness is None and default_harness_id(settings["taskset"]) == "bash":
+            own["harness"] = {"id": "null"}
+    return resolve_env_config(given)
+
+
+def _check_harnesses(config: Any, allows_code: bool) -> None:
+    from verifiers.v1.utils.loaders import harness_class
+
+    for name, harness in config.agent_harnesses().items():
+        if getattr(config, name).runtime.type != "subprocess":
+            continue
+        kind, container = harness_class(harness.id), f"set {KEY}.env.{name}.runtime.type=docker"
+        if kind.EXECUTES_CODE and not allows_code:
+            raise Unusable(
+                f"{KEY}: the harness {harness.id} executes the model's output, here without a sandbox; {container}, "
+                f"or accept that with {KEY}.allow_code_execution=true"
+            )
+        if kind.NEEDS_CONTAINER:
+            raise Unusable(f"{KEY}: the harness {harness.id} needs a container; {container}")
+
+
+def tool_servers(environment: Any) -> list[Any]:
+    taskset = environment.taskset
+    return [*taskset.toolsets(taskset.config), *taskset.task_type().toolsets(taskset.config.task)]
+
+
+def _check_tool_servers(environment: Any, given: dict[str, Any]) -> None:
+    from verifiers.v1.runtimes import runtime_is_local
+
+    for server in tool_servers(environment):
+        config = server.config
+        is_started = not config.url and not getattr(config, "colocated", False)
+        is_chosen = json.dumps({"type": config.runtime.type})[1:-1] in json.dumps(given)
+        if is_started and not runtime_is_local(config.runtime) and not is_chosen:
+            raise Unusable(
+                f"{KEY}: {type(server).__name__} would run in the cloud service {config.runtime.type}; choose its "
+                f"runtime.type in {KEY}.env.taskset"
+            )
