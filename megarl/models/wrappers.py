@@ -32,6 +32,7 @@ class Wrapper:
     decoder: str  # in published files, what stands for the causal LM's "model."
     head: str  # likewise for "lm_head."
     carried: tuple[str, ...]  # the modules that aren't trained, and go into every export as they are
+    silent: tuple[str, ...] = ()  # published keys beside text_config that neither transformers nor vLLM reads
 
     def stored_name(self, name: str) -> str:
         """Return the published name of a tensor of the text model."""
@@ -69,10 +70,10 @@ class Wrapper:
         for key in sorted(inner & keys.keys()):
             if keys[key] != _text(keys).get(key, getattr(text_config, key, None)):
                 raise UserError(f"config.json: {key} has no effect outside {TEXT}; move it there, or remove it")
-        check_keys(keys, Family(self.model_type, self.architecture, silent=(*own, *inner)))
+        check_keys(keys, Family(self.model_type, self.architecture, silent=(*own, *inner, *self.silent)))
 
 
-_QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp")
+_QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp"), ("language_model_only",)
 WRAPPERS = {
     wrapper.model_type: wrapper
     for wrapper in (

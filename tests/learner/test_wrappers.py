@@ -14,6 +14,7 @@ from dealing import learn
 from layout_ranks import config_for, make_batch
 from model_families import families_with
 from multimodal import PROCESSOR, is_untrained
+from published_models import QWEN3_5_4B
 from safetensors.torch import load_file, save_file
 from tiny_models import make_model
 from transformers import AutoConfig, AutoModelForImageTextToText
@@ -100,6 +101,15 @@ def test_the_published_config_of_gemma_4b_is_read_with_its_defaults(tmp_path):
     assert hf_config.rope_parameters == AutoConfig.from_pretrained(tmp_path).text_config.rope_parameters
     assert hf_config.rope_parameters["full_attention"]["factor"] == 8
     assert hf_config.eos_token_id == generation_settings(tmp_path)["eos_token_id"] == [1, 106]
+
+
+def test_qwen3_8_is_read_as_qwen3_5(tmp_path):
+    text = QWEN3_5_4B | {"hidden_size": 5120, "intermediate_size": 17408, "num_hidden_layers": 64, TIE: False}
+    text |= {"num_attention_heads": 24, "linear_num_value_heads": 48, "output_gate_type": "swish"}
+    keys = {"architectures": ["Qwen3_5ForConditionalGeneration"], "model_type": "qwen3_5", TIE: False}
+    keys |= {"language_model_only": False, "text_config": text | {"partial_rotary_factor": 0.25}}
+    arch = architecture(read_hf_config(with_config(tmp_path, keys)))
+    assert arch.global_layers == 16 and round(parameters(arch).all / 1e9) == 27
 
 
 @pytest.mark.parametrize("in_full", [False, True])
