@@ -15,6 +15,7 @@ from megarl.models.families import (
     deepseek_v3,
     gemma3,
     glm4_moe,
+    glm4_moe_lite,
     gpt_oss,
     llama,
     mistral,
@@ -31,7 +32,20 @@ from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
 from megarl.types import UserError
 
-MODULES = (llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3, deepseek_v3, qwen3_5, qwen3_5_moe)
+MODULES = (
+    llama,
+    mistral,
+    qwen2,
+    qwen3,
+    qwen3_moe,
+    glm4_moe,
+    gpt_oss,
+    gemma3,
+    deepseek_v3,
+    qwen3_5,
+    qwen3_5_moe,
+    glm4_moe_lite,
+)
 FAMILIES = {module.FAMILY.model_type: module.FAMILY for module in MODULES}
 
 

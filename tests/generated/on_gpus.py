@@ -6,7 +6,7 @@ from model_families import FAMILIES, families_with
 SMALL_GRAPHS = "rollout.vllm.max_num_batched_tokens=64 rollout.vllm.compilation_config.cudagraph_capture_sizes=[4,8]"
 # Graphs of whole decode steps, without Dynamo, which takes longer than all the rest of a job.
 NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_config.cudagraph_mode=FULL_DECODE_ONLY"
-LATENT = ("deepseek_v3", "moonlight")  # vLLM's MLA kernels for GPUs have no fp32
+LATENT = families_with(latent=True)  # vLLM's MLA kernels for GPUs have no fp32
 NO_ROUTES = [("learner.replay_routes", True), ("learner.packing", False), ("learner.recompute", "selective")]
 TRAITS = {"gpt_oss": ("wide_heads",)} | dict.fromkeys(LATENT, ("published_heads",))
 TRAITS |= dict.fromkeys(families_with(hybrid=True), ("two_states",))

@@ -103,6 +103,7 @@ BF16_ONLY = [
     "deepseek_v3 2 cp=2 critic",
     "moonlight 2 ep=2 overlap per_rank",
     "moonlight 2 tp=2 lora recompute=full",
+    "glm4_moe_lite 2 tp=2",
     "glm4_moe 4 pp=2 ep=2 overlap",
     "gpt_oss 2 tp=2 lora share_prompts=true",
     "gpt_oss 2 tp=2 unfused per_rank",

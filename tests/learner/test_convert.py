@@ -62,6 +62,7 @@ def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, requ
     convert("to-hf", tmp_path / "checkpoint", tmp_path / "out", None, mesh)
     before, after = (load_file(folder / "model.safetensors") for folder in (source, tmp_path / "out"))
     assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
-    assert ("model.layers.4.eh_proj.weight" in after) == (family == "deepseek_v3")
+    assert ("model.layers.4.eh_proj.weight" in after) == (family != "moonlight")
     keys = json.loads((tmp_path / "out/config.json").read_text())
-    assert (keys["scoring_func"], keys["topk_method"]) == ("sigmoid", "noaux_tc")  # without them vLLM routes otherwise
+    routing = {"scoring_func": "sigmoid", "topk_method": "noaux_tc"}  # without them vLLM routes otherwise
+    assert keys.items() >= ({"first_k_dense_replace": 1} if family == "glm4_moe_lite" else routing).items()

@@ -158,6 +158,23 @@ DEEPSEEK_V3 = {
     "topk_method": "noaux_tc",
     "v_head_dim": 128,
 }
+GLM_FLASH = {
+    **{
+        key: value
+        for key, value in DEEPSEEK_V3.items()
+        if key not in ("auto_map", "aux_loss_alpha", "ep_size", "seq_aux")
+    },
+    "architectures": ["Glm4MoeLiteForCausalLM"],
+    "model_type": "glm4_moe_lite",
+    "n_group": 1,
+    "n_routed_experts": 64,
+    "num_experts_per_tok": 4,
+    "partial_rotary_factor": 1.0,
+    "qk_nope_head_dim": 192,
+    "rope_scaling": None,
+    "topk_group": 1,
+    "v_head_dim": 256,
+}
 LLAMA3_ROPE = {
     "factor": 8.0,
     "low_freq_factor": 1.0,
@@ -239,6 +256,7 @@ UNDERSTOOD = {
         "torchscript": False,
     },
     "DeepSeek-V3": DEEPSEEK_V3,
+    "GLM-4.7-Flash": GLM_FLASH,
     "Moonlight": {**DEEPSEEK_V3, "q_lora_rank": None, "rope_scaling": None, "n_group": 1, "topk_group": 1},
     "a fine-tune of DeepSeek-V3": {**DEEPSEEK_V3, "auto_map": {k: f"org/base--{v}" for k, v in REMOTE_CODE.items()}},
     "keys that say the usual": {**LLAMA, "partial_rotary_factor": 1.0, "quantization_config": None, "mlp_bias": False},
@@ -263,6 +281,9 @@ REFUSED = {
     "one mscale": ({**DEEPSEEK_V3, "rope_scaling": {**YARN, "mscale": 0.7}}, "mscale and mscale_all_dim"),
     "MLA with linear RoPE": ({**DEEPSEEK_V3, "rope_scaling": {"type": "linear", "factor": 2.0}}, "rope_type=linear"),
     "groups that Megatron ranks otherwise": ({**DEEPSEEK_V3, "topk_group": 2}, "only 2 x topk_group (4)"),
+    "dense layers that only vLLM builds": ({**GLM_FLASH, "first_k_dense_replace": 2}, "does not fit mlp_layer_types"),
+    "experts that only transformers builds": ({**GLM_FLASH, "mlp_layer_types": ["sparse"] * 2}, "does not fit"),
+    "MLA with partial RoPE": ({**GLM_FLASH, "partial_rotary_factor": 0.5}, "partial_rotary_factor=0.5"),
     "unequal groups": ({**DEEPSEEK_V3, "n_group": 7}, "n_group=7"),
     "one expert a token": ({**DEEPSEEK_V3, "topk_group": 8, "num_experts_per_tok": 1}, "num_experts_per_tok=1"),
     "MLA with grouped queries": ({**DEEPSEEK_V3, "num_key_value_heads": 1}, "num_key_value_heads=1"),

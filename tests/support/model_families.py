@@ -73,6 +73,10 @@ REMOTE_CODE = {
 # As published, but with an epsilon that would show in the latent's norm.
 MOONLIGHT = MLA | {"q_lora_rank": None, "n_group": 1, "n_shared_experts": 2, "rms_norm_eps": 1e-3}
 MOONLIGHT |= {"scoring_func": "sigmoid", "topk_method": "noaux_tc", "auto_map": REMOTE_CODE}
+# Values as wide as keys, and an epsilon that would show in the latents' norms. As transformers saves it: without the
+# number of dense layers, which vLLM needs.
+GLM_FLASH = MLA | {"q_lora_rank": 64, "v_head_dim": 96, "n_routed_experts": 4, "rms_norm_eps": 1e-3}
+GLM_FLASH |= {"moe_intermediate_size": 64, "first_k_dense_replace": ..., "num_nextn_predict_layers": 1}
 # Three delta nets, the smallest that vLLM serves on a CPU, then attention; with experts, the two in turns.
 QWEN3_5 = {"head_dim": 32, "linear_num_key_heads": 4, "linear_num_value_heads": 8}
 QWEN3_5 |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}
@@ -107,6 +111,7 @@ FAMILIES |= {
     "gemma3": wrapped("gemma3_text", as_gemma_is_published, num_hidden_layers=6, sliding_window_pattern=6),
     "qwen3_5": wrapped("qwen3_5_text"),
     "qwen3_5_moe": wrapped("qwen3_5_moe_text"),
+    "glm4_moe_lite": Family(keys=GLM_FLASH, experts=True, latent=True, finish=with_mtp_layer),
 }
 
 

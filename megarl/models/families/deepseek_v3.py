@@ -122,9 +122,7 @@ class DeepseekV3(Architecture):
 
 def _require(key: str, value: int, wanted: int, meaning: str) -> None:
     if value != wanted:
-        raise UserError(
-            f"config.json: this deepseek_v3 model's {key}={value} is not supported; only {meaning} ({wanted})"
-        )
+        raise UserError(f"config.json: this MLA model's {key}={value} is not supported; only {meaning} ({wanted})")
 
 
 def _check_rope(parameters: Mapping[str, Any]) -> None:

@@ -7,13 +7,13 @@ from typing import Any
 from megarl.models.keys import Experts, Family
 
 
-def experts(hf_config: Any) -> Experts:
+def experts(hf_config: Any, first_layer: int | None = None) -> Experts:
     return Experts(
         count=hf_config.n_routed_experts,
         per_token=hf_config.num_experts_per_tok,
         ffn_hidden_size=hf_config.moe_intermediate_size,
         normalised=True,
-        first_layer=hf_config.first_k_dense_replace,
+        first_layer=hf_config.first_k_dense_replace if first_layer is None else first_layer,
         shared_ffn_hidden_size=hf_config.moe_intermediate_size * hf_config.n_shared_experts,
         biased=True,
         scale=hf_config.routed_scaling_factor,

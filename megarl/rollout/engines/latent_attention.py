@@ -7,15 +7,17 @@ from typing import Any
 
 import torch
 
+from megarl.models.families import glm4_moe_lite
 from megarl.models.families.deepseek_v3 import FAMILY, LATENT_EPS
 from megarl.runtime.files import read_json
 
-VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention")
+MODEL_TYPES = (FAMILY.model_type, glm4_moe_lite.FAMILY.model_type)
+VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention", "Glm4MoeLiteMLAAttention", "Glm4MoeLiteAttention")
 
 
 def latent_options(model: Path, on_gpu: bool) -> dict[str, Any]:
     """Return further arguments of vllm.LLM; none for a model without MLA."""
-    if not (file := model / "config.json").is_file() or read_json(file).get("model_type") != FAMILY.model_type:
+    if not (file := model / "config.json").is_file() or read_json(file).get("model_type") not in MODEL_TYPES:
         return {}
     # Part of the key of vLLM's compile cache, which may hold this model's graph with the uncorrected epsilon.
     options: dict[str, Any] = {"additional_config": {"latent_eps": LATENT_EPS}}
