@@ -48,7 +48,7 @@ FIXED: dict[str, Fixed] = {
     "optim": Fixed(("adamw_torch", "adamw_torch_fused")),
     "lora_task_type": Fixed(("CAUSAL_LM",)),
     "multi_objective_aggregation": Fixed(("sum_then_normalize",)),
-    "max_tool_calling_iterations": Fixed((), "write an environment (docs/environments.md)"),
+    "max_tool_calling_iterations": Fixed((), "set environment.tools and environment.max_tool_rounds"),
     "reward_model_name_or_path": Fixed((), "serve the model for reward.name=judge"),
     "datasets": Fixed(([],), "give dataset_name; data.train then takes several sources"),
     "test_split_size": Fixed((), "split the data with megarl prepare-data"),
