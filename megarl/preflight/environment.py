@@ -83,7 +83,7 @@ def _factory_of(prompt: Prompt, names: Sequence[str], split: str) -> str:
             f"{prompt.id} (data.{split}): the column environment is {name!r}, but environment.factory has "
             f"{', '.join(names)}; name one of them in each row"
         )
-    return name
+    return str(name)
 
 
 def _check_lengths(config: Config, split: str, lengths: list[int]) -> None:

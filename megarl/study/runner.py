@@ -156,7 +156,7 @@ def _check(study: Study, pending: list[Row]) -> None:
             if row in pending:
                 check_unclaimed(row.folder, "study")
             if firsts.get((row.recipe, row.is_trial)) is row:
-                check_run(config, "train", resume=True, environment=config.environment)
+                check_run(config, "train", resume=True)
             if is_stored(row):
                 known[read] = _check_stored(row, known.get(read))
             elif (row.folder / "inputs.json").is_file():
