@@ -2,8 +2,11 @@
 
 import os
 import sys
+from pathlib import Path
 
 import pytest
+from small_runs import metrics_of, rows_of
+from whole_runs import megarl, train
 
 from megarl.config import DataConfig, load_config
 from megarl.data.loading import load_problems
@@ -21,6 +24,23 @@ TASKS = {
     "graph_color": {},
     "mini_sudoku": {},
 }
+TWO_TASKS = """
+run: {steps: 2, checkpoint_every: 1, export: false}
+model: {precision: fp32}
+data: {max_prompt_tokens: 900, system_prompt: Put the final answer between <answer> and </answer>.}
+reward: {name: reasoning_gym, grade_truncated: true}
+recipe: grpo
+schedule: {prompts_per_step: 4, samples_per_prompt: 4}
+rollout: {max_response_tokens: 8}
+eval: {samples_per_prompt: 1}
+tasks:
+  sums:
+    data: {train: "reasoning_gym:chain_sum(size=8, max_terms=3)", eval: "reasoning_gym:chain_sum(size=2)"}
+    reward: {name: "reasoning_gym + own:variety", correct_term: reasoning_gym, grade_truncated: true}
+  puzzles:
+    data: {train: "reasoning_gym:puzzle24(size=8)", eval: "reasoning_gym:puzzle24(size=2)"}
+    reward: {allow_code_execution: true}
+"""
 
 
 def config_of(train, held_out="null", *more):
@@ -28,15 +48,20 @@ def config_of(train, held_out="null", *more):
     return load_config("quickstart", [*sets, *more])
 
 
-@pytest.mark.full
-@pytest.mark.processes
-def test_tasks_score_as_they_do_directly(request, monkeypatch):
+@pytest.fixture
+def reasoning_gym(request, monkeypatch):
     if not os.path.isdir(folder := os.path.join(sys.prefix, "reasoning-gym")):
         (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs make libraries")
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
     import reasoning_gym
 
+    return reasoning_gym
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_tasks_score_as_they_do_directly(reasoning_gym):
     seen = set()
     with reward_pool(config_of("reasoning_gym:chain_sum").reward) as pool:
         for task, own in TASKS.items():
@@ -51,6 +76,40 @@ def test_tasks_score_as_they_do_directly(request, monkeypatch):
                     assert verdict.score == dataset.score_answer(answer, entry), (task, answer, verdict)
                     seen.add(verdict.score)
     assert {0, 1} < seen
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_scorer_executes_an_answer_only_if_allowed(reasoning_gym):
+    (problem,) = load_problems(DataConfig(train="reasoning_gym:puzzle24(size=1)"), "train")
+    verdicts = {}
+    for allowed in ("true", "false"):
+        config = config_of("reasoning_gym:puzzle24", "null", f"reward.allow_code_execution={allowed}")
+        group = Group(problem.as_prompt(), 1, TrainerState())
+        with reward_pool(config.reward) as pool:
+            answers = [Completion(f"<answer>{text}</answer>") for text in ("1 * 2 * 3 * 4", "1 + 2 + 3 + 4", "1 +")]
+            verdicts[allowed] = [pool.submit(group, 0, answer).result() for answer in answers]
+    assert [verdict.score for verdict in verdicts["true"]] == [1, 0.01, 0.01]
+    assert all("reward.allow_code_execution=true" in repr(verdict) for verdict in verdicts["false"])
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_two_tasks_train_evaluate_and_resume_bit_for_bit(reasoning_gym, tiny_model, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("two.yaml").write_text(TWO_TASKS)
+    Path("own.py").write_text("def variety(response, answer):\n    return len(set(response)) / 100\n")
+    model = f"model.path={tiny_model('qwen2', max_position_embeddings=1024)}"
+    train("two.yaml", "whole", model)
+    first, *steps = metrics_of(Path("whole"))
+    assert all(row["optim/grad_norm"] > 0 == row["reward/error"] for row in steps) and len(steps) == 2
+    assert first["eval/puzzles/score"] == steps[-1]["eval/puzzles/score"] == pytest.approx(0.01)  # without an answer
+    held_out = [row["prompt"] for row in rows_of(Path("whole/samples/eval_000002.jsonl")) if row["set"] == "sums"]
+    direct = reasoning_gym.create_dataset("chain_sum", size=2, seed=2**31)
+    assert all(entry["question"] in prompt for entry, prompt in zip(direct, held_out, strict=True))
+    assert megarl("train", "two.yaml", "resumed", model, failpoint="rank 0 update 2").returncode == 1
+    train("two.yaml", "resumed", model, "--resume")
+    assert metrics_of(Path("resumed")) == [first, *steps]
 
 
 @pytest.mark.parametrize(
