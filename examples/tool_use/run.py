@@ -22,7 +22,7 @@ import numpy as np
 
 from megarl.config import load_config
 from megarl.runtime.files import write_whole
-from megarl.study.statistics import interval
+from megarl.study.statistics import difference, interval
 
 HERE, FOLDER = Path("examples/tool_use"), Path("runs/tool_use")
 SIZES = {"test": 256, "train": 2048, "demonstrations": 25_600}
@@ -89,37 +89,58 @@ def megarl(*arguments: object) -> None:
         sys.exit(code)
 
 
-def accuracy(file: Path) -> float:
-    return float(np.mean([json.loads(line)["status"] == "correct" for line in file.read_text().splitlines()]))
+def measured(file: Path) -> dict[str, float]:
+    samples = [json.loads(line) for line in file.read_text().splitlines()]
+    return {
+        "accuracy": float(np.mean([sample["status"] == "correct" for sample in samples])),
+        "calls": float(np.mean(["<|tool|>" in sample["response"] for sample in samples])),
+    }
+
+
+def baselines(data: dict[str, list[dict[str, Any]]]) -> dict[str, float]:
+    """Return the held-out accuracy of answers that take no addition."""
+    ((commonest, _),) = Counter(row["answer"] for row in data["train"]).most_common(1)
+    answers = [row["answer"] for row in data["test"]]
+    return {
+        "the commonest training answer": answers.count(commonest) / len(answers),
+        "a random sum from 200 to 1998 (calculated)": 1 / 1799,
+    }
+
+
+def table(results: dict[str, Any]) -> str:
+    lines, scores = ["| | Held-out accuracy | Responses that call the tool |", "|---|--:|--:|"], {}
+    for name, seeds in results["models"].items():
+        scores[name] = np.array([[seed["accuracy"]] for seed in seeds])
+        calls = np.mean([seed["calls"] for seed in seeds])
+        lines.append(f"| {name} | {interval(scores[name]).shown('{:.3f}')} | {calls:.0%} |")
+    lines += [f"| {name} | {score:.3f} | |" for name, score in results["baselines"].items()]
+    for other in ("SFT + RL, no tool", "SFT, tool"):
+        gain = difference(scores["SFT + RL, tool"], scores[other], paired=True)
+        lines.append(f"| (SFT + RL, tool) minus ({other}) | {gain.shown('{:+.3f}')} | |")
+    return "\n".join(lines)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    seeds = parser.parse_args().seeds
+    seeds = sorted(set(parser.parse_args().seeds))
     os.chdir(Path(__file__).resolve().parents[2])
     data, steps = rows(), load_config(HERE / "rl.yaml").run.steps
     if not (FOLDER / "demonstrations.jsonl").exists():  # it is written last
         write_model(FOLDER / "random")
         for name, own in data.items():
             write_whole(FOLDER / f"{name}.jsonl", "".join(json.dumps(row) + "\n" for row in own))
-    if not (FOLDER / "sft/hf/config.json").exists():
-        megarl("sft", HERE / "sft.yaml")
-    results: dict[str, list[float]] = {}
+    megarl("sft", HERE / "sft.yaml")
+    models: dict[str, list[dict[str, float]]] = {}
     for seed in seeds:
-        for arm, overrides in {"tool": [], "no_tool": ["environment.tools=[]"]}.items():
-            run = FOLDER / f"{arm}_{seed}"
-            first, last = (run / f"samples/eval_{step:06d}.jsonl" for step in (0, steps))
-            if not last.exists():
-                megarl("train", HERE / "rl.yaml", f"run.dir={run}", f"run.seed={seed}", *overrides)
-            for stage, file in {"SFT": first, "SFT + RL": last}.items():
-                results.setdefault(f"{stage}, {arm}", []).append(accuracy(file))
-    ((commonest, _),) = Counter(row["answer"] for row in data["train"]).most_common(1)
-    results["commonest training answer"] = [float(np.mean([row["answer"] == commonest for row in data["test"]]))]
-    write_whole(FOLDER / "results.json", json.dumps({"seeds": seeds, "accuracy": results}, indent=1) + "\n")
-    print("| Model | Held-out accuracy [95% over seeds] |\n|---|--:|")
-    for name, scores in results.items():
-        print(f"| {name} | {interval(np.array(scores)[:, None]).shown('{:.3f}')} |")
+        for arm, overrides in {"tool": [], "no tool": ["environment.tools=[]"]}.items():
+            run = FOLDER / f"{arm.replace(' ', '_')}_{seed}"
+            megarl("train", HERE / "rl.yaml", f"run.dir={run}", f"run.seed={seed}", *overrides)
+            for stage, step in {"SFT": 0, "SFT + RL": steps}.items():
+                models.setdefault(f"{stage}, {arm}", []).append(measured(run / f"samples/eval_{step:06d}.jsonl"))
+    results = {"seeds": seeds, "steps": steps, "models": models, "baselines": baselines(data)}
+    write_whole(FOLDER / "results.json", json.dumps(results, indent=1) + "\n")
+    print(f"Means over seeds, with 95% intervals:\n\n{table(results)}")
 
 
 if __name__ == "__main__":

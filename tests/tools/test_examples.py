@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -83,3 +84,36 @@ def test_a_gain_after_a_response_out_of_format_is_credited_to_format(stories):
     before = samples((" Let x be the eggs\n", "wrong", "stop"), (" 2 + 3 = 5 + 1", "truncated", "length"), wrong, right)
     row = stories.table(before, samples(right, right, right, right)[::-1]).splitlines()[-1]
     assert re.sub(r" \[.*?]", "", row) == "| test | 4 | 0.250 | 1.000 | +0.750 | +0.500 | +0.250 |"
+
+
+def test_the_tool_examples_sums_are_held_out_and_its_page_has_the_stored_results():
+    example = script("tool_use/run.py")
+    data = example.rows()
+    questions = [row["question"] for row in data["train"] + data["test"]]
+    questions += [row["messages"][0]["content"] for row in data["demonstrations"]]
+    assert len({frozenset(question.split("+")) for question in questions}) == sum(example.SIZES.values())
+    assert all(sum(map(int, row["question"].split("+"))) == int(row["answer"]) for row in data["test"])
+    stored = json.loads((ROOT / "docs/results/tool_use.json").read_text())
+    assert stored["baselines"] == example.baselines(data)
+    assert stored["steps"] == load_config(ROOT / example.HERE / "rl.yaml").run.steps
+    assert example.table(stored) in (ROOT / "docs/results/tool_use.md").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_tool_example_continues_after_a_kill_and_only_one_arm_has_the_tool(tmp_path, monkeypatch):
+    copy = shutil.copytree(ROOT / "examples/tool_use", tmp_path / "examples/tool_use")
+    for name, steps in {"sft.yaml": 60, "rl.yaml": 2}.items():
+        (copy / name).write_text(re.sub(r" steps: \d+", f" steps: {steps}", (copy / name).read_text()))
+    example = script(copy / "run.py")
+    example.SIZES.update(test=64, train=64, demonstrations=1024)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["run.py", "--seeds", "0"])
+    monkeypatch.setenv("MEGARL_FAILPOINT", "rank 0 rollout 2")
+    with pytest.raises(SystemExit):
+        example.main()
+    assert (example.FOLDER / "tool_0/metrics.jsonl").exists()
+    monkeypatch.delenv("MEGARL_FAILPOINT")
+    example.main()
+    models = json.loads((example.FOLDER / "results.json").read_text())["models"]
+    assert models["SFT + RL, tool"][0]["calls"] > 0 == models["SFT + RL, no tool"][0]["calls"]
