@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 from small_runs import metrics_of, rows_of
+from tiny_models import make_model
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
 from whole_runs import megarl, train
 
 from megarl.config import DataConfig, load_config
@@ -26,7 +29,7 @@ TASKS = {
 }
 TWO_TASKS = """
 run: {steps: 2, checkpoint_every: 1, export: false}
-model: {precision: fp32}
+model: {path: model, precision: fp32}
 data: {max_prompt_tokens: 900, system_prompt: Put the final answer between <answer> and </answer>.}
 reward: {name: reasoning_gym, grade_truncated: true}
 recipe: grpo
@@ -95,20 +98,23 @@ def test_a_scorer_executes_an_answer_only_if_allowed(reasoning_gym):
 
 @pytest.mark.full
 @pytest.mark.processes
-def test_two_tasks_train_evaluate_and_resume_bit_for_bit(reasoning_gym, tiny_model, tmp_path, monkeypatch):
+def test_two_tasks_train_evaluate_and_resume_bit_for_bit(reasoning_gym, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("two.yaml").write_text(TWO_TASKS)
     Path("own.py").write_text("def variety(response, answer):\n    return len(set(response)) / 100\n")
-    model = f"model.path={tiny_model('qwen2', max_position_embeddings=1024)}"
-    train("two.yaml", "whole", model)
+    make_model(Path("model"), "qwen2", vocab_size=288, eos_token_id=256, max_position_embeddings=1024)
+    letters = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
+    letters.pre_tokenizer, letters.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    PreTrainedTokenizerFast(tokenizer_object=letters, eos_token="<|endoftext|>").save_pretrained("model")
+    train("two.yaml", "whole")
     first, *steps = metrics_of(Path("whole"))
     assert all(row["optim/grad_norm"] > 0 == row["reward/error"] for row in steps) and len(steps) == 2
     assert first["eval/puzzles/score"] == steps[-1]["eval/puzzles/score"] == pytest.approx(0.01)  # without an answer
     held_out = [row["prompt"] for row in rows_of(Path("whole/samples/eval_000002.jsonl")) if row["set"] == "sums"]
     direct = reasoning_gym.create_dataset("chain_sum", size=2, seed=2**31)
     assert all(entry["question"] in prompt for entry, prompt in zip(direct, held_out, strict=True))
-    assert megarl("train", "two.yaml", "resumed", model, failpoint="rank 0 update 2").returncode == 1
-    train("two.yaml", "resumed", model, "--resume")
+    assert megarl("train", "two.yaml", "resumed", failpoint="rank 0 update 2").returncode == 1
+    train("two.yaml", "resumed", "--resume")
     assert metrics_of(Path("resumed")) == [first, *steps]
 
 
