@@ -89,6 +89,7 @@ class _Chat:
         self._first: tuple[str, Sequence[Turn]] | None = None  # the first request's `_key`, and the tools it has got
         self._answered: dict[str, tuple[Branch, int]] = {}  # `_key` of a conversation up to an answer -> its turn
         self._requests: dict[int, asyncio.Task[Json | None]] = {}  # by the hash of their bodies, for retries
+        self._tasks: list[asyncio.Task[Json | None]] = []
         self._numbers = itertools.count()
 
     async def answer(self, request: Any) -> Any:
@@ -100,7 +101,8 @@ class _Chat:
                 messages = [_message(message) for message in asked["messages"]]
                 self._check_parameters(asked)
                 branch = self._branch_for(messages, checked_tools(asked.get("tools") or ()))
-                self._requests[body] = asyncio.create_task(self._complete(asked, messages, branch))
+                self._tasks.append(asyncio.create_task(self._complete(asked, messages, branch)))
+                self._requests[body] = self._tasks[-1]
         except _Refused as reason:
             return _error(str(reason), 400)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -113,8 +115,8 @@ class _Chat:
         return web.Response(text="".join(f"data: {event}\n\n" for event in events), content_type="text/event-stream")
 
     def close(self) -> None:
-        for request in self._requests.values():
-            request.cancel()
+        for task in self._tasks:
+            task.cancel()
 
     def _check_parameters(self, asked: Json) -> None:
         kwargs = self._episode.template_kwargs

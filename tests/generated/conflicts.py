@@ -30,7 +30,7 @@ RULES = [  # each level of the first factor, with each of the second
     {"kl": ["moving_reference"], "lora": ["on", "other_serving"]},
     {"memory": ["offload"], "staleness": STALE},
     {"memory": ["offload"], "engines": ["disaggregated"]},
-    {"sampling": ["stop_strings"], "environment": ["scoring", "rewarded"]},
+    {"sampling": ["stop_strings"], "environment": ["scoring", "rewarded", "branching"]},
     {"retention": ["best"], "evaluation": ["none"]},
 ]
 CONFLICTS = {

@@ -316,6 +316,12 @@ FACTORS = {
             environment(name="user_code:two_turns", python="PYTHON"),
             environment(name="user_code:chat") | data(chat_template=True),
         ],
+        "branching": [
+            environment(name="user_code:branching"),
+            environment(name="user_code:branching", max_tokens=40),
+            environment(name="user_code:delegating", max_tokens=40) | data(chat_template=True),
+            environment(name="user_code:rewarding", turn_rewards=True),
+        ],
     },
     "data": {
         "jsonl": [{}],

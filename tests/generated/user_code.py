@@ -1,5 +1,6 @@
 """The rewards, environments and recipe functions of generated configs. Scores are hashes, so any model has a signal."""
 
+import asyncio
 import zlib
 
 
@@ -48,6 +49,31 @@ async def chat(episode):
     if hashed(message["content"] or "", 3):
         episode.say("1", role="user")
         await episode.chat()
+
+
+async def branching(episode):
+    first, _ = await asyncio.gather(episode.generate(max_tokens=2), episode.generate(max_tokens=2))
+    other = episode.fork()
+    other.say("+2")
+    episode.say("+1")
+    last = await asyncio.gather(other.generate(max_tokens=2), episode.generate(max_tokens=2))
+    return float(hashed(first + "".join(last), 2))
+
+
+async def delegating(episode):
+    first = await episode.generate(max_tokens=2)
+    await episode.branch([{"role": "user", "content": f"{hashed(first, 9)}+1="}]).generate(max_tokens=2)
+    episode.say("1", role="user")
+    await episode.generate(max_tokens=2)
+
+
+async def rewarding(episode):
+    first = await episode.generate(max_tokens=2)
+    episode.reward(hashed(first, 3) - 1)
+    episode.say("+1")
+    second, _ = await asyncio.gather(episode.generate(max_tokens=2), episode.generate(max_tokens=2))
+    episode.reward(0.5)
+    return float(hashed(second, 2))
 
 
 def advantage(rewards, prompts, correct, lengths):

@@ -37,6 +37,13 @@ async def talkative(episode):
         await episode.generate()
         episode.say("1+1=")
 
+async def insistent(episode):
+    while True:
+        try:
+            await talkative(episode)
+        except BaseException as end:
+            assert type(end).__name__ == "OutOfTokens"
+
 async def one_fails(episode):
     await episode.generate()
     if "x" in episode.problem:
@@ -243,8 +250,9 @@ def test_what_the_policy_sampled_is_learned_and_what_the_environment_said_is_rea
         assert (logprobs[mask] - found[mask]).abs().max() < 1e-4
 
 
-def test_an_episode_ends_with_its_tokens(sampler, prompts):
-    for group in play(sampler, "talkative", prompts):
+@pytest.mark.parametrize("name", ["talkative", "insistent"])
+def test_an_episode_ends_with_its_tokens(sampler, prompts, name):
+    for group in play(sampler, name, prompts):
         for sample in group.samples:
             assert sample.truncated and len(sample.response_ids) == 40 and sample.turns > 1
             assert sample.status is RewardStatus.TRUNCATED

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,7 +18,7 @@ from megarl.rollout.multi_turn.parsing import Parser
 from megarl.types import Prompt, UserError
 
 Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
-MOST_REFUSED = 256  # turns in a row without room, after which an environment that keeps asking is ended
+MOST_REFUSED = 256  # turns in a row without room
 
 
 class Branches:
@@ -42,7 +43,7 @@ class Branches:
         self._after: dict[int, Dialogue] = {}
         self._running: dict[int, asyncio.Task[Said]] = {}  # branch -> its turn
         self._is_cut = False  # whether the last turn has run out of tokens
-        self._refused = 0
+        self._refused: list[float] = []  # when each turn since the last sampled one found no room
 
     @property
     def is_generating(self) -> bool:
@@ -50,7 +51,9 @@ class Branches:
 
     @property
     def is_hopeless(self) -> bool:
-        return self._refused > MOST_REFUSED
+        """Whether the environment keeps asking without room: too often, or for over environment.seconds."""
+        times = self._refused or [0.0]
+        return len(times) > MOST_REFUSED or times[-1] - times[0] > self._config.environment.seconds
 
     async def follow(self, message: Any, on_turn: Callable[[asyncio.Task[Said]], object]) -> None:
         """Carry out a message. A turn goes on in a task, which is passed to `on_turn` when it is done.
@@ -113,11 +116,12 @@ class Branches:
             (response,) = await self._generate([request], sampling)
             room = dialogue.room  # concurrent turns may have used the budget meanwhile
         if not request or not room:
-            self._is_cut, self._refused = True, self._refused + 1
+            self._is_cut = True
+            self._refused.append(time.monotonic())
             return Said(asked.number, asked.turn, "", "length", 0, 0, is_exhausted=True)
         dialogue.hear(response := response.cut(room))
         self._is_cut = is_cut = response.truncated and not dialogue.room
-        self._latest, self._refused = dialogue, 0
+        self._latest, self._refused = dialogue, []
         text, message = _up_to(asked.stop, dialogue.messages[-1]["content"]), {}
         if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
             content = min([text, *map(text.removesuffix, asked.stop)], key=len)
