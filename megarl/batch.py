@@ -62,6 +62,7 @@ class Batch:
     teacher_ids: Tensor | None = None  # i32[T, k]
     # i64[T], the place in its sequence of the token before each in its context; -1: none. None: always the one before
     parents: Tensor | None = None
+    turn_rewards: Tensor | None = None  # f32[T], as in Sample
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -207,7 +208,11 @@ class Kept:
         parents = None
         if any(sample.parents is not None for _, _, sample in kept):
             parents = _joined([_parents(prompt, sample) for _, prompt, sample in kept], np.int32)
+        turn_rewards = None
+        if any(sample.turn_rewards is not None for _, _, sample in kept):
+            turn_rewards = _joined([_turn_rewards(sample) for _, _, sample in kept], np.float32)
         return Samples(
+            turn_rewards=turn_rewards,
             parents=parents,
             support=support,
             teacher=_taught([sample for _, _, sample in kept]),
@@ -244,6 +249,7 @@ class Samples:
     support: tuple[np.ndarray, np.ndarray] | None = None  # Sample.support_sizes and support_ids, joined
     teacher: tuple[np.ndarray, np.ndarray] | None = None  # Sample.teacher_logprobs and teacher_ids, joined
     parents: np.ndarray | None = None  # i32[sum of responses], as in Sample; None: no sample has branches
+    turn_rewards: np.ndarray | None = None  # f32[sum of responses]
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -268,6 +274,8 @@ class Samples:
         if self.parents is not None:
             linear = _places(batch.cu_seqlens) - 1
             batch.parents = linear.masked_scatter_(response, torch.from_numpy(self.parents).long())
+        if self.turn_rewards is not None:
+            batch.turn_rewards = torch.zeros(len(response)).masked_scatter_(response, torch.from_numpy(self.turn_rewards))
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
         return batch
@@ -293,6 +301,10 @@ def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
 
 def _own(sample: Sample) -> np.ndarray:
     return np.ones(len(sample.response_ids), bool) if sample.sampled is None else sample.sampled
+
+
+def _turn_rewards(sample: Sample) -> np.ndarray:
+    return np.zeros(len(sample.response_ids), np.float32) if sample.turn_rewards is None else sample.turn_rewards
 
 
 def _parents(prompt: Prompt, sample: Sample) -> np.ndarray:

@@ -77,7 +77,7 @@ class Trainer:
 
     def __init__(self, job: Job, state: TrainState, problems: Splits, sampler: type[Sampler] = Sampler) -> None:
         self.job, self.state, self.config, self.log = job, state, job.config, job.log
-        self._started = time.time()
+        self._started, self._oversized = time.time(), 0
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files

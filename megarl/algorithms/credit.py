@@ -135,7 +135,6 @@ def credit_groups(
     `max_response_tokens`: the response limit, or that of each task.
     """
     samples = [sample for group in groups for sample in group.samples]
-    assert all(sample.parents is None and sample.turn_rewards is None for sample in samples), "the learner can't yet"
     greedy = [group.greedy for group in groups if group.greedy is not None]
 
     def of_groups(values: list[float]) -> Tensor:  # one value a group -> f64[S]

@@ -71,7 +71,7 @@ class LearnerConfig(Section):
     share_prompts: Changeable[Literal["auto", True, False]] = Field(
         "auto",
         description="compute common prefixes (prompts, episodes' histories) once per micro-batch; auto: if it saves "
-        "tokens, except with Transformer Engine's attention",
+        "tokens, with Transformer Engine's attention only in steps with branching episodes",
     )
     lora: Checkpointed[LoraConfig | None] = Field(
         None, description="LoRA: rank, alpha, targets; null: full fine-tuning"

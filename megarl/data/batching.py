@@ -30,7 +30,7 @@ class Rules:
     ranks: int  # data-parallel
     micro_batch_tokens: int  # padding included
     packing: bool = True
-    share_prompts: bool | str = False  # auto: if that saves tokens
+    share_prompts: bool | str = False  # auto: if that saves tokens; branches: as auto, if an episode has any
     pairs: bool = False  # keep the two sequences of a prompt together, if it has two
     multiple: int = 1  # the tokens of a row are padded to a multiple of this
     pad_each: bool = False  # pad every sequence in a row likewise
@@ -52,6 +52,7 @@ class Plan:
     share_prompts: bool  # a micro-batch is laid out as a prefix tree
     tokens: int  # in a pass over all sequences
     unshared_tokens: int  # in such a pass if nothing were shared
+    oversized: int = 0  # tokens of the largest episode whose unshared branches exceed a micro-batch
 
     def __len__(self) -> int:
         return len(self.prompts)
@@ -170,7 +171,8 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     run = [i for i in range(len(idle)) if not idle[i]]
     shared = unshared = sum(sum(sizes.rows[i]) for i in run)
     trees: dict[int, int] = {}  # prompt -> the tokens of its group's prefix tree
-    if share := rules.share_prompts is True or rules.share_prompts == "auto" and rules.packing:
+    may = rules.share_prompts == "auto" or rules.share_prompts == "branches" and bool(sequences.branches.any())
+    if share := rules.share_prompts is True or may and rules.packing:
         trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
         shared = sum(trees.values())
         share = rules.share_prompts is True or shared <= WORTH_SHARING * unshared
@@ -180,6 +182,7 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
         running = [i for i in update if not idle[i]]
         units = _shared_units(running, sizes, trees, rules) if share else _units(running, sizes, rules)
         updates.append(_deal(units, sizes.rows, rules))
+    largest = 0 if share else max((sum(sizes.rows[i]) for i in run if len(sizes.rows[i]) > 1), default=0)
     return Plan(
         sequences.prompt_index,
         sequences.response_tokens,
@@ -188,6 +191,7 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
         share,
         tokens=shared if share else unshared,
         unshared_tokens=unshared,
+        oversized=largest if largest > rules.micro_batch_tokens else 0,
     )
 
 

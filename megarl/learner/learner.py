@@ -33,7 +33,7 @@ from megarl.learner.model import (
     Stage,
     build_critic,
     build_model,
-    can_share_prompts,
+    prefix_sharing,
     check_options,
     output_weight,
     token_multiple,
@@ -77,7 +77,7 @@ class Learner:
         self.arch = architecture(hf_config)
         precision = config.model.precision
         check_options(config.learner, precision, hf_config)
-        self.share_prompts = can_share_prompts(config.learner, precision, self.arch) and config.learner.share_prompts
+        self.share_prompts = prefix_sharing(config.learner, precision, self.arch)
         if config.learner.replay_routes and recipe.rejection != "none":
             self.share_prompts = False  # the routes of a prompt are those of its first response, which may be rejected
 
@@ -197,7 +197,7 @@ class Learner:
         if self.critic:
             (batch.values,), _ = self._run(self.critic.chunks, deal.whole(), _value_head, 1)
             rewards = batch.advantages[batch.cu_seqlens[1:] - 1]
-            advantages, batch.returns = gae(recipe, rewards, batch.values, batch.mask, batch.sequence_of_token)
+            advantages, batch.returns = gae(recipe, rewards, batch.values, batch.mask, batch.sequence_of_token, batch.turn_rewards)
             batch.advantages = whiten(recipe, advantages, batch.mask, self.mesh)
         if recipe.kl_in != "loss" or recipe.compares_tokens:
             batch.advantages, batch.held = token_advantages(

@@ -128,6 +128,13 @@ def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Archit
     return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
 
 
+def prefix_sharing(learner: LearnerConfig, precision: Precision, arch: Architecture) -> bool | str:
+    """Return `Rules.share_prompts`. Branches are shared wherever they can be: apart, they may exceed a micro-batch."""
+    if can_share_prompts(learner, precision, arch) or not learner.share_prompts:
+        return learner.share_prompts
+    return can_share_prompts(learner.model_copy(update={"share_prompts": True}), precision, arch) and "branches"
+
+
 def name_in_chunk(name: str) -> str:
     """Return a Stage parameter's name within its chunk."""
     return name.split(".", 2)[2]
