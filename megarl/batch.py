@@ -275,7 +275,9 @@ class Samples:
             linear = _places(batch.cu_seqlens) - 1
             batch.parents = linear.masked_scatter_(response, torch.from_numpy(self.parents).long())
         if self.turn_rewards is not None:
-            batch.turn_rewards = torch.zeros(len(response)).masked_scatter_(response, torch.from_numpy(self.turn_rewards))
+            batch.turn_rewards = torch.zeros(len(response)).masked_scatter_(
+                response, torch.from_numpy(self.turn_rewards)
+            )
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
         return batch

@@ -77,7 +77,7 @@ class Trainer:
 
     def __init__(self, job: Job, state: TrainState, problems: Splits, sampler: type[Sampler] = Sampler) -> None:
         self.job, self.state, self.config, self.log = job, state, job.config, job.log
-        self._started, self._oversized = time.time(), 0
+        self._started, self._has_warned = time.time(), False
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files
@@ -135,6 +135,12 @@ class Trainer:
         with self.evidence.of_errors(rollout, metrics := Metrics()):
             with self.log.phase("scatter"):
                 scattered = scatter(learner, batch, to_learn=True)
+            if scattered.plan.oversized and not self._has_warned:
+                self._has_warned = True
+                self.log.say(
+                    f"warning: an episode's branches take {scattered.plan.oversized:,} tokens without shared prefixes, "
+                    "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens"
+                )
             with self.log.phase("annotate"):
                 probe = Probe(config, learner, rollout, batch, scattered.plan, self.guard.judge, step)
                 annotated = learner.annotate(scattered, defer_first=True)

@@ -33,9 +33,9 @@ from megarl.learner.model import (
     Stage,
     build_critic,
     build_model,
-    prefix_sharing,
     check_options,
     output_weight,
+    prefix_sharing,
     token_multiple,
     transformer_config,
 )
@@ -197,7 +197,9 @@ class Learner:
         if self.critic:
             (batch.values,), _ = self._run(self.critic.chunks, deal.whole(), _value_head, 1)
             rewards = batch.advantages[batch.cu_seqlens[1:] - 1]
-            advantages, batch.returns = gae(recipe, rewards, batch.values, batch.mask, batch.sequence_of_token, batch.turn_rewards)
+            advantages, batch.returns = gae(
+                recipe, rewards, batch.values, batch.mask, batch.sequence_of_token, batch.turn_rewards
+            )
             batch.advantages = whiten(recipe, advantages, batch.mask, self.mesh)
         if recipe.kl_in != "loss" or recipe.compares_tokens:
             batch.advantages, batch.held = token_advantages(

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 
 from megarl.data.batching import Share, Update
+from megarl.data.packing import segments_of
+from megarl.data.prefix_tree import before
 from megarl.models.family import Architecture
 from megarl.planner.memory import parameters
 from megarl.types import Metrics
@@ -63,11 +65,10 @@ def speed_metrics(learner: Learner, updates: list[Update], seconds: float) -> Me
 def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: bool = False) -> float:
     """Return the operations that learning from a share needs, forward and backward.
 
-    Counts products with weights, causal attention, and the output layer for response tokens; a shared prompt counts
+    Counts products with weights, causal attention, and the output layer for response tokens; a shared prefix counts
     once. Padding, recomputation and adapters don't count. `frozen`: the weights need no gradient, as under LoRA.
     """
-    run = [i for sequences in share.micro_batches for i in sequences]  # rejected sequences are in none
-    lengths, repeated = share.batch.lengths[run] - 1, _repeated(share)[run]  # a sequence's last token is no input
+    lengths, repeated = _segments(share)
     head = arch.vocab_size * arch.hidden_size
     layers = (parameters(arch).active - head) * float((lengths - repeated).sum())
     windowed = sum(arch.windowed)
@@ -78,14 +79,15 @@ def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: 
     return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(share.batch.mask.sum()))
 
 
-def _repeated(share: Share) -> Tensor:
-    """Return i64[S]: the tokens of each sequence that an earlier one of its micro-batch has computed for it."""
-    if not share.share_prompts:
-        return torch.zeros_like(share.batch.lengths)
-    repeated, prompts = share.batch.prompt_lengths - 1, share.batch.prompt_index.tolist()
-    for sequences in share.micro_batches:
-        repeated[list({prompts[i]: i for i in reversed(sequences)}.values())] = 0
-    return repeated
+def _segments(share: Share) -> tuple[Tensor, Tensor]:
+    """Return i64[K] twice: where in its context each computed run of tokens ends, and where it begins."""
+    ends, starts = [torch.zeros(0, dtype=torch.int64)], [torch.zeros(0, dtype=torch.int64)]
+    for sequences in filter(None, share.micro_batches):  # rejected sequences are in none
+        tree = segments_of(share.batch, sequences, share.share_prompts)
+        lengths = tree.cu_seqlens.diff() if share.share_prompts else tree.rows
+        starts.append(before(lengths, tree.prefix) if share.share_prompts else torch.zeros_like(lengths))
+        ends.append(starts[-1] + lengths)
+    return torch.cat(ends), torch.cat(starts)
 
 
 def _pairs(lengths: Tensor, window: int | None = None) -> float:

@@ -442,8 +442,12 @@ NOT_FACTORS = {
     "only `megarl eval` reads it": "eval.problems_per_batch",
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",
+    "likewise, and it acts inside the environment's worker: tests/environments": """
+        environment.tools environment.factory environment.mcp_servers environment.max_tool_rounds
+        environment.sandbox.seconds environment.sandbox.memory_mib environment.sandbox.processes
+        environment.sandbox.output_characters environment.sandbox.python environment.sandbox.concurrency""",
     "acts inside one reward's worker, on no other key: tests/rewards": """
         reward.judge.api_key_variable reward.judge.request reward.judge.concurrency reward.judge.timeout_seconds
         reward.judge.retries reward.code.seconds reward.code.memory_mib reward.code.processes reward.code.output_mib
-        reward.code.python""",
+        reward.code.python reward.allow_code_execution""",
 }

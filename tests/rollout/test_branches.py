@@ -6,11 +6,14 @@ from contextlib import asynccontextmanager
 
 import numpy as np
 import pytest
+import torch
 from chat_templates import TEMPLATES, tokenizer_for
 from openai import AsyncOpenAI, BadRequestError
 
+from megarl.batch import Credit, Kept
 from megarl.config import parse_config
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
+from megarl.data.batching import Rules, make_plan
 from megarl.data.templates import render
 from megarl.environments import Episode, OutOfTokens, chat_endpoint
 from megarl.environments.messages import Begin, Failed, Over
@@ -21,7 +24,7 @@ from megarl.rollout.journal import _decode, _encode
 from megarl.rollout.multi_turn.branches import Branches
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.teacher.served import Teacher
-from megarl.types import Prompt, UserError
+from megarl.types import Prompt, SampleGroup, UserError
 
 ASKED = [{"role": "user", "content": "What is 6 + 7?"}]
 WORDS = {"qwen2_5": "{}<|im_end|>", "gpt_oss": "<|channel|>final<|message|>{}<|return|>"}
@@ -276,3 +279,22 @@ def test_a_served_teacher_reads_each_branch_in_its_own_context():
 def test_what_no_episode_can_use_is_refused(environment, words):
     with pytest.raises(UserError, match=words):
         parse_config({"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "environment": environment})
+
+
+def test_branches_are_shared_where_only_they_may_be_and_else_an_oversized_episode_is_named():
+    async def play(episode):
+        await asyncio.gather(*(episode.generate() for _ in range(4)))
+
+    async def once(episode):
+        await episode.generate()
+
+    def plan(played, share):
+        prompt = Prompt("p", "", np.array(played.prompt_ids, np.int32), "", "x")
+        group = SampleGroup(prompt, [played.response.as_sample(i) for i in range(2)])
+        kept = Kept([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
+        return make_plan(kept, Rules(1, 2 * len(played.prompt_ids) + 50, share_prompts=share))
+
+    tree, line = Played(play), Played(once)
+    assert plan(tree, "branches").share_prompts and not plan(line, "branches").share_prompts
+    assert plan(tree, False).oversized == plan(tree, False).tokens // 2
+    assert not plan(tree, "auto").oversized and not plan(line, False).oversized
