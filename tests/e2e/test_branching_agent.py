@@ -69,7 +69,7 @@ def test_the_agent_trains_unchanged_and_learns_what_the_oracle_does(model, tmp_p
         tmp_path,
         model,
         3,
-        run={"checkpoint_every": 1, "export": True},
+        run={"steps": 3, "checkpoint_every": 1, "export": True},
         recipe="grpo",
         data={"train": "rows.jsonl", "answer_key": None, "chat_template": True, "max_prompt_tokens": 100},
         schedule={"prompts_per_step": 2, "samples_per_prompt": 4},

@@ -54,6 +54,12 @@ def objective(logprobs, log_ratio, advantages):
     return log_ratio.tanh() * advantages + 0.01 * logprobs
 
 
+async def play_with_rewards(episode):
+    first = await episode.generate(max_tokens=3)
+    episode.reward(0.25 + coin(first, None))
+    return await play(episode)
+
+
 async def play(episode):
     first = await episode.generate(max_tokens=3)
     episode.say("1+1=")
@@ -87,6 +93,7 @@ QUICK = {
     "top_k": ("qwen2", f"{MASKED} rollout.top_k=20 learner.tensor_model_parallel_size=2 recipe.entropy_coef=0.01"),
 }
 FULL = {
+    "rewarded": (None, "recipe=ppo environment.name=own:play_with_rewards environment.turn_rewards=true"),
     "stage": (None, f"{QUICK['dapo'][1]} run.init_from=runs/dapo run.steps=5 recipe=gspo recipe.kl_coef=0.1"),
     "dpo": ("llama", f"recipe=iterative_dpo {UPDATES} learner.world_size=2 run.track_kl=true"),
     "remax": (
@@ -218,9 +225,9 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 @pytest.mark.processes
 @pytest.mark.full
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
-    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "episodes")]
+    runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded")]
     assert undocumented(*runs) == []
-    assert unwritten(*runs) == ["episode/turn_rewards", "memory/gpu_PHASE", "speed/mfu"]  # no run has turn rewards
+    assert unwritten(*runs) == ["memory/gpu_PHASE", "speed/mfu"]
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
     assert 'f"memory/gpu_{' in code and '"speed/mfu"' in code
 

@@ -445,7 +445,9 @@ NOT_FACTORS = {
     "likewise, and it acts inside the environment's worker: tests/environments": """
         environment.tools environment.factory environment.mcp_servers environment.max_tool_rounds
         environment.sandbox.seconds environment.sandbox.memory_mib environment.sandbox.processes
-        environment.sandbox.output_characters environment.sandbox.python environment.sandbox.concurrency""",
+        environment.sandbox.output_characters environment.sandbox.python environment.sandbox.concurrency
+        environment.verifiers.taskset environment.verifiers.env environment.verifiers.agent
+        environment.verifiers.allow_code_execution environment.verifiers.concurrency""",
     "acts inside one reward's worker, on no other key: tests/rewards": """
         reward.judge.api_key_variable reward.judge.request reward.judge.concurrency reward.judge.timeout_seconds
         reward.judge.retries reward.code.seconds reward.code.memory_mib reward.code.processes reward.code.output_mib

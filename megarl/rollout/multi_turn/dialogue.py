@@ -94,11 +94,11 @@ class Dialogue:
 
     def say(self, words: str | Sequence[Turn]) -> None:
         """Add the environment's text or messages. Text behind a turn that has ended is a user message."""
-        said = [{"role": "user", "content": words}] if isinstance(words, str) else words
-        self._given += said
+        added = [{"role": "user", "content": words}] if isinstance(words, str) else words
+        self._given += added
         if self.last:
-            self.messages += said
-            if any(message["role"] == "tool" for message in said):
+            self.messages += added
+            if any(message["role"] == "tool" for message in added):
                 since, self._since = self._since, time.monotonic()
                 self.tree.tool_seconds += self._since - since
         if not isinstance(words, str):

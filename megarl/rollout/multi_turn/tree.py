@@ -150,7 +150,7 @@ class Tree:
         )
 
     def _record(self, call: Call) -> dict[str, Any]:
-        record = {"after": call.after, "given": [*call.given], "message": call.message}
+        record: dict[str, Any] = {"after": call.after, "given": [*call.given], "message": call.message}
         record |= {"start": call.start - self._prompt, "tokens": len(call.response.token_ids)}
         record |= {"finish_reason": call.response.finish_reason}
         return record | ({} if call.reward is None else {"reward": call.reward})
