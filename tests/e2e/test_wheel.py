@@ -70,4 +70,5 @@ def test_every_package_that_megarl_imports_is_declared():
                 imported.add(node.module.partition(".")[0])
     packages = {"megatron": "megatron_core", "yaml": "pyyaml", "ruamel": "ruamel.yaml"}
     needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
-    assert "torch" in needed and needed - declared == set()
+    of_another_interpreter = {"verifiers"}  # its pins contradict ours: see environment.python
+    assert "torch" in needed and needed - declared == of_another_interpreter

@@ -443,7 +443,9 @@ NOT_FACTORS = {
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",
     "likewise, and it acts inside the environment's worker: tests/environments": """
-        environment.tools environment.factory environment.mcp_servers environment.max_tool_rounds
+        environment.tools environment.factory environment.max_tool_rounds
+        environment.mcp_servers.command environment.mcp_servers.args environment.mcp_servers.env
+        environment.mcp_servers.url environment.mcp_servers.headers environment.mcp_servers.tools
         environment.sandbox.seconds environment.sandbox.memory_mib environment.sandbox.processes
         environment.sandbox.output_characters environment.sandbox.python environment.sandbox.concurrency
         environment.verifiers.taskset environment.verifiers.env environment.verifiers.agent

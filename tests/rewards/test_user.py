@@ -289,7 +289,7 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
     [
         (
             {"name": "chess"},
-            "reward.name='chess': there is math, math_verify, countdown, format, judge, code, or a function of yours",
+            "reward.name='chess': there is math, math_verify, countdown, format, judge, code, reasoning_gym, or a ",
         ),
         ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is an unknown or duplicate reward"),
         (
@@ -316,7 +316,7 @@ def test_impossible_reward_settings_are_refused(reward, words):
 @pytest.mark.parametrize("name", ["math + 0.2 * format", "math + -0.5 * format", "0.8 * math + 0.2 * format"])
 def test_a_recipe_with_a_wrong_reward_takes_any_weights(name):
     given = {"model": {"path": "m"}, "data": {"train": "arithmetic"}, "recipe": "reinforce_rej"}
-    assert parse_config(given | {"reward": {"name": name}}).reward.name == name
+    assert parse_config(given | {"reward": {"name": name, "correct_term": "math"}}).reward.name == name
 
 
 def test_the_default_reward_is_strict_math():
