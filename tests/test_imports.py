@@ -42,8 +42,17 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "algorithms": [],
     "rewards": [],
     "data": ["rewards.extraction"],
-    "learner": ["algorithms", "data.packing", "data.batching", "data.prefix_tree"],
-    "rollout": ["algorithms.credit", "algorithms.recipe", "data.chat", "data.prompts", "data.templates", "rewards"],
+    "learner": ["algorithms", "data.packing", "data.batching", "data.prefix_tree", "data.image_processor"],
+    "rollout": [
+        "algorithms.credit",
+        "algorithms.recipe",
+        "data.chat",
+        "data.image_processor",
+        "data.images",
+        "data.prompts",
+        "data.templates",
+        "rewards",
+    ],
 }
 ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
