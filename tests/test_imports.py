@@ -58,7 +58,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
     "transformer_engine": ["learner/"],
     "vllm": [
-        "rollout/engines/vllm_engine.py",
+        "rollout/engines/vllm_",
         "rollout/multi_turn/parser_worker.py",
         "rollout/weight_sync/vllm_",
     ],

@@ -64,8 +64,11 @@ class ImageProcessor:
                 "token from the text, or move the images to a message whose images the template writes"
             )
         left, expanded = iter(images), list[int]()
-        for token in token_ids:
-            expanded += self.tokens(next(left)).tolist() if token == self.token_id else [token]
+        try:
+            for token in token_ids:
+                expanded += self.tokens(next(left)).tolist() if token == self.token_id else [token]
+        except ValueError as error:
+            raise UserError(f"{where}: this model's processor refuses an image: {error}; crop or pad it") from None
         return expanded
 
     def places(self, token_ids: Sequence[int] | np.ndarray, images: Sequence[Image]) -> list[np.ndarray]:

@@ -45,7 +45,7 @@ class ImageStore:
     """Makes references of images in any of their forms."""
 
     def __init__(self, data: DataConfig) -> None:
-        default = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "megarl/images"
+        default = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/images"
         self._cache, self._most = Path(data.image_cache or default).absolute(), data.max_image_pixels
         self._files: dict[Path, Image] = {}
 

@@ -13,6 +13,7 @@ from megarl.config.evaluation_sets import GYM, VERIFIERS, set_name
 from megarl.data import arithmetic, gym, verifiers
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
+from megarl.data.images import RowImages, unread_column
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows, is_file_name
@@ -37,6 +38,8 @@ def load_splits(
 
     A run that is resumed must go on with the problems that it began with, so doubtful answers only get a warning.
     """
+    if command == "sft" and data.images:
+        raise UserError("data.images=true is for megarl train and eval; sft learns from text alone")
     if command == "sft" and data.answer_pattern:
         raise UserError(
             f"data.answer_pattern={data.answer_pattern!r} picks answers out of what sft is to learn whole; set "
@@ -153,7 +156,11 @@ class _Loader:
         rows.expected = known.columns if known else own.columns
         doubts = _Doubts(rows, self.strict and rows.is_local)
         count = unusable = 0
+        pictures = RowImages(data)
         for where, row in rows:
+            row, images = pictures.taken(where, row, rows.folder) if data.images else (row, ())
+            if not count and not data.images and (column := unread_column(row)):
+                warn(f"{where}: the model doesn't see the column {column}; set data.images=true", "data.images")
             try:
                 problem = (known.layout_of(row) if known else own).problem_of(where, row)
             except UnusableRow:
@@ -176,11 +183,14 @@ class _Loader:
                 row=kept,
                 data_source=origin if isinstance(origin, str) else "",
                 fields=fields_of(templated, where, problem.row),
+                images=images,
             )
             count += 1
             if count == limit:
                 break
         doubts.report()
+        if data.images and count and not pictures.count:
+            warn(f"{rows.setting}={rows.name} has no images; name their column in data.image_key", "data.image_key")
         if unusable:
             warn(f"{rows.setting}={source}: {unusable} rows have no answer, and are left out")
         if not count:

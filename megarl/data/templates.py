@@ -15,12 +15,13 @@ from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.placeholders import filled
 from megarl.models.storage.generation import generation_settings, stop_tokens
-from megarl.types import UserError
+from megarl.types import IMAGE_MARK, Image, UserError
 
 Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API
 
 CLOCK = datetime(2024, 7, 26)  # the date that chat templates write: Llama 3's own default without a clock
 ANSWER = "4megarl2"  # placeholder for an assistant's answer
+HAS_IMAGES = "megarl_images"  # key of a message in whose text IMAGE_MARK stands for an image
 REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
@@ -46,18 +47,26 @@ class Frame(NamedTuple):
 
 
 def chat_of(
-    data: DataConfig, text: str, turns: Sequence[Turn] = (), fields: Mapping[str, str] | None = None
+    data: DataConfig,
+    text: str,
+    turns: Sequence[Turn] = (),
+    fields: Mapping[str, str] | None = None,
+    images: Sequence[Image] = (),
 ) -> list[Turn]:
     """Return the conversation that the model is to continue: the row's own `turns`, or the problem's `text`.
 
     The last user message is put into data.prompt_template. `fields`: the columns that the templates name.
+    Unless the texts mark their places, the `images` begin the first user message.
     """
     chat = list(turns) or [{"role": "user", "content": text}]
     for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][-1:]:
         chat[i] = chat[i] | {"content": fill(data, chat[i]["content"], fields)}
     if data.system_prompt and not any(turn["role"] == "system" for turn in chat):
         chat.insert(0, {"role": "system", "content": filled(data.system_prompt, fields or {})})
-    return chat
+    if images and not any(IMAGE_MARK in turn["content"] for turn in chat):
+        for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][:1]:
+            chat[i] = chat[i] | {"content": IMAGE_MARK * len(images) + chat[i]["content"]}
+    return [turn | {HAS_IMAGES: True} if images and IMAGE_MARK in turn["content"] else turn for turn in chat]
 
 
 def fill(data: DataConfig, text: str, fields: Mapping[str, str] | None = None) -> str:
@@ -91,6 +100,10 @@ def _decoded(value: Any) -> Any:
 
 def _for_template(turn: Turn) -> Turn:
     """Return a message with its tool calls decoded, and its reasoning under every name that a template may read."""
+    if turn.get(HAS_IMAGES):
+        pieces = filter(None, re.split(f"({IMAGE_MARK})", turn["content"]))
+        parts = [{"type": "image"} if piece == IMAGE_MARK else {"type": "text", "text": piece} for piece in pieces]
+        turn = {key: value for key, value in turn.items() if key != HAS_IMAGES} | {"content": parts}
     if turn["role"] != "assistant":
         return turn
     message = {key: value for key, value in turn.items() if key != "tool_calls"}  # templates test for the key

@@ -67,6 +67,9 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     }
     changes = config_corrections(model) if (model / "config.json").is_file() else {}
     options |= latent_options(model, on_gpu)
+    if config.data.images:  # requests bring their tensors; vLLM's own processor only sizes the encoder's memory
+        options["mm_processor_kwargs"] = config.data.image_processor
+        options |= {"mm_processor_cache_gb": 0, "limit_mm_per_prompt": {"video": 0}}
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
     if rollout.kv_cache_dtype != "auto":
