@@ -42,7 +42,14 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "algorithms": [],
     "rewards": [],
     "data": ["rewards.extraction"],
-    "learner": ["algorithms", "data.packing", "data.batching", "data.prefix_tree", "data.image_processor"],
+    "learner": [
+        "algorithms",
+        "data.packing",
+        "data.batching",
+        "data.prefix_tree",
+        "data.image_processor",
+        "data.image_tokens",
+    ],
     "rollout": [
         "algorithms.credit",
         "algorithms.recipe",

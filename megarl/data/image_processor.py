@@ -98,12 +98,19 @@ class Patches(ImageProcessor):
     backend = "Qwen2VLImageProcessorPil"
 
     def tokens(self, image: Image) -> np.ndarray:
-        patches = self._processor.get_number_of_image_patches(image.height, image.width, {})
-        return np.full(patches // self._processor.merge_size**2, self.token_id, np.int32)
+        return np.full(np.prod(self.grid(image)), self.token_id, np.int32)
+
+    def grid(self, image: Image) -> tuple[int, int]:
+        """Return the rows and columns of an image's embeddings."""
+        from transformers.models.qwen2_vl.image_processing_pil_qwen2_vl import smart_resize
+
+        side, size = self._processor.patch_size * self._processor.merge_size, self._processor.size
+        height, width = smart_resize(image.height, image.width, side, size["shortest_edge"], size["longest_edge"])
+        return height // side, width // side
 
     def tensors(self, image: Image) -> dict[str, Any]:
         found = dict(self._process(image.open()))
-        assert len(found["pixel_values"]) == len(self.tokens(image)) * self._processor.merge_size**2
+        assert (found["image_grid_thw"][0, 1:] // self._processor.merge_size).tolist() == [*self.grid(image)]
         return found
 
 

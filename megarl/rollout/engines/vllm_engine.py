@@ -163,6 +163,8 @@ class Engine:
         if fresh and not self._running and not self._waiting and self.version is not None:
             self.settle()
             self.llm.reset_prefix_cache()
+            if self._images:  # or a result's rounding would depend on the batch of an earlier step
+                self.llm.llm_engine.reset_encoder_cache()
         for number, request in requests:
             heappush(self._waiting, (request.due, number, request, sampling))
 
