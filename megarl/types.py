@@ -85,9 +85,13 @@ class Image:
         return PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(self.read()), "r", IMAGE_FORMATS)).convert("RGB")
 
     def data_url(self) -> str:
-        content = self.read()
-        kind = {b"\x89": "png", b"\xff": "jpeg"}.get(content[:1], "webp")
-        return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
+        return data_url(self.read())
+
+
+def data_url(content: bytes) -> str:
+    """Return the bytes of a PNG, JPEG or WebP file as a URL."""
+    kind = {b"\x89": "png", b"\xff": "jpeg"}.get(content[:1], "webp")
+    return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
 
 
 @dataclass(frozen=True)

@@ -58,24 +58,31 @@ class ImageProcessor:
 
     def expand(self, token_ids: Sequence[int], images: Sequence[Image], where: str = "a prompt") -> list[int]:
         """Replace each `token_id` by the tokens of its image. Raises UserError unless they are as many."""
-        if (found := list(token_ids).count(self.token_id)) != len(images):
+        if (found := (ids := list(token_ids)).count(self.token_id)) != len(images):
             raise UserError(
                 f"{where} has {len(images)} images, but {found} image tokens after the chat template; remove that "
                 "token from the text, or move the images to a message whose images the template writes"
             )
-        left, expanded = iter(images), list[int]()
+        start, expanded = 0, list[int]()
         try:
-            for token in token_ids:
-                expanded += self.tokens(next(left)).tolist() if token == self.token_id else [token]
+            for image in images:
+                at = ids.index(self.token_id, start)
+                expanded += ids[start:at] + self.tokens(image).tolist()
+                start = at + 1
         except ValueError as error:
             raise UserError(f"{where}: this model's processor refuses an image: {error}; crop or pad it") from None
-        return expanded
+        return expanded + ids[start:]
 
     def places(self, token_ids: Sequence[int] | np.ndarray, images: Sequence[Image]) -> list[np.ndarray]:
         """Return where each image's embeddings go in expanded tokens, i64[embeddings] each. Raises ValueError.
 
         Any other `token_id` is one that the policy has sampled, and is embedded like other tokens.
         """
+        pairs = zip(self.starts(token_ids, images), images, strict=True)
+        return [start + np.flatnonzero(self.tokens(image) == self.token_id) for start, image in pairs]
+
+    def starts(self, token_ids: Sequence[int] | np.ndarray, images: Sequence[Image]) -> list[int]:
+        """Return where the `tokens` of each image begin in expanded tokens. Raises ValueError."""
         whole, start, found = np.asarray(token_ids, np.int32).tobytes(), 0, []
         for number, image in enumerate(images, 1):
             tokens = self.tokens(image)
@@ -84,7 +91,7 @@ class ImageProcessor:
                 start = whole.find(tokens.tobytes(), start + 1)
             if start < 0:
                 raise ValueError(f"the tokens lack the placeholders of image {number} of {len(images)}")
-            found.append(start // 4 + np.flatnonzero(tokens == self.token_id))
+            found.append(start // 4)
             start += tokens.nbytes
         return found
 

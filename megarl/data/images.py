@@ -6,8 +6,6 @@ written to a cache, under their digest.
 
 from __future__ import annotations
 
-import base64
-import binascii
 import hashlib
 import io
 import os
@@ -22,23 +20,20 @@ from urllib.parse import unquote, urlparse
 
 from megarl.config import DataConfig
 from megarl.data.benchmarks import list_in
-from megarl.data.columns import Row, TextRow, has, listed, value_of
+from megarl.data.columns import Row, TextRow, folded, has, listed, value_of
+from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
+from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
 from megarl.runtime.files import writing
 from megarl.runtime.terminal import printable, shortened
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 
 COLUMNS = ("images", "image")  # verl's and TRL's
-PARTS = ("image", "image_url", "input_image")  # the types of a message's parts
-HOLDERS = ("bytes", "image", "image_url", "url", "path", "base64")  # keys under which a mapping has its image
 PER_IMAGE = ("min_pixels", "max_pixels", "resized_height", "resized_width")  # of qwen-vl-utils
 URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
-REMEMBERED = 4096  # files whose check isn't repeated for the next rows
-
-
-class BadImage(ValueError):
-    """An image can't be used. The text continues a sentence about it, and has the fix."""
+NAMED = re.compile(r"\.(png|jpe?g|webp|gif|bmp|tiff?)\b", re.IGNORECASE)
+REMEMBERED = 4096  # images whose check isn't repeated for the next rows
 
 
 class ImageStore:
@@ -47,35 +42,32 @@ class ImageStore:
     def __init__(self, data: DataConfig) -> None:
         default = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/images"
         self._cache, self._most = Path(data.image_cache or default).absolute(), data.max_image_pixels
-        self._files: dict[Path, Image] = {}
+        self._known: dict[Path | str, Image] = {}  # by path, or by the digest of bytes
+        warnings.filterwarnings("ignore", module=r"PIL\.")  # of odd metadata, and of sizes that have a limit here
 
     def reference(self, value: Any, folder: Path | None) -> Image:
         """Raises BadImage. Relative paths start at `folder`; without one, paths are refused."""
-        while isinstance(value, dict):
-            for key in filter(value.get, PER_IMAGE):
-                raise BadImage(f"has its own {key}; remove it, and set the size of all in data.image_processor")
-            key = next((key for key in HOLDERS if value.get(key)), "")
-            if not key:
-                raise BadImage(f"has none of {', '.join(HOLDERS)}; add one")
-            value = _decoded(value[key]) if key == "base64" and isinstance(value[key], str) else value[key]
-        if isinstance(value, Image):
-            return value
-        if isinstance(value, str) and value[:5].lower() == "data:":
-            value = _decoded(value.partition(",")[2])
-        if isinstance(value, bytes):
+        for key in filter(value.get, PER_IMAGE) if isinstance(value, dict) else ():
+            raise BadImage(f"has its own {key}; remove it, and set the size of all in data.image_processor")
+        if len(self._known) >= REMEMBERED:
+            self._known.clear()
+        if isinstance(value := unwrapped(value), bytes):
             return self._cached(value)
         if not isinstance(value, str):
-            raise BadImage(f"is a {type(value).__name__}; give a path, a data URL or bytes")
-        if value.startswith("file://"):
+            raise BadImage(f"is of type {type(value).__name__}; give a path, a data URL or bytes")
+        if (value := value.strip()).startswith("file://"):
             value = unquote(urlparse(value).path)
         elif URL.match(value):
             raise BadImage(f"is at {_shown(value)}, and URLs are never fetched; download it, and give its path")
         if folder is None:
-            raise BadImage(f"is the path {_shown(value)}, but there is no folder for it here; give the image's bytes")
-        return self._of_file((folder / os.path.expanduser(value.strip())).absolute())
+            raise BadImage(f"is the path {_shown(value)} in a data set of the hub; download that, and name its folder")
+        path = (folder / os.path.expanduser(value)).absolute()
+        if "\\" in value and not os.path.exists(path):  # written on Windows
+            path = (folder / value.replace("\\", "/")).absolute()
+        return self._of_file(path)
 
     def _of_file(self, path: Path) -> Image:
-        if path not in self._files:
+        if path not in self._known:
             try:
                 if not path.is_file():
                     raise BadImage(f"is missing: no file {_shown(path)}; paths start at the data file's folder")
@@ -84,22 +76,21 @@ class ImageStore:
                 content = path.read_bytes()
             except OSError as error:
                 raise BadImage(f"({_shown(path)}) can't be read: {error.strerror}") from None
-            if len(self._files) >= REMEMBERED:
-                self._files.clear()
             size = self._checked(content, f"({_shown(path)}) ")
-            self._files[path] = Image(str(path), hashlib.sha256(content).hexdigest(), *size)
-        return self._files[path]
+            self._known[path] = Image(str(path), hashlib.sha256(content).hexdigest(), *size)
+        return self._known[path]
 
     def _cached(self, content: bytes) -> Image:
-        size, digest = self._checked(content), hashlib.sha256(content).hexdigest()
-        path = self._cache / digest[:2] / digest
+        if (digest := hashlib.sha256(content).hexdigest()) in self._known:
+            return self._known[digest]
+        size, path = self._checked(content), self._cache / digest[:2] / digest
         with writing(self._cache, "or set data.image_cache to another folder"):
             if not path.is_file() or path.read_bytes() != content:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 partial = path.with_suffix(f".{os.uname().nodename}.{threading.get_native_id()}")
                 partial.write_bytes(content)
                 partial.replace(path)
-        return Image(str(path), digest, *size)
+        return self._known.setdefault(digest, Image(str(path), digest, *size))
 
     def _checked(self, content: bytes, name: str = "") -> tuple[int, int]:
         """Decode an image; return its width and height when it is upright."""
@@ -107,16 +98,13 @@ class ImageStore:
 
         limit = f"over data.max_image_pixels={self._most}; scale it down, or raise that"
         try:
-            with (
-                warnings.catch_warnings(action="ignore"),
-                PIL.Image.open(io.BytesIO(content), "r", IMAGE_FORMATS) as one,
-            ):
+            with PIL.Image.open(io.BytesIO(content), "r", IMAGE_FORMATS) as one:
                 width, height = one.size
                 if width * height > self._most:
                     raise BadImage(f"{name}has {width} x {height} pixels, {limit}")
                 one.draft(None, (1, 1))  # a JPEG is read whole, but decoded at an eighth of its size
                 one.load()
-                is_turned = one.getexif().get(PIL.Image.ExifTags.Base.Orientation) in (5, 6, 7, 8)
+                is_turned = one.getexif().get(ORIENTATION) in (5, 6, 7, 8)
         except BadImage:
             raise
         except PIL.Image.DecompressionBombError:
@@ -159,6 +147,9 @@ class RowImages:
                 for i, (part, has_own) in enumerate(zip(parts, own, strict=True), 1)
             ]
             row = _with(row, data.prompt_key, [_marked(message) for message in messages or ()])
+        if data.answer_key and data.answer_key != data.prompt_key and has(row, data.answer_key):
+            for _ in _image_parts(_unpacked(row, data.answer_key)):
+                raise UserError(f"{where} has an image in {data.answer_key} (data.answer_key); move it to the prompt")
         self.count += len(images)
         return row, tuple(images)
 
@@ -179,8 +170,24 @@ class RowImages:
 
 
 def unread_column(row: Row) -> str | None:
-    """Return the column in which a row seems to have images."""
-    return next((name for name in COLUMNS if has(row, name) and not _is_blank(value_of(row, name))), None)
+    """Return the column in which a row seems to have images. One called `image` may also name a container."""
+    return next((name for name in COLUMNS if row.get(name) and _looks_like_image(row[name])), None)
+
+
+def check_places(where: str, problem: Problem) -> None:
+    """Raises UserError if a problem with images marks one in what the assistant says, or behind the prompt."""
+    if any(
+        MARK in turn["content"] for turn in (*problem.reply, *(t for t in problem.turns if t["role"] == "assistant"))
+    ):
+        raise UserError(f"{where} has an image in the assistant's turn; move it to a message of the user or a tool")
+
+
+def _looks_like_image(value: Any) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_looks_like_image, value.values() if isinstance(value, dict) else value))
+    if isinstance(value, str):
+        return value.startswith(("data:image", "http://", "https://", *BASE64_STARTS)) or bool(NAMED.search(value))
+    return is_image(value)
 
 
 def _is_blank(value: Any) -> bool:
@@ -193,43 +200,31 @@ def _is_blank(value: Any) -> bool:
 def _unpacked(row: Row, column: str) -> Any:
     value = value_of(row, column)
     if isinstance(row, TextRow):
-        return [] if value == "[]" else list_in(value, '[{"', "[{'", '["', "['")
+        return [] if value == "[]" else list_in(value, '[{"', "[{'", '["', "['", '{"', "{'")
     return value
-
-
-def _is_image(part: Any) -> bool:
-    return isinstance(part, dict) and part.get("type") in PARTS
 
 
 def _image_parts(messages: Any) -> Iterator[dict[str, Any]]:
     for message in messages if isinstance(messages, list) else ():
         if isinstance(message, dict) and isinstance(message.get("content"), list):
-            yield from filter(_is_image, message["content"])
+            yield from filter(is_part, message["content"])
 
 
 def _marked(message: Any) -> Any:
     if not isinstance(message, dict) or not isinstance(message.get("content"), list):
         return message
-    return message | {"content": [{"type": "text", "text": MARK} if _is_image(p) else p for p in message["content"]]}
+    return message | {"content": [{"type": "text", "text": MARK} if is_part(p) else p for p in message["content"]]}
 
 
 def _with(holder: Any, column: str, value: Any) -> Any:
     """Return a copy of a row, of its own type, with another value where `value_of` finds the column."""
     first, _, rest = (column, "", "") if isinstance(holder, dict) and column in holder else column.partition(".")
-    inner, changed = value_of({"": holder}, f".{first}") if rest else None, copy(holder)
-    if isinstance(holder, list):
-        changed[int(first)] = _with(inner, rest, value) if rest else value
-    else:
-        name = first if first in holder else next(name for name in holder if has({name: None}, first))
-        changed[name] = _with(inner, rest, value) if rest else value
+    key: Any = int(first) if isinstance(holder, list) else first
+    if isinstance(holder, dict) and key not in holder:
+        key = next(name for name in holder if folded(name) == folded(first))
+    changed = copy(holder)
+    changed[key] = _with(holder[key], rest, value) if rest else value
     return changed
-
-
-def _decoded(text: str) -> bytes:
-    try:
-        return base64.b64decode("".join(text.split()) + "==")
-    except (binascii.Error, ValueError):
-        raise BadImage("is not valid base64; encode it again") from None
 
 
 def _shown(value: object) -> str:

@@ -15,13 +15,13 @@ from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.placeholders import filled
 from megarl.models.storage.generation import generation_settings, stop_tokens
-from megarl.types import IMAGE_MARK, Image, UserError
+from megarl.plugins.images import IMAGE_FILES, in_parts, placed
+from megarl.types import Image, UserError
 
 Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API
 
 CLOCK = datetime(2024, 7, 26)  # the date that chat templates write: Llama 3's own default without a clock
 ANSWER = "4megarl2"  # placeholder for an assistant's answer
-HAS_IMAGES = "megarl_images"  # key of a message in whose text IMAGE_MARK stands for an image
 REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
@@ -33,6 +33,7 @@ CALL_ID = "a1b2c3d4e"  # Mistral's templates require nine letters or digits
 TOOL_NAME = "megarl_probe"
 _SCHEMA = {"type": "object", "properties": {"text": {"type": "string", "description": "A text."}}, "required": ["text"]}
 TOOL = {"type": "function", "function": {"name": TOOL_NAME, "description": "A tool.", "parameters": _SCHEMA}}
+_ONLY_PARTS: dict[str, bool] = {}  # by template
 
 
 class Unwritable(UserError):
@@ -63,10 +64,7 @@ def chat_of(
         chat[i] = chat[i] | {"content": fill(data, chat[i]["content"], fields)}
     if data.system_prompt and not any(turn["role"] == "system" for turn in chat):
         chat.insert(0, {"role": "system", "content": filled(data.system_prompt, fields or {})})
-    if images and not any(IMAGE_MARK in turn["content"] for turn in chat):
-        for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][:1]:
-            chat[i] = chat[i] | {"content": IMAGE_MARK * len(images) + chat[i]["content"]}
-    return [turn | {HAS_IMAGES: True} if images and IMAGE_MARK in turn["content"] else turn for turn in chat]
+    return placed(chat, images) if images else chat
 
 
 def fill(data: DataConfig, text: str, fields: Mapping[str, str] | None = None) -> str:
@@ -98,12 +96,10 @@ def _decoded(value: Any) -> Any:
     return value
 
 
-def _for_template(turn: Turn) -> Turn:
+def _for_template(turn: Turn, as_parts: bool = False) -> Turn:
     """Return a message with its tool calls decoded, and its reasoning under every name that a template may read."""
-    if turn.get(HAS_IMAGES):
-        pieces = filter(None, re.split(f"({IMAGE_MARK})", turn["content"]))
-        parts = [{"type": "image"} if piece == IMAGE_MARK else {"type": "text", "text": piece} for piece in pieces]
-        turn = {key: value for key, value in turn.items() if key != HAS_IMAGES} | {"content": parts}
+    if as_parts or turn.get(IMAGE_FILES):
+        return _for_template(in_parts(turn, lambda _: {"type": "image"}))
     if turn["role"] != "assistant":
         return turn
     message = {key: value for key, value in turn.items() if key != "tool_calls"}  # templates test for the key
@@ -113,6 +109,21 @@ def _for_template(turn: Turn) -> Turn:
         has_both = calls and turn["content"]  # gpt-oss's template rejects `thinking` beside both
         message |= dict.fromkeys(REASONING[:2] if has_both else REASONING, reasoning)
     return message
+
+
+def _reads_only_parts(tokenizer: Any) -> bool:
+    """Return whether a template for images loses a content that is a string, and writes it as a list of parts."""
+    if "image" not in (template := str(tokenizer.chat_template)):
+        return False
+
+    def writes(content: Any) -> bool:
+        with suppress(Exception):  # as in `render`
+            return ANSWER in tokenizer.apply_chat_template([{"role": "user", "content": content}], tokenize=False)
+        return False
+
+    if template not in _ONLY_PARTS:
+        _ONLY_PARTS[template] = not writes(ANSWER) and writes([{"type": "text", "text": ANSWER}])
+    return _ONLY_PARTS[template]
 
 
 def render(
@@ -146,7 +157,8 @@ def render_all(
     """Render several chats at once, faster than `render` does one by one. `tools`: those of each chat."""
     if not any(tools):
         with suppress(Exception):  # any type, as in `render`, which then says what is wrong and where
-            return _apply(data, tokenizer, [[*map(_for_template, chat)] for chat in chats], True, ())
+            as_parts = _reads_only_parts(tokenizer)
+            return _apply(data, tokenizer, [[_for_template(t, as_parts) for t in chat] for chat in chats], True, ())
     each = zip(chats, places, tools or [()] * len(chats), strict=True)
     return [render(data, tokenizer, chat, where, tools=own) for chat, where, own in each]
 
@@ -164,7 +176,8 @@ def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_pro
 
 
 def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
-    return _apply(data, tokenizer, [*map(_for_template, chat)], generation, tools)
+    as_parts = _reads_only_parts(tokenizer)
+    return _apply(data, tokenizer, [_for_template(turn, as_parts) for turn in chat], generation, tools)
 
 
 def _attempt(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
