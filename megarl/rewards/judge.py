@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from megarl.plugins.images import IMAGE_FILES, UNSEEN, in_parts, placed, url_part
 from megarl.plugins.loader import Unusable
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
 from megarl.types import IMAGE_MARK, Image, Prompt
@@ -126,11 +127,11 @@ class Judge:
     async def _classify(self, batch: Batch) -> float:
         """Ask vLLM's /classify about the conversation; the score is that of the last label."""
         turns = list(batch.prompt.turns) or [{"role": "user", "content": batch.prompt.text}]
+        response = _encodable(batch.completions[0].text)
         if images := batch.prompt.images:
-            first = next((i for i, turn in enumerate(turns) if turn["role"] == "user"), 0)
-            turns = [turn | {"content": turn["content"].replace(IMAGE_MARK, "[image]")} for turn in turns]
-            turns[first]["content"] = _with_images(turns[first]["content"], images)
-        messages = [*turns, {"role": "assistant", "content": _encodable(batch.completions[0].text)}]
+            turns = [in_parts(turn, url_part) if IMAGE_FILES in turn else turn for turn in placed(turns, images)]
+            response = response.replace(IMAGE_MARK, UNSEEN)
+        messages = [*turns, {"role": "assistant", "content": response}]
         body = {"model": self._settings["model"], "messages": messages} | self._settings["request"]
         text = await self._client.post("/classify", body=body, cast_to=str)
         score = self._at(text, "data", 0, "probs", -1)
@@ -178,7 +179,7 @@ def filled(template: str, values: Mapping[str, Any]) -> str:
 def _with_images(text: str, images: tuple[Image, ...]) -> Any:
     """Return a message's content: the images, then the text, without marks that the server would take for more."""
     parts = [{"type": "image_url", "image_url": {"url": image.data_url()}} for image in images]
-    return [*parts, {"type": "text", "text": text.replace(IMAGE_MARK, "[image]")}] if images else text
+    return [*parts, {"type": "text", "text": text.replace(IMAGE_MARK, UNSEEN)}] if images else text
 
 
 def _encodable(text: str) -> str:
