@@ -1,6 +1,7 @@
 """With images, the learner has the log-probs and gradients of transformers' multimodal models, in every layout."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,7 @@ def test_results_are_those_of_transformers_and_each_image_is_encoded_once(
         (["qwen3_5_moe"], [{"ep": 2, **UNROLLED}, {"tp": 2, "sequence_parallel": True, **UNROLLED}]),
     ],
 )
-def test_also_under_every_kind_of_parallelism(vision_model, run_ranks, tmp_path, models, layouts):
+def test_also_under_every_kind_of_parallelism(vision_model, run_ranks, tmp_path, monkeypatch, models, layouts):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)  # for the oracle
     arguments = [str(tmp_path), [str(vision_model(name)) for name in models], *layouts]
     run_ranks(Path(__file__).with_name("image_ranks.py"), 2, *map(json.dumps, arguments))

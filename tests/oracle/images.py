@@ -36,8 +36,6 @@ class Images:
         tokens = [IMAGE if token == self.token_id else token for token in found["input_ids"][0].tolist()]
         return tokens, {name: found[name][0] for name in ("pixel_values", "pixel_attention_mask")}
 
-    def expanded(self, tokens: list[int], files: list[Path]) -> tuple[list[int], tuple[dict, ...]]:
-        read = [*map(self.read, files)]
-        left = iter(read)
-        tokens = [one for token in tokens for one in (next(left)[0] if token == self.token_id else [token])]
-        return tokens, tuple(inputs for _, inputs in read)
+    def expanded(self, tokens: list[int], files: list[Path]) -> list[int]:
+        left = map(self.read, files)
+        return [one for token in tokens for one in (next(left)[0] if token == self.token_id else [token])]

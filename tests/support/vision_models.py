@@ -34,7 +34,8 @@ TILES = NORMALISED | {"max_image_size": {"longest_edge": 16}, "size": {"longest_
 TILES |= {"image_processor_type": "Idefics3ImageProcessor", "processor_class": "Idefics3Processor"}
 
 
-def make_vision_model(folder, model_type, seed=0, **changes):
+def make_vision_model(folder, model_type, seed=0, splits=True, **changes):
+    """`splits`: whether SmolVLM's processor cuts images into tiles."""
     from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(make_model(folder, TEXT_MODEL[model_type], seed, **changes))
@@ -44,7 +45,7 @@ def make_vision_model(folder, model_type, seed=0, **changes):
         tokenizer.add_tokens(TILE_TOKENS, special_tokens=True)
         named, placeholder = {"image_token_id": "<image>"}, "<image>"
         files = {
-            PROCESSOR: TILES,
+            PROCESSOR: TILES | {"do_image_splitting": splits},
             "processor_config.json": {"image_seq_len": 4, "processor_class": "Idefics3Processor"},
         }
     else:
@@ -77,4 +78,4 @@ def with_pictures(rows, folder):
     """The rows with one, two or no images, in turn."""
     counts = ((i + 1) % 3 for i in range(len(rows)))
     numbers = [range(i, i + 2 * count, 2) for i, count in enumerate(counts)]
-    return [row | {"images": [picture(folder, i).name for i in own]} for row, own in zip(rows, numbers, strict=True)]
+    return [row | {"images": [str(picture(folder, i)) for i in own]} for row, own in zip(rows, numbers, strict=True)]
