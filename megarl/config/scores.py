@@ -40,7 +40,18 @@ def ambiguity(reward: RewardConfig) -> str | None:
         return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
     if round(most - weights[main], 9) >= reward.correct_at:
         return f"{name}: a response is correct from {at} on, even without the largest term; {fix}"
-    penalties = sum(weight for weight in weights.values() if weight < 0)
-    if penalties and round(weights[main] + penalties, 9) < reward.correct_at:
-        return f"{name}: a penalty would make a right answer count as wrong, being less than {at}; {fix}"
     return None
+
+
+def penalty_decides(reward: RewardConfig) -> str | None:
+    """Return how a penalty alone can make a response incorrect. That may be meant, so it is never refused."""
+    weights = terms(reward.name)
+    main, penalties = max(weights, key=weights.__getitem__), sum(min(weight, 0) for weight in weights.values())
+    if reward.correct_term or reward.correct_at is None or not penalties:
+        return None
+    if round(weights[main] + penalties, 9) >= reward.correct_at:
+        return None
+    return (
+        f"reward.name={reward.name}: a penalty makes a right answer count as wrong, being less than reward.correct_at="
+        f"{reward.correct_at:g}; set reward.correct_term={main}, or confirm it with reward.correct_term=sum"
+    )

@@ -9,7 +9,7 @@ from functools import partial, wraps
 from pathlib import Path
 
 from megarl.config import Config
-from megarl.config.scores import ambiguity
+from megarl.config.scores import ambiguity, penalty_decides
 from megarl.config.tasks import about, naming, unused_keys
 from megarl.data.loading import Splits
 from megarl.data.problems import Problems
@@ -166,7 +166,7 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
     if command == "sft":
         return
     _check_python("reward.python", config.reward.python, ":" in config.reward.name)
-    if doubt := ambiguity(config.reward):
+    if doubt := ambiguity(config.reward) or penalty_decides(config.reward):
         warn(doubt, "reward.correct_term")
     compares = set() if config.environment.may_score else CHECKED.keys() & terms(config.reward.name).keys()
     unanswered = [split for split, members in problems.items() if compares and not members[0].answer]

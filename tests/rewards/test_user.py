@@ -316,7 +316,7 @@ def test_impossible_reward_settings_are_refused(reward, words):
 @pytest.mark.parametrize("name", ["math + 0.2 * format", "math + -0.5 * format", "0.8 * math + 0.2 * format"])
 def test_a_recipe_with_a_wrong_reward_takes_any_weights(name):
     given = {"model": {"path": "m"}, "data": {"train": "arithmetic"}, "recipe": "reinforce_rej"}
-    assert parse_config(given | {"reward": {"name": name, "correct_term": "math"}}).reward.name == name
+    assert parse_config(given | {"reward": {"name": name}}).reward.name == name
 
 
 def test_the_default_reward_is_strict_math():
