@@ -7,6 +7,7 @@ engines, unless a run has images.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
@@ -21,6 +22,8 @@ from megarl.types import UserError
 TEXT, TIE = "text_config", "tie_word_embeddings"
 IN_MEMORY = "model.language_model."  # the decoder in transformers' multimodal classes, as adapters must name it
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")  # the outer values overrule the text model's
+# transformers warns of the padding token of its own default Idefics3Config, which it builds to compare others with.
+logging.getLogger("transformers.configuration_utils").addFilter(lambda said: "31999), got 128002" not in str(said.msg))
 
 
 @dataclass(frozen=True)
