@@ -274,7 +274,5 @@ def _images(config: Sections) -> Iterator[str]:
         return
     if not config.data.chat_template:
         yield "data.images=true needs the chat template, which places the images; set data.chat_template=true"
-    if config.has_episodes:
-        yield "data.images=true: environments and tools can't be used with images; remove one of them"
     if any(task.teacher for task in config.of_tasks.values()):
         yield "data.images=true: a served teacher wouldn't see the images; remove teacher"

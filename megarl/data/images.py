@@ -12,7 +12,7 @@ import os
 import re
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -39,10 +39,11 @@ REMEMBERED = 4096  # images whose check isn't repeated for the next rows
 class ImageStore:
     """Makes references of images in any of their forms."""
 
-    def __init__(self, data: DataConfig) -> None:
+    def __init__(self, data: DataConfig, known: Iterable[Image] = ()) -> None:
+        """The bytes of a `known` image aren't stored again."""
         default = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/images"
         self._cache, self._most = Path(data.image_cache or default).absolute(), data.max_image_pixels
-        self._known: dict[Path | str, Image] = {}  # by path, or by the digest of bytes
+        self._known: dict[Path | str, Image] = {image.digest: image for image in known}  # or by path
         warnings.filterwarnings("ignore", module=r"PIL\.")  # of odd metadata, and of sizes that have a limit here
 
     def reference(self, value: Any, folder: Path | None) -> Image:

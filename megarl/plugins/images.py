@@ -53,8 +53,7 @@ def is_image(value: Any) -> bool:
     """Return whether a value of the user's is one image: Pillow's, megarl's, a file's bytes, or a message's part."""
     if isinstance(value, bytes):
         return value.startswith((b"\x89PNG", b"\xff\xd8\xff")) or value[:4] + value[8:12] == b"RIFFWEBP"
-    is_of_mcp = getattr(value, "type", None) == "image" and hasattr(value, "data")
-    return is_part(value) or isinstance(value, Image) or _is_pixels(value) or is_of_mcp
+    return is_part(value) or isinstance(value, Image) or _is_pixels(value) or _is_of_mcp(value)
 
 
 def has_image(content: Any) -> bool:
@@ -63,7 +62,7 @@ def has_image(content: Any) -> bool:
 
 
 def hides_image(value: Any, depth: int = 8) -> bool:
-    """Return whether there are pixels anywhere in a value."""
+    """Return whether there is an image of Pillow's or megarl's anywhere in a value."""
     if isinstance(value, dict | list | tuple):
         inner = value.values() if isinstance(value, dict) else value
         return depth > 0 and any(hides_image(one, depth - 1) for one in inner)
@@ -161,9 +160,13 @@ def _is_pixels(value: Any) -> bool:
     return isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ()))
 
 
+def _is_of_mcp(value: Any) -> bool:
+    return type(value).__name__ == "ImageContent" and hasattr(value, "data")
+
+
 def _file_of(part: Any) -> bytes | dict[str, Any]:
     try:
-        value = unwrapped({"data": part.data} if getattr(part, "type", None) == "image" else part)
+        value = unwrapped({"data": part.data} if _is_of_mcp(part) else part)
     except BadImage as error:
         raise ValueError(f"an image {error}") from None
     if isinstance(value, Image):

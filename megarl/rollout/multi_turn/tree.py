@@ -1,7 +1,7 @@
 """The tokens of one episode as a tree, in the order in which they arrived. A context is a path from a root.
 
 A sampled token is stored once, behind exactly the context that the engine read. Other tokens reuse equal ones.
-Images are among them as codes (image_codes.py); requests and the response have their real tokens.
+Images are among them as codes (images.py); requests and the response have their real tokens.
 
 `Response.episode` is the record for metrics and the report: `tool_errors`, `tool_seconds`, and `turns`, each with
 `after` (the turn that it continues, or None), `given` (the messages since then), `message`, `start` and `tokens` (its
@@ -20,7 +20,7 @@ import numpy as np
 
 from megarl.environments.messages import Failed, Over, Turn
 from megarl.rollout.engines.messages import Request, Response
-from megarl.rollout.multi_turn.image_codes import ImageCodes
+from megarl.rollout.multi_turn.images import ImageCodes
 
 
 class Tip(NamedTuple):

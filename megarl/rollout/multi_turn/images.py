@@ -1,4 +1,4 @@
-"""Images among an episode's tokens.
+"""Images in an episode: receiving those of the environment, and telling them apart among the tokens.
 
 Two images of one size have the same placeholders. So within an episode a negative code stands for the first token of
 each image, and contexts that differ only in an image differ as lists, too.
@@ -6,11 +6,44 @@ each image, and contexts that differ only in an image differ as lists, too.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
 
+from megarl.config import DataConfig
 from megarl.data.image_processor import ImageProcessor
+from megarl.data.images import ImageStore
 from megarl.data.templates import Unwritable
+from megarl.environments.messages import Open, Say, Turn
+from megarl.plugins.images import IMAGE_FILES, BadImage
 from megarl.types import Image, UserError
+
+
+class ImageReceiver:
+    """Checks and stores the images that an environment sends as bytes."""
+
+    def __init__(self, data: DataConfig, known: Sequence[Image]) -> None:
+        self._store = ImageStore(data, known) if data.images else None
+
+    async def received(self, message: Any) -> Any:
+        """Return a message of the environment with references for its images. Raises Unwritable, and UserError."""
+        name = "conversation" if isinstance(message, Open) else "words"
+        turns = getattr(message, name) if isinstance(message, Open | Say) else ()
+        if isinstance(turns, str) or not any(IMAGE_FILES in turn for turn in turns):
+            return message
+        try:
+            return replace(message, **{name: await asyncio.to_thread(lambda: [*map(self._stored, turns)])})
+        except BadImage as error:
+            raise Unwritable(f"an image from the environment {error}") from None
+
+    def _stored(self, turn: Turn) -> Turn:
+        if IMAGE_FILES not in turn:
+            return turn
+        if not (store := self._store):
+            raise BadImage("can't be shown to the policy; set data.images=true, or return text")
+        files = [vars(store.reference(one, None)) if isinstance(one, bytes) else one for one in turn[IMAGE_FILES]]
+        return turn | {IMAGE_FILES: files}
 
 
 class ImageCodes:
