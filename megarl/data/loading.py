@@ -38,8 +38,6 @@ def load_splits(
 
     A run that is resumed must go on with the problems that it began with, so doubtful answers only get a warning.
     """
-    if command == "sft" and data.images:
-        raise UserError("data.images=true is for megarl train and eval; sft learns from text alone")
     if command == "sft" and data.answer_pattern:
         raise UserError(
             f"data.answer_pattern={data.answer_pattern!r} picks answers out of what sft is to learn whole; set "
