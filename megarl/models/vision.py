@@ -112,5 +112,6 @@ def _shapes(folder: str | Path) -> dict[str, tuple[int, ...]]:
 
 def _wrapper(folder: str | Path) -> Wrapper:
     wrapper = wrapper_of(folder)
-    assert wrapper and wrapper.encoder, "this model takes no images"
+    if not (wrapper and wrapper.encoder):
+        raise UserError(f"data.images=true, but megarl has no vision encoder for model.path={folder}; use false")
     return wrapper
