@@ -1,13 +1,13 @@
 """Measure how reading and checking rows with images grows with the rows, and with the images' bytes.
 
-    python tools/bench/images.py MODEL [--rows 10000 100000] [--sides 16 1024] [--large-rows 100 400]
+    python tools/bench/images.py MODEL [--rows 10000 100000] [--sides 16 1024] [--large-rows 200 400]
 
 MODEL is a folder with a tokenizer and an image processor. A pass does what a run does before its first step: it reads
-the rows, decodes and hashes every image, checks the prompts and counts their tokens. All images differ. `files` are
-paths in JSONL; `parquet` has their bytes, which go into an empty cache.
+the rows, decodes and hashes every image, checks the prompts and counts their tokens. The rows are in Parquet, and all
+images differ. Half of them are files; the others are bytes, which go into an empty cache.
 
-Every measurement has a process of its own, and leaves out its imports. The small set is read repeatedly while the
-large one is read once, on the same core, so that both meet the same load. Prints two Markdown tables.
+Every measurement has a process of its own, and leaves out its imports. The fewer rows are read repeatedly while the
+many are read once, on the same core, so that both meet the same load. Prints a Markdown table.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +29,7 @@ import PIL.Image
 import pyarrow
 import pyarrow.parquet
 
-FORMS = {"files": "rows.jsonl", "parquet": "rows.parquet"}
+NAME = "rows.parquet"
 GROUP_ROWS = 100  # of Parquet, as the datasets library writes images
 
 
@@ -36,19 +37,18 @@ def write_set(folder: Path, count: int, side: int) -> int:
     """Return the bytes of all images: one PNG of noise, each with its number behind the last chunk."""
     noise = np.random.default_rng(0).integers(256, size=(side, side, 3), dtype=np.uint8)
     PIL.Image.fromarray(noise).save(file := io.BytesIO(), "PNG")
-    schema = pyarrow.schema({"question": pyarrow.string(), "answer": pyarrow.string(), "image": pyarrow.binary()})
-    with (
-        (folder / FORMS["files"]).open("w") as lines,
-        pyarrow.parquet.ParquetWriter(folder / FORMS["parquet"], schema, write_batch_size=1) as table,
-    ):
+    image = pyarrow.struct({"bytes": pyarrow.binary(), "path": pyarrow.string()})
+    schema = pyarrow.schema({"question": pyarrow.string(), "answer": pyarrow.string(), "image": image})
+    with pyarrow.parquet.ParquetWriter(folder / NAME, schema, write_batch_size=1) as table:
         for first in range(0, count, GROUP_ROWS):
             (folder / str(first)).mkdir()
             rows = []
             for i in range(first, min(first + GROUP_ROWS, count)):
-                row = {"question": f"How many circles are in picture {i}?", "answer": str(i % 7)}
-                (folder / f"{first}/{i}.png").write_bytes(content := file.getvalue() + b"%d" % i)
-                lines.write(json.dumps(row | {"image": f"{first}/{i}.png"}) + "\n")
-                rows.append(row | {"image": content})
+                content, path = file.getvalue() + b"%d" % i, f"{first}/{i}.png"
+                if i % 2:
+                    (folder / path).write_bytes(content)
+                cell = {"path": path} if i % 2 else {"bytes": content}
+                rows.append({"question": f"How many circles are in picture {i}?", "answer": str(i % 7), "image": cell})
             table.write_table(pyarrow.Table.from_pylist(rows, schema))
     return count * len(file.getvalue())
 
@@ -67,6 +67,7 @@ def measure(model: str, source: Path, passes: int) -> tuple[int, float, float]:
 
     tokenizer, seconds, peaks = load_tokenizer(model), 0.0, []
     settings = {"do_image_splitting": False} if "idefics3" in Path(model, "config.json").read_text() else {}
+    PIL.Image.init()
     image_processor(model, settings)
     Path("/proc/self/clear_refs").write_text("5")  # forget the peak so far
     before = status_mib("VmRSS")
@@ -82,10 +83,22 @@ def measure(model: str, source: Path, passes: int) -> tuple[int, float, float]:
     return count, seconds / passes, peaks[0]
 
 
-def measured(model: str, runs: list[tuple[Path, int]]) -> list[tuple[int, float, float]]:
-    commands = [[sys.executable, __file__, model, "--measure", str(source), str(passes)] for source, passes in runs]
-    processes = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
-    return [json.loads(process.communicate()[0]) for process in processes]
+def show(model: str, sets: list[tuple[int, int, int]]) -> list[float]:
+    """Read sets of (rows, side, passes) at once, and print a row for each. Return their CPU seconds."""
+    with ExitStack() as stack:
+        folders = [Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in sets]
+        sizes = [write_set(folder, count, side) for folder, (count, side, _) in zip(folders, sets, strict=True)]
+        processes = [
+            subprocess.Popen(
+                [sys.executable, __file__, model, "--measure", folder / NAME, str(passes)], stdout=subprocess.PIPE
+            )
+            for folder, (*_, passes) in zip(folders, sets, strict=True)
+        ]
+        found = [json.loads(process.communicate()[0]) for process in processes]
+    for (count, side, _), size, (read, seconds, peak) in zip(sets, sizes, found, strict=True):
+        assert read == count
+        print(f"| {count:,} | {side} × {side} | {size / 2**20:,.1f} | {seconds:.1f} | {peak:.0f} |", flush=True)
+    return [seconds for _, seconds, _ in found]
 
 
 def main() -> None:
@@ -93,34 +106,19 @@ def main() -> None:
     parser.add_argument("model")
     parser.add_argument("--rows", type=int, nargs=2, default=[10_000, 100_000])
     parser.add_argument("--sides", type=int, nargs=2, default=[16, 1024], help="in pixels, of small and large images")
-    parser.add_argument("--large-rows", type=int, nargs="+", default=[100, 400], help="for the table of memory")
-    parser.add_argument("--only", nargs="+", choices=("time", "memory"), default=["time", "memory"])
+    parser.add_argument("--large-rows", type=int, nargs="+", default=[200, 400], help="of sets with large images")
     parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.measure:
         print(json.dumps(measure(options.model, Path(options.measure[0]), int(options.measure[1]))))
         return
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    if "time" in options.only:
-        print("| form | CPU seconds | ratio | peak MiB |\n|---|---|---|---|")
-        with tempfile.TemporaryDirectory() as few, tempfile.TemporaryDirectory() as many:
-            for folder, count in zip((few, many), options.rows, strict=True):
-                write_set(Path(folder), count, options.sides[0])
-            for form, name in FORMS.items():
-                runs = [(Path(few, name), options.rows[1] // options.rows[0]), (Path(many, name), 1)]
-                counts, seconds, peaks = zip(*measured(options.model, runs), strict=True)
-                assert list(counts) == options.rows
-                times = f"{seconds[0]:.2f}, {seconds[1]:.2f} | {seconds[1] / seconds[0]:.1f}"
-                print(f"| {form} | {times} | {peaks[0]:.0f}, {peaks[1]:.0f} |", flush=True)
-    if "memory" in options.only:
-        print(f"\n| rows | side | MiB of images | peak MiB: {', '.join(FORMS)} |\n|---|---|---|---|")
-        small, large = options.sides
-        for count, side in [(options.large_rows[-1], small), *((count, large) for count in options.large_rows)]:
-            with tempfile.TemporaryDirectory() as folder:
-                size = write_set(Path(folder), count, side)
-                found = measured(options.model, [(Path(folder, name), 1) for name in FORMS.values()])
-            shown = ", ".join(f"{peak:.0f}" for *_, peak in found)
-            print(f"| {count} | {side} | {size / 2**20:.1f} | {shown} |", flush=True)
+    (few, many), (small, large) = options.rows, options.sides
+    print("| Rows | Pixels | MiB of images | CPU seconds | Peak MiB |\n|---|---|---|---|---|")
+    short, long = show(options.model, [(few, small, many // few), (many, small, 1)])
+    for count in options.large_rows:
+        show(options.model, [(count, large, 1)])
+    print(f"\n{many:,} rows take {long / short:.1f} times the CPU time of {few:,}")
 
 
 if __name__ == "__main__":
