@@ -129,7 +129,7 @@ class Tiles(ImageProcessor):
     def __init__(self, folder: Path, keys: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
         from transformers import Idefics3Config, Idefics3Processor
 
-        model = Idefics3Config.from_dict(dict(keys))
+        model: Any = Idefics3Config.from_dict(dict(keys))
         super().__init__(folder, {"image_token_id": model.image_token_id}, settings)
         per_tile = (model.vision_config.image_size // model.vision_config.patch_size) ** 2 // model.scale_factor**2
         self._whole: Any = Idefics3Processor(self._processor, load_tokenizer(folder), image_seq_len=per_tile)

@@ -25,13 +25,14 @@ from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
 from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
 from megarl.runtime.files import writing
-from megarl.runtime.terminal import printable, shortened
+from megarl.runtime.terminal import printable, shortened, warn
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 
 COLUMNS = ("images", "image")  # verl's and TRL's
 PER_IMAGE = ("min_pixels", "max_pixels", "resized_height", "resized_width")  # of qwen-vl-utils
 URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+NUMBERED = re.compile(r"images?[_ ]?\d*", re.IGNORECASE)  # names of columns
 NAMED = re.compile(r"\.(png|jpe?g|webp|gif|bmp|tiff?)\b", re.IGNORECASE)
 REMEMBERED = 4096  # images whose check isn't repeated for the next rows
 
@@ -123,7 +124,7 @@ class RowImages:
 
     def __init__(self, data: DataConfig) -> None:
         self._data, self._store = data, ImageStore(data)
-        self.count = 0
+        self.count, self._unread = 0, set[str]()
 
     def taken(self, where: str, row: Row, folder: Path | None) -> tuple[Row, tuple[Image, ...]]:
         """Return the row with references in its image column and MARKs for its messages' image parts, and the images
@@ -151,6 +152,12 @@ class RowImages:
         if data.answer_key and data.answer_key != data.prompt_key and has(row, data.answer_key):
             for _ in _image_parts(_unpacked(row, data.answer_key)):
                 raise UserError(f"{where} has an image in {data.answer_key} (data.answer_key); move it to the prompt")
+        if isinstance(messages, list) and any(isinstance(one, dict) and one.get("images") for one in messages):
+            raise UserError(f"{where} has a message with the key images; make them parts of its content")
+        for name in row.keys() - self._unread:
+            if NUMBERED.fullmatch(name) and folded(name) != folded(column or "") and _looks_like_image(row[name]):
+                self._unread.add(name)
+                warn(f"{where}: the model doesn't see the column {name}; list a row's images in one", "data.image_key")
         self.count += len(images)
         return row, tuple(images)
 

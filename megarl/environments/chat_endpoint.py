@@ -235,7 +235,7 @@ def _key(messages: Sequence[Turn]) -> str:
     Agents strip white space, drop the text beside a tool call, and serialise its arguments anew. None of that matters:
     the policy reads its own tokens. Reasoning that an agent drops must leave the context, so it counts.
     """
-    found = []
+    found: list[Any] = []
     for message in messages:
         message = _message(message)
         found += [hashlib.sha256(file).hexdigest() for file in message.get(IMAGE_FILES, ())]

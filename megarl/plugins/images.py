@@ -105,7 +105,7 @@ def images_of(messages: Iterable[Turn]) -> tuple[Image, ...]:
     return tuple(Image(**file) for message in messages for file in message.get(IMAGE_FILES, ()))
 
 
-def in_parts(message: Turn, part_of: Callable[[Any], Turn]) -> Turn:
+def in_parts(message: Turn, part_of: Callable[[Any], Any]) -> Turn:
     """Undo `marked`: return a message whose content is a list, with `part_of(file)` for each image."""
     files = message.get(IMAGE_FILES, ())
     parts = []

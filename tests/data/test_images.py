@@ -230,6 +230,7 @@ SAID = [{"role": "assistant", "content": [url_part(A)]}]
         ({"question": "<image>?"}, "has 0 images, but 1 <image>"),
         ({"image": "a.png", "question": "<|image_pad|>?"}, "has 1 images, but 2 image tokens"),
         ({"question": [*user(text("Draw.")), *SAID, *user(text("Good?"))]}, "an image in the assistant's turn"),
+        ({"question": [{"role": "user", "content": "Q?", "images": ["a.png"]}]}, "make them parts of its content"),
         ({"answer": SAID}, "has an image in answer (data.answer_key)"),
     ],
 )
@@ -246,6 +247,10 @@ def test_no_image_goes_unseen_without_a_word(data, tmp_path):
 
     (unread,) = warnings({"images": []}, {"images": ["a.png"]}, {"images": ["a.png"]}, images=False)
     assert unread.endswith("rows.jsonl:2: the model doesn't see the column images; set data.images=true")
+    assert (
+        "doesn't see the column image_2" in warnings({"image_1": "a.png", "image_2": "a.png"}, image_key="image_1")[0]
+    )
+    assert warnings({"IMAGE": "a.png"}) == []
     assert warnings({"image": "python:3.11"}, images=False) == []
     assert "has no images; name their column in data.image_key" in warnings({"picture": "a.png"})[0]
     with pytest.raises(UserError, match="set data.images=true"):
