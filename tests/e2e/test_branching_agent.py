@@ -42,6 +42,7 @@ async def rewarding(episode):
     return await play(episode, episode.reward)
 """
 PPO = ["recipe=ppo", "environment.name=agent:rewarding", "environment.turn_rewards=true", "critic.head_start_steps=0"]
+MASKED = ["rollout.sampling_mask=true", "rollout.top_k=20", "rollout.top_p=0.9"]
 STALE = ["schedule.max_staleness=1", "recipe.old_policy=rollout"]
 
 
@@ -60,6 +61,7 @@ def model(tmp_path_factory):
         pytest.param([], True, id="killed", marks=pytest.mark.full),
         pytest.param(STALE, True, id="stale and killed", marks=pytest.mark.full),
         pytest.param(PPO, False, id="turn rewards", marks=pytest.mark.full),
+        pytest.param(MASKED, False, id="sampling masks", marks=pytest.mark.full),
     ],
 )
 def test_the_agent_trains_unchanged_and_learns_what_the_oracle_does(model, tmp_path, settings, is_killed):
