@@ -145,7 +145,7 @@ class _Chat:
         """Return a conversation of the episode that holds a request's messages, ready for the policy's turn."""
         episode = self._episode
         known = max((i + 1 for i, message in enumerate(messages) if message["role"] == "assistant"), default=0)
-        branch, turn = self._answered.get(_key(messages[:known]), (None, None))
+        branch, turn = self._answer_of(messages[:known], tools)
         if branch and known < len(messages) and tools in ([], list(branch.tools)):
             branch = branch if branch.last_turn == turn else branch.fork(turn)
             branch.reply(messages[known:])
@@ -159,6 +159,10 @@ class _Chat:
             episode.begin(messages, tools or None)
         self._first = key, episode.tools
         return episode
+
+    def _answer_of(self, messages: list[Turn], tools: list[Json]) -> tuple[Branch, int] | tuple[None, None]:
+        """Return the turn that these messages end with. Of those that make the same calls, prefer the very same."""
+        return self._answered.get(_key(messages, tools)) or self._answered.get(_key(messages)) or (None, None)
 
     async def _complete(self, asked: Json, messages: list[Turn], branch: Branch) -> Json | None:
         """Return None if there is no room for any token."""
@@ -184,7 +188,8 @@ class _Chat:
                 if asked.get("parallel_tool_calls") is False:
                     message["tool_calls"] = message["tool_calls"][:1]
             if said.written:
-                self._answered[_key([*messages, _message(message)])] = branch, said.turn
+                chat, tools = [*messages, _message(message)], asked.get("tools") or []
+                self._answered[_key(chat)] = self._answered[_key(chat, tools)] = branch, said.turn
             choices.append({"index": index, "message": message, "finish_reason": reason})
         read = turns[0].read
         return {
@@ -229,13 +234,14 @@ def _message(message: Json) -> Turn:
     return message | {"content": content}
 
 
-def _key(messages: Sequence[Turn]) -> str:
+def _key(messages: Sequence[Turn], tools: list[Json] | None = None) -> str:
     """Return a digest of what must stay the same for a conversation to be continued.
 
     Agents strip white space, drop the text beside a tool call, and serialise its arguments anew. None of that matters:
     the policy reads its own tokens. Reasoning that an agent drops must leave the context, so it counts.
+    With `tools`, they and the text beside a call count too.
     """
-    found: list[Any] = []
+    found: list[Any] = [tools]
     for message in messages:
         message = _message(message)
         found += [hashlib.sha256(file).hexdigest() for file in message.get(IMAGE_FILES, ())]
@@ -244,7 +250,7 @@ def _key(messages: Sequence[Turn]) -> str:
             thought, _, content = content.rpartition("</think>")
             thought = message.get("reasoning_content") or message.get("reasoning") or thought.replace("<think>", "")
         calls = [_call(call.get("function", call)) for call in message.get("tool_calls") or ()]
-        found.append((message["role"], thought.strip(), calls or content.strip()))
+        found.append((message["role"], thought.strip(), calls, "" if calls and tools is None else content.strip()))
     return hashlib.blake2b(json.dumps(found).encode()).hexdigest()
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from contextlib import asynccontextmanager
 
 import numpy as np
@@ -22,7 +23,7 @@ from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.grading import _judged
 from megarl.rollout.journal import _decode, _encode
 from megarl.rollout.multi_turn.branches import Branches
-from megarl.rollout.multi_turn.parsing import Parser
+from megarl.rollout.multi_turn.parsing import Parsed, Parser
 from megarl.rollout.teacher.served import Teacher
 from megarl.types import Prompt, SampleGroup, UserError
 
@@ -232,6 +233,23 @@ def test_a_conversation_at_its_limit_can_be_replaced_by_a_shorter_one():
 
     response = Played(play, limit=50, max_tokens=100).check().response
     assert not response.truncated and len(response.episode["turns"]) == 2 and len(response.token_ids) < 100
+
+
+def test_of_choices_that_make_the_same_call_each_goes_on_behind_its_own_text():
+    async def parse(self, text, tools):
+        return Parsed(None, text, [("add", "{}")])
+
+    async def agent(episode):
+        tools = [{"type": "function", "function": {"name": "add"}}]
+        async with asking(episode) as ask:
+            for choice in await ask(ASKED, n=4, tools=tools):
+                await ask([*ASKED, choice, {"role": "tool", "content": f"to {choice['content']}"}], tools=tools)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Parser, "parse", parse)  # spares the start of vLLM's
+        played = Played(agent).check()
+    said = [re.findall(r"answer \d", context) for context in played.contexts[4:]]
+    assert all(own == answered for own, answered in said) and len({own for own, _ in said}) > 1
 
 
 def test_a_turns_reward_stands_at_its_last_token():
