@@ -87,7 +87,7 @@ class _Refused(Exception):
 class _Chat:
     def __init__(self, episode: Episode) -> None:
         self._episode = episode
-        self._first: tuple[str, Sequence[Turn]] | None = None  # the first request's `_key`, and the tools it has got
+        self._is_first = True  # only the first request can become the episode's own conversation
         self._answered: dict[str, tuple[Branch, int]] = {}  # `_key` of a conversation up to an answer -> its turn
         self._requests: dict[int, asyncio.Task[Json | None]] = {}  # by the hash of their bodies, for retries
         self._tasks: list[asyncio.Task[Json | None]] = []
@@ -104,6 +104,8 @@ class _Chat:
                 messages = [_message(message) for message in asked["messages"]]
                 self._check_parameters(asked)
                 branch = self._branch_for(messages, checked_tools(asked.get("tools") or ()))
+                branch.claim()
+                self._is_first = False
                 self._tasks.append(asyncio.create_task(self._complete(asked, messages, branch)))
                 self._requests[body] = self._tasks[-1]
         except _Refused as reason:
@@ -150,14 +152,13 @@ class _Chat:
             branch = branch if branch.last_turn == turn else branch.fork(turn)
             branch.reply(messages[known:])
             return branch
-        key = _key(messages)
-        if self._first:
-            return episode.branch(messages, tools or (self._first[1] if key == self._first[0] else ()))
-        if key != _key(episode.conversation) or tools not in ([], list(episode.tools)):
+        is_prompt = _key(messages) == _key(episode.conversation)
+        if not (self._is_first and episode.awaits_turn):  # an episode may have several endpoints
+            return episode.branch(messages, tools or (episode.tools if is_prompt else ()))
+        if not is_prompt or tools not in ([], list(episode.tools)):
             if episode.has_begun:
                 return episode.branch(messages, tools)
             episode.begin(messages, tools or None)
-        self._first = key, episode.tools
         return episode
 
     def _answer_of(self, messages: list[Turn], tools: list[Json]) -> tuple[Branch, int] | tuple[None, None]:

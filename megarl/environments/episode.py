@@ -59,7 +59,8 @@ class Branch:
         self.conversation = conversation  # messages that the policy is to continue, each with role and content
         self.tools = tools  # that the prompt describes, as JSON schemas: by default the row's column `tools`
         self.has_begun = False
-        self.last_turn: int | None = None  # the number of the policy's turn, while nothing has followed it
+        self.last_turn: int | None = None  # the number of the policy's turn, until another is asked for
+        self.awaits_turn = True  # no turn has been asked for since the prompt, or since something was said
         self._link, self._branch = link, number
         self._answered: int | None = None
         self._running: int | None = None
@@ -122,7 +123,8 @@ class Branch:
         if self._running in link.waiting and not link.waiting[self._running].done():
             return await self.fork(self._running, repeats=True).turn(stops, max_tokens, parse)
         self._running = turn = next(link.turns)
-        self.has_begun, self.last_turn, link.waiting[turn] = True, None, asyncio.get_running_loop().create_future()
+        link.waiting[turn] = asyncio.get_running_loop().create_future()
+        self.claim()
         try:
             link.send(Generate(link.number, turn, stops, max_tokens, parse, self._branch))
             said = await link.waiting[turn]
@@ -160,11 +162,15 @@ class Branch:
         """Restart the clock of environment.seconds, such as while waiting in a queue."""
         self._link.send(Begun(self._link.number))
 
+    def claim(self) -> None:
+        """Note that a turn is about to be asked for, so that other requests to an endpoint start branches."""
+        self.has_begun, self.last_turn, self.awaits_turn = True, None, False
+
     def _rewarded(self) -> int | None:
         return self._answered
 
     def _say(self, words: str | Sequence[Turn]) -> None:
-        self.has_begun, self.last_turn = True, None
+        self.has_begun = self.awaits_turn = True
         self._link.send(Say(self._link.number, words, self._branch))
 
 

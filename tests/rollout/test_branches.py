@@ -252,6 +252,29 @@ def test_of_choices_that_make_the_same_call_each_goes_on_behind_its_own_text():
     assert all(own == answered for own, answered in said) and len({own for own, _ in said}) > 1
 
 
+@pytest.mark.parametrize("at_once", [False, True])
+def test_agents_with_endpoints_of_their_own_each_read_their_own_prompt(at_once):
+    chats = [[user("One.")], [user("Two.")]] if at_once else [ASKED, ASKED]
+
+    async def play(episode):
+        async with asking(episode) as one, asking(episode) as other:
+            asked = [ask(chat, max_tokens=3) for ask, chat in zip((one, other), chats, strict=True)]
+            await asyncio.gather(*asked) if at_once else [await answer for answer in asked]
+
+    played = Played(play).check()
+    assert sorted(played.contexts) == [played.rendered(chat) for chat in chats]
+
+
+def test_what_the_environment_says_between_two_requests_stays_in_the_conversation():
+    async def play(episode):
+        async with asking(episode) as ask:
+            first = await ask(ASKED)
+            episode.say("Hurry.", role="user")
+            await ask([*ASKED, first, user("Sure?")])
+
+    assert re.search("(?s)Hurry.*Sure", Played(play).check().contexts[1])
+
+
 def test_a_turns_reward_stands_at_its_last_token():
     async def play(episode):
         await episode.generate()
