@@ -145,3 +145,4 @@ class Failed:
 
     number: int
     reason: str
+    is_exhausted: bool = False  # the error is that no tokens were left

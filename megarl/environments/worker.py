@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from megarl.environments.chat_endpoint import TOO_LONG
 from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.environments.tools.loop import ToolLoop, load_tools
@@ -85,7 +86,18 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
     except BaseException as error:  # an environment may raise anything
         if not isinstance(error, OutOfTokens):
             traceback.print_exc()
-        stream.send(Failed(number, f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR]))
+        stream.send(failure_of(number, error))
+
+
+def failure_of(number: int, error: BaseException) -> Failed:
+    """A limit reaches an agent as OutOfTokens or as its client's error with the endpoint's text, maybe in a group."""
+
+    def is_limit(one: BaseException) -> bool:
+        if isinstance(members := getattr(one, "exceptions", None), tuple):
+            return all(map(is_limit, members))
+        return isinstance(one, OutOfTokens) or TOO_LONG in first_line(one)
+
+    return Failed(number, f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR], is_limit(error))
 
 
 if __name__ == "__main__":

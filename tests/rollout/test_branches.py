@@ -18,6 +18,7 @@ from megarl.data.batching import Rules, make_plan
 from megarl.data.templates import render
 from megarl.environments import Episode, OutOfTokens, chat_endpoint
 from megarl.environments.messages import Begin, Failed, Over
+from megarl.environments.worker import failure_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.grading import _judged
@@ -90,7 +91,9 @@ class Played:
         branches = Branches(self.config, self.reader, parser, prompt, Request(ids, 1), sampling, self._generate)
         episode = Episode(Begin(0, prompt.text, "13", conversation=ASKED), inbox.put_nowait)
         playing = asyncio.create_task(play(episode))
-        playing.add_done_callback(lambda t: inbox.put_nowait(Failed(0, "") if t.exception() else Over(0, t.result())))
+        playing.add_done_callback(
+            lambda t: inbox.put_nowait(failure_of(0, t.exception()) if t.exception() else Over(0, t.result()))
+        )
         while True:
             if isinstance(message := await inbox.get(), asyncio.Task):
                 episode.said.put_nowait(message.result())
@@ -273,6 +276,19 @@ def test_what_the_environment_says_between_two_requests_stays_in_the_conversatio
             await ask([*ASKED, first, user("Sure?")])
 
     assert re.search("(?s)Hurry.*Sure", Played(play).check().contexts[1])
+
+
+@pytest.mark.parametrize("is_served", [False, True])
+def test_an_episode_that_ends_at_a_limit_is_truncated_also_if_a_concurrent_turn_finishes_later(is_served):
+    async def play(episode):
+        await episode.generate()
+        async with asking(episode) as served:
+            ask = served if is_served else lambda chat: episode.branch(chat).generate()
+            ends = await asyncio.gather(ask([user("x" * 700)]), ask([user("a")]), return_exceptions=True)
+        raise ends[0]
+
+    response = Played(play, limit=50, max_tokens=100).check().response
+    assert (response.truncated, response.failure, len(response.episode["turns"])) == (True, None, 2)
 
 
 def test_a_turns_reward_stands_at_its_last_token():

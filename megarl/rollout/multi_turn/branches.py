@@ -95,7 +95,8 @@ class Branches:
 
     def response(self, version: int, end: Over | Failed | None) -> Response:
         """An environment that fails for lack of tokens has not failed: its episode is truncated."""
-        return self._latest.response(version, None if self._is_cut and isinstance(end, Failed) else end, self._is_cut)
+        is_truncated = isinstance(end, Failed) and (self._is_cut or end.is_exhausted)
+        return self._latest.response(version, None if is_truncated else end, self._is_cut)
 
     def _start(self, asked: Generate) -> asyncio.Task[Said]:
         dialogue = self._branches[asked.branch]
