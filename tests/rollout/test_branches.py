@@ -15,7 +15,7 @@ from megarl.batch import Credit, Kept
 from megarl.config import parse_config
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
 from megarl.data.batching import Rules, make_plan
-from megarl.data.templates import render
+from megarl.data.templates import Unwritable, render
 from megarl.environments import Episode, OutOfTokens, chat_endpoint
 from megarl.environments.messages import Begin, Failed, Over
 from megarl.environments.worker import failure_of
@@ -289,6 +289,18 @@ def test_an_episode_that_ends_at_a_limit_is_truncated_also_if_a_concurrent_turn_
 
     response = Played(play, limit=50, max_tokens=100).check().response
     assert (response.truncated, response.failure, len(response.episode["turns"])) == (True, None, 2)
+
+
+def test_a_fork_behind_a_turn_that_found_no_room_fails_only_its_episode():
+    async def play(episode):
+        episode.say("x" * 100)
+        try:
+            await episode.generate()
+        except OutOfTokens as end:
+            await episode.fork(end.said.turn).generate()
+
+    with pytest.raises(Unwritable, match="has written no such turn"):
+        Played(play, limit=50)
 
 
 def test_a_turns_reward_stands_at_its_last_token():

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from megarl.config import Config
+from megarl.data.templates import Unwritable
 from megarl.environments.messages import Failed, Fork, Generate, Open, Over, Reward, Said, Say, ToolError
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
@@ -70,7 +71,9 @@ class Branches:
                     self._branches[branch] = self._unopened.fork()
                 self._branches[branch].open(conversation, tools)
             case Fork(_, branch, turn, repeats):
-                self._branches[branch] = (self._before if repeats else self._after)[turn].fork()
+                if turn not in (turns := self._before if repeats else self._after):
+                    raise Unwritable(f"fork({turn!r}): the policy has written no such turn")
+                self._branches[branch] = turns[turn].fork()
             case Say(_, words, branch):
                 self._branches[branch].say(words)
             case Generate():
