@@ -37,6 +37,10 @@ def leave():
     """Exit."""
     raise SystemExit(2)
 
+async def quit():
+    """Exit."""
+    raise SystemExit(3)
+
 def bare(a):
     return a
 
@@ -102,16 +106,18 @@ def here(tmp_path_factory):
 def test_results_and_errors_go_back_to_the_policy(here):
     calls = [call("divide", {"a": 6, "b": 4}), call("blocks", {}), call("divide", {"a": 1, "b": 0})]
     calls += [call("divide", {"a": 1}), call("divide", "{6, 4"), call("multiply", {}), call("leave", {})]
+    calls += [call("quit", {})]
     bare = here / "bare"  # an interpreter without any package
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", bare], check=True)
-    config = config_in(here, {"tools": ["kit:divide", "kit:blocks", "kit:leave"], "python": f"{bare}/bin/python"})
+    tools = ["kit:divide", "kit:blocks", "kit:leave", "kit:quit"]
+    config = config_in(here, {"tools": tools, "python": f"{bare}/bin/python"})
     (response,), contexts = play(config, here, in_turns(*calls, answer("1.5")))
     errors = ["division by zero", "divide() missing 1 required positional argument: 'b'"]
-    errors += ["The arguments must be a JSON object.", "Tool multiply not found.", "SystemExit: 2"]
+    errors += ["The arguments must be a JSON object.", "Tool multiply not found.", "SystemExit: 2", "SystemExit: 3"]
     assert results_of(response) == ["1.5", "good day", *(str({"error": error}) for error in errors)]
     assert (response.failure, response.score, response.finish_reason) == (None, None, "stop")
     assert '"b": {"type": "integer", "description": "Divisor."}' in contexts[0] and "good day" in contexts[2]
-    assert response.episode["tool_errors"] == 5
+    assert response.episode["tool_errors"] == 6
 
 
 def test_calls_after_the_last_round_are_not_answered(here):

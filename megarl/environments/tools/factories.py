@@ -75,9 +75,10 @@ async def called(thread: ThreadPoolExecutor, function: Callable[..., Any], argum
             return function(**arguments)
         except StopIteration as error:  # which a future can't hold: it would never end
             raise RuntimeError("StopIteration") from error
-        except SystemExit as error:  # argparse, or exit() in evaluated code; it would end the event loop
-            raise RuntimeError(f"SystemExit: {error}") from error
 
     is_async = inspect.iscoroutinefunction(function)
-    result = call() if is_async else await asyncio.get_running_loop().run_in_executor(thread, call)
-    return await result if inspect.isawaitable(result) else result
+    try:
+        result = call() if is_async else await asyncio.get_running_loop().run_in_executor(thread, call)
+        return await result if inspect.isawaitable(result) else result
+    except SystemExit as error:  # argparse, or exit() in evaluated code; it would end the event loop
+        raise RuntimeError(f"SystemExit: {error}") from error
