@@ -17,7 +17,7 @@ from megarl.types import UserError
 pytestmark = pytest.mark.processes
 
 TOOLS = '''
-import asyncio, sqlite3
+import asyncio, sqlite3, time
 
 def divide(a: int, b: int) -> float:
     """Divide.
@@ -40,6 +40,10 @@ def leave():
 async def quit():
     """Exit."""
     raise SystemExit(3)
+
+def nap():
+    """Sleep."""
+    time.sleep(0.5)
 
 def bare(a):
     return a
@@ -147,10 +151,11 @@ def test_a_turn_may_have_several_calls_or_a_malformed_one(here):
     def written(name, **arguments):
         return f"<tool_call>{json.dumps({'name': name, 'arguments': arguments})}</tool_call>"
 
-    turns = [written("blocks") + written("divide", a=1, b=2), '<tool_call>{"name": divide}</tool_call>', "0.5"]
-    config = config_in(here, {"tools": ["kit:divide", "kit:blocks"]}, family="qwen2_5")
+    several = written("nap") * 6 + written("blocks") + written("divide", a=1, b=2)  # together over the time limit
+    turns = [several, '<tool_call>{"name": divide}</tool_call>', "0.5"]
+    config = config_in(here, {"tools": ["kit:divide", "kit:blocks", "kit:nap"], "seconds": 2}, family="qwen2_5")
     (response,), _ = play(config, here, lambda text: turns[text.count("<|im_start|>assistant") - 1] + "<|im_end|>")
-    assert results_of(response) == ["good day", "0.5", str({"error": "The tool call could not be parsed."})]
+    assert results_of(response)[6:] == ["good day", "0.5", str({"error": "The tool call could not be parsed."})]
 
 
 @pytest.mark.full

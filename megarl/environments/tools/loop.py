@@ -104,6 +104,7 @@ class ToolLoop:
                 traceback.print_exc()
             episode.count_tool_error()
             result = {"error": str(error) or type(error).__name__}
+        episode.keep_alive()  # the limit is for each call, and the turn's next one may have waited for this
         return {"role": "tool", "name": _text(name), "tool_call_id": call["id"], "content": _content(episode, result)}
 
 
