@@ -40,7 +40,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}, or recipe.kl_in=loss"
         )
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
-    if recipe.overlong == "soft" and cache is not None and cache > limit:
+    if recipe.overlong == "soft" and cache is not None and cache > max(limit, *config.response_limits.values()):
         yield (f"recipe.overlong_cache_tokens={cache} is more than rollout.max_response_tokens={limit}; use less")
     sequences = 2 if recipe.objective == "dpo" else 1  # number of sequences that must share a micro-batch
     if config.learner.micro_batch_tokens < sequences * config.max_sample_tokens:

@@ -350,6 +350,14 @@ def test_what_no_episode_can_use_is_refused(environment, words):
         parse_config({"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "environment": environment})
 
 
+def test_the_soft_penalty_may_begin_anywhere_in_an_episodes_budget():
+    values = {"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "rollout": {"max_response_tokens": 100}}
+    values["recipe"] = {"name": "dapo", "overlong": "soft", "overlong_cache_tokens": 200}
+    assert parse_config(values | {"environment": {"name": "a:b", "max_tokens": 1000}}).response_limits == {"": 1000}
+    with pytest.raises(UserError, match="overlong_cache_tokens=200 is more than"):
+        parse_config(values)
+
+
 def test_branches_are_shared_where_only_they_may_be_and_else_an_oversized_episode_is_named():
     async def play(episode):
         await asyncio.gather(*(episode.generate() for _ in range(4)))
