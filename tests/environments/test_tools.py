@@ -6,8 +6,10 @@ import subprocess
 import sys
 
 import pytest
-from scripted_episodes import answer, call, config_in, in_turns, play, results_of
+from scripted_episodes import answer, call, calling_model, config_in, in_turns, play, results_of
+from small_runs import gone, metrics_of, rows_of, write_config
 from waiting import wait_until
+from whole_runs import train
 
 from megarl.data.tasks import load_tasks
 from megarl.preflight.environment import check_episodes
@@ -207,6 +209,30 @@ def test_an_mcp_server_at_a_url_serves_tools_until_it_is_gone(here):
         finally:
             server.kill()
     assert results_of(first) == ["a bird"] and all("doesn't answer" in response.failure for response in rest)
+
+
+@pytest.mark.full
+@pytest.mark.needs("bwrap")
+def test_a_run_trains_with_a_factory_a_server_and_python_together(here, tmp_path):
+    calls = [call("step", {"by": 7}), call("look_up", {"word": "owl"}), call("python", {"code": "print(6 * 7)"})]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps({"question": "Go.", "goal": n}) + "\n" for n in (7, 14)))
+    server = {"command": sys.executable, "args": ["notes.py"]}
+    config = write_config(
+        tmp_path,
+        calling_model(tmp_path / "model", calls),
+        1,
+        recipe="grpo",
+        data={"train": str(tmp_path / "rows.jsonl"), "answer_key": None, "chat_template": True},
+        schedule={"prompts_per_step": 2, "samples_per_prompt": 12},
+        rollout={"max_response_tokens": 400, "engines": 1},
+        environment={"tools": ["python"], "factory": "kit:Counter", "mcp_servers": {"notes": server}, "workers": 1},
+    )
+    train(config, run := tmp_path / "run", "data.max_prompt_tokens=2000", folder=here)
+    assert gone(run, 60)
+    (step,) = metrics_of(run)
+    assert step["reward/error"] == 0 and step["optim/grad_norm"] > 0
+    turns = [turn for file in run.glob("samples/*.jsonl") for row in rows_of(file) for turn in row["turns"]]
+    assert {"7", "a bird", "42\n"} <= {message["content"] for turn in turns for message in turn["given"]}
 
 
 def full(*case):
