@@ -123,7 +123,7 @@ class Learner:
         elif compares:
             self.reference = build_model(hf_config, transformer(), mesh).requires_grad_(False)
             self.renew_reference()
-        self._vision, self._reference_vision = self._with_encoders() if config.data.images else (None, None)
+        self._visions = self._with_encoders() if config.data.images else None
         self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
         self._shards: dict[bool, LiveShards] = {}  # by whether adapters are sent apart
@@ -430,9 +430,8 @@ class Learner:
     ) -> tuple[Tensor, float]:
         """Lay the share out as micro-batches, and call `run_pass` on them."""
         if share.batch.images:
-            vision = self._reference_vision if reference else self._vision
-            assert vision and self.config.learner.packing, "images need data.images=true and learner.packing=true"
-            share, more["images"] = vision.of_pass(share)
+            assert self._visions and self.config.learner.packing, "images need data.images and learner.packing"
+            share, more["images"] = self._visions[reference].of_pass(share)
         mesh, turns = self.mesh, self.mesh.pp_size if len(chunks) > 1 else 1  # interleaving needs multiples of pp_size
         if turns > 1:  # in a single round, Megatron's exchanges of shapes complete only if NCCL buffers the sends
             share = replace(share, micro_batches=share.micro_batches + [[]] * (2 * turns - len(share.micro_batches)))

@@ -1,5 +1,6 @@
 """The built-in tool loop, in real workers, against a scripted policy."""
 
+import asyncio
 import json
 import socket
 import subprocess
@@ -12,6 +13,7 @@ from waiting import wait_until
 from whole_runs import train
 
 from megarl.data.tasks import load_tasks
+from megarl.environments.tools.mcp_servers import Server, ToolFailed
 from megarl.preflight.environment import check_episodes
 from megarl.runtime.terminal import findings_of
 from megarl.types import UserError
@@ -176,6 +178,24 @@ def test_the_python_tool_runs_programs_in_the_sandbox(here):
 def looks_up(context):
     word = context.partition("<|start|>user<|message|>")[2].partition("<|end|>")[0]
     return in_turns(call("look_up", {"word": word}), answer("so"))(context)
+
+
+@pytest.mark.full
+def test_a_result_that_misses_its_schema_is_the_tools_error_and_the_server_stays(here, monkeypatch):
+    from mcp import ClientSession
+
+    async def refuse(*_):
+        raise RuntimeError("Invalid structured content")
+
+    async def ask():
+        server = Server("notes", {"command": sys.executable, "args": ["notes.py"], "env": {}, "headers": {}, "url": ""})
+        client = await server._connected()
+        with pytest.raises(ToolFailed, match="Invalid structured content"):
+            await server._call("look_up", {"word": "owl"})
+        assert await server._connected() is client
+
+    monkeypatch.setattr(ClientSession, "validate_tool_result", refuse)
+    asyncio.run(ask())
 
 
 @pytest.mark.full

@@ -73,8 +73,8 @@ class Server:
             client = await self._connected()
             result = await client.call_tool(name, arguments)
         except Exception as error:  # as in `tools`
-            if client and isinstance(error, MCPError) and not await _is_lost(client, error, types.CONNECTION_CLOSED):
-                raise ToolFailed(error.message) from None
+            if client and not await _is_lost(client, error, types.CONNECTION_CLOSED):  # also for an invalid result
+                raise ToolFailed(error.message if isinstance(error, MCPError) else _reason(error)) from None
             if client is self._client and self._holder:
                 self._client = None
                 self._holder.cancel()
@@ -124,7 +124,7 @@ class Server:
 
 async def _is_lost(client: Any, error: Any, closed: int) -> bool:
     """Return whether an error is the connection's. Over HTTP those have the same codes as a tool's own."""
-    if error.code == closed:
+    if getattr(error, "code", None) == closed:
         return True
     try:
         await client.list_tools(cache_mode="bypass")
