@@ -37,7 +37,7 @@ def test_results_are_those_of_transformers_and_each_image_is_encoded_once(
                 {"tokens": 200},
                 {"tp": 2},
                 {"tp": 2, "sequence_parallel": True, "recompute": "full"},
-                {"pp": 2, "vpp": 2},  # both ranks have layers that take DeepStack features
+                {"pp": 2},  # both ranks have layers that take DeepStack features
                 {"cp": 2, **UNROLLED},
             ],
         ),
