@@ -1,1 +1,0 @@
-"""Its presence gives processes with torchvision fork servers of their own."""
