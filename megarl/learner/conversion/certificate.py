@@ -10,7 +10,7 @@ import torch
 
 from megarl.config import Precision
 from megarl.learner.agreement import LIMITS
-from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers
+from megarl.learner.conversion.compare import Reading, first_parted, read_by_megarl, read_by_transformers
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import params_dtype
 from megarl.learner.modules.lora import merged
@@ -83,6 +83,9 @@ def _compare(model: Any, arch: Architecture, precision: Precision, hf_folder: Pa
     if not agree and dtype != torch.float32 and count * torch.float32.itemsize <= memory_left():
         dtype = torch.float32  # transformers' own bf16 rounding can exceed the limit
         (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
+    can_widen = own_dtype != dtype == torch.float32 and not model.config.with_transformer_engine
+    if can_widen and not (ours.logprobs - theirs.logprobs).abs().mean() <= limit and 4 * count <= memory_left():
+        ours, own_dtype = _read_in_float32(model, arch, mesh, probe), dtype  # rounding can change a token's experts
     difference = (ours.logprobs - theirs.logprobs).abs()
     if not difference.mean() <= limit:
         where, _ = first_parted(ours, theirs, coarser) or ("output layer", 0.0)
@@ -97,3 +100,14 @@ def _compare(model: Any, arch: Architecture, precision: Precision, hf_folder: Pa
         "mean_difference": float(difference.mean()),
         "largest_difference": float(difference.max()),
     }
+
+
+def _read_in_float32(model: Any, arch: Architecture, mesh: Mesh, probe: torch.Tensor) -> Reading:
+    stored = [(param, param.data) for param in model.parameters()]
+    try:
+        for param, values in stored:
+            param.data = values.float()
+        return read_by_megarl(model, arch, mesh, probe)
+    finally:
+        for param, values in stored:
+            param.data = values
