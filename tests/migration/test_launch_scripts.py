@@ -26,7 +26,7 @@ a.document='1
 END
         FIRST=(a.one=1 # a.old=0
             "+a.two=two words" ++a.three='["x", 3]')
-        cd /work && python -m trainer "${FIRST[@]}" a.four=1e-6 \\
+        cd project && python -m trainer "${FIRST[@]}" a.four=1e-6 \\
             a.five=False a.six="'7'" a.seven=null a.eight=['x', 'y'] a.nine={k:1} a.ten=x#y "$@" 2>&1 | tee log
     """)
     assert {key.removeprefix("a."): one.value for key, one in found.items()} == {
