@@ -50,6 +50,7 @@ $(READY): requirements-cpu.lock requirements-emulated.lock pyproject.toml
 	@grep -v '^torch==' requirements-cpu.lock > $(VENV)/requirements.txt
 	@$(VENV)/$(INSTALL) -r $(VENV)/requirements.txt
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/emulated-gpu -r requirements-emulated.lock
+	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/torchvision $$(grep '^torchvision==' requirements-gpu.lock)
 	@$(VENV)/$(INSTALL) --no-build-isolation -e .
 	@$(VENV)/bin/python -c 'import torch' \
 		|| { echo "torch doesn't load: install a build of $(TORCH:+cpu=) for this machine with $(VENV)/bin/pip, then make env"; exit 1; }

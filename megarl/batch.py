@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megarl.types import Prompt, Sample, SampleGroup
+from megarl.types import Image, Prompt, Sample, SampleGroup
 
 
 @dataclass(frozen=True)
@@ -63,6 +63,7 @@ class Batch:
     # i64[T], the place in its sequence of the token before each in its context; -1: none. None: always the one before
     parents: Tensor | None = None
     turn_rewards: Tensor | None = None  # f32[T], as in Sample
+    images: list[tuple[Image, ...]] | None = None  # of each sequence, in the order of their placeholders
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -146,8 +147,10 @@ class Batch:
         given = {f.name: values for f in fields(self) if (values := getattr(self, f.name)) is not None}
         del given["cu_seqlens"]
         given.pop("support_ids", None)
+        if images := given.pop("images", None):
+            images = [images[i] for i in torch.arange(len(self))[sequences].tolist()]
         chosen = {name: values[sequences if name in OF_SEQUENCE else tokens] for name, values in given.items()}
-        return Batch(cu_seqlens=cu_seqlens, support_ids=self.support_ids, **chosen)
+        return Batch(cu_seqlens=cu_seqlens, support_ids=self.support_ids, images=images, **chosen)
 
 
 OF_SEQUENCE = ("prompt_index", "prompt_lengths")
@@ -185,7 +188,11 @@ class Kept:
         asked = len(_prompt_ids(prompt, sample))
         parents = None if sample.parents is None else np.concatenate([np.arange(-1, asked - 1), sample.parents])
         trained = np.concatenate([np.zeros(asked, bool), _own(sample)])
-        return Contexts(np.concatenate(_read(prompt, sample)), parents, trained)
+        read = np.concatenate(_read(prompt, sample))
+        if (images := _images(prompt, sample)) != prompt.images:  # equal placeholders may stand for other images
+            read = read.astype(np.int64)
+            read[asked if images[: len(prompt.images)] == prompt.images else 0 :] += hash(images) % 2**31 << 32
+        return Contexts(read, parents, trained)
 
     def sample(self, sequence: int) -> Sample:
         return self._kept[sequence][2]
@@ -211,7 +218,9 @@ class Kept:
         turn_rewards = None
         if any(sample.turn_rewards is not None for _, _, sample in kept):
             turn_rewards = _joined([_turn_rewards(sample) for _, _, sample in kept], np.float32)
+        images = [_images(prompt, sample) for _, prompt, sample in kept]
         return Samples(
+            images=images if any(images) else None,
             turn_rewards=turn_rewards,
             parents=parents,
             support=support,
@@ -250,9 +259,11 @@ class Samples:
     teacher: tuple[np.ndarray, np.ndarray] | None = None  # Sample.teacher_logprobs and teacher_ids, joined
     parents: np.ndarray | None = None  # i32[sum of responses], as in Sample; None: no sample has branches
     turn_rewards: np.ndarray | None = None  # f32[sum of responses]
+    images: list[tuple[Image, ...]] | None = None
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
+        batch.images = self.images
         batch.inputs = None if self.inputs is None else torch.from_numpy(self.inputs).long()
         response = batch.mask > 0
         batch.rollout_logprobs = torch.zeros(len(response)).masked_scatter_(
@@ -283,13 +294,16 @@ class Samples:
         return batch
 
 
-def build_demonstration_batch(pairs: Sequence[Sequence[np.ndarray]]) -> Batch:
+def build_demonstration_batch(
+    pairs: Sequence[Sequence[np.ndarray]], images: Sequence[tuple[Image, ...]] | None = None
+) -> Batch:
     """Demonstrations (prompt ids, response ids, and maybe more of both in turn), each with advantage 1."""
     parts = [part for pair in pairs for part in pair]
     lengths = np.array([n for first, *rest in pairs for n in (len(first), sum(map(len, rest)))], dtype=np.int64)
     batch = _flat(_joined(parts, np.int32), lengths, torch.ones(len(pairs)), torch.arange(len(pairs)))
     masks = [np.full(len(part), i % 2, np.float32) for pair in pairs for i, part in enumerate(pair)]
     batch.mask = torch.from_numpy(_joined(masks, np.float32))
+    batch.images = [*images] if images and any(images) else None
     return batch
 
 
@@ -299,6 +313,10 @@ def _prompt_ids(prompt: Prompt, sample: Sample) -> np.ndarray:
 
 def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
     return [prompt.token_ids, sample.response_ids] if sample.context_ids is None else [sample.context_ids]
+
+
+def _images(prompt: Prompt, sample: Sample) -> tuple[Image, ...]:
+    return prompt.images if sample.images is None else sample.images
 
 
 def _own(sample: Sample) -> np.ndarray:

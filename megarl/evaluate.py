@@ -28,6 +28,7 @@ from megarl.monitoring.scores import part_means
 from megarl.preflight import check_data, check_lengths, check_machine, check_model, check_prompts, check_reward
 from megarl.preflight.data import check_services
 from megarl.rewards.unscored import score_evaluation
+from megarl.rollout.engines.adapters import served
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues, scores_of
 from megarl.run.models import pinned_models
@@ -68,7 +69,7 @@ def _sample(config: Config, prompts: PromptSet, tokenizer: object, folder: Evalu
     def weights() -> Iterator[tuple[str, Tensor]]:
         return HuggingFaceFiles(path).tensors(arch)
 
-    with Sampler(config, tokenizer, manifest(arch), folder) as sampler:
+    with Sampler(config, tokenizer, served(config, manifest(arch)), folder) as sampler:
         sampler.pool.update_weights(weights(), version=0)
         for start in range(0, len(todo), size):
             with folder.phase("evaluate") as advance:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from megarl.algorithms.recipes import SFT
 from megarl.algorithms.reductions import Sums
-from megarl.batch import build_demonstration_batch
+from megarl.batch import Batch, build_demonstration_batch
 from megarl.config import Config
-from megarl.data.demonstrations import STATE, Demonstrations, is_legacy
+from megarl.data.demonstrations import STATE, Demonstrations, Sequences, is_legacy
 from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
@@ -46,7 +46,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
             job.store.write(job.done, learner.stored, config.model.path, {} if legacy else dict(STATE), ends)
 
         for step in job.steps(save):
-            batch = build_demonstration_batch(chosen.at_step(step)) if chosen else None
+            batch = _batch(chosen.at_step(step)) if chosen else None
             with log.phase("update"):
                 shares = learner.updates(scatter(learner, batch))
                 updates = [learner.update(share, step, job.alarms.max_norm) for share in shares]
@@ -60,6 +60,10 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
         if config.run.export and not job.stop.reason:
             learner.export(log.folder / "hf", ends)
             log.say(f"trained model: {log.folder}/hf")
+
+
+def _batch(sequences: Sequences) -> Batch:
+    return build_demonstration_batch(sequences, sequences.images)
 
 
 def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Demonstrations | None, set[int]]:
@@ -88,7 +92,7 @@ def _validate(job: Job, learner: Learner, held_out: Demonstrations | None) -> Me
     count: int = job.mesh.broadcast(len(held_out.prompts.prompts) if held_out else None)
     with job.log.phase("validation", count) as advance:
         for first in range(0, count, size):
-            batch = build_demonstration_batch(held_out.between(first, first + size)) if held_out else None
+            batch = _batch(held_out.between(first, first + size)) if held_out else None
             deal = scatter(learner, batch)
             logprobs, _ = learner.score(deal.whole())
             sums.add("loss", -logprobs[deal.batch.mask > 0])

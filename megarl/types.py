@@ -5,6 +5,9 @@ Graders' processes import this file and must start fast, maybe in an interpreter
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import io
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -13,8 +16,11 @@ from megarl._compat.arguments import also_weight_version
 
 if TYPE_CHECKING:
     import numpy as np
+    import PIL.Image
 
 Metrics = dict[str, float]  # metric -> value, of one step
+IMAGE_MARK = "<image>"  # in a text: where the next image goes
+IMAGE_FORMATS = ("PNG", "JPEG", "WEBP")
 
 
 class UserError(ValueError):
@@ -51,6 +57,44 @@ class RewardStatus(str, Enum):  # noqa: UP042  a user's interpreter may be Pytho
 
 
 @dataclass(frozen=True)
+class Image:
+    """A reference to an image on disk. References to the same bytes are equal, wherever those are."""
+
+    path: str = field(compare=False, repr=False)
+    digest: str  # SHA-256 of the file
+    width: int  # this and the next: after the rotation that its EXIF data asks for
+    height: int
+
+    def read(self) -> bytes:
+        """Return the file's bytes. Raises UserError if it is gone or has changed."""
+        try:
+            with open(self.path, "rb") as file:
+                content = file.read()
+        except OSError as error:
+            fix = "every node needs the data's images and data.image_cache"
+            raise UserError(f"the image {self.path} can't be read: {error.strerror}; {fix}") from None
+        if hashlib.sha256(content).hexdigest() != self.digest:
+            raise UserError(f"the image {self.path} has changed since it was checked; restore it")
+        return content
+
+    def open(self) -> PIL.Image.Image:
+        """Return the pixels, upright and in RGB, as transformers' load_image does."""
+        import PIL.Image
+        import PIL.ImageOps
+
+        return PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(self.read()), "r", IMAGE_FORMATS)).convert("RGB")
+
+    def data_url(self) -> str:
+        return data_url(self.read())
+
+
+def data_url(content: bytes) -> str:
+    """Return the bytes of a PNG, JPEG or WebP file as a URL."""
+    kind = {b"\x89": "png", b"\xff": "jpeg"}.get(content[:1], "webp")
+    return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
+
+
+@dataclass(frozen=True)
 class Prompt:
     """One problem, tokenised once. `id` is stable across runs; `source` names the data set or task it came from."""
 
@@ -68,6 +112,7 @@ class Prompt:
     task: str = ""
     data_source: str = ""
     fields: dict[str, str] = field(default_factory=dict)
+    images: tuple[Image, ...] = ()  # in the order of their placeholders, which `token_ids` has expanded
 
 
 @also_weight_version
@@ -106,6 +151,8 @@ class Sample:
     parents: np.ndarray | None = None
     episode: dict[str, Any] | None = None  # its turns and its use of tools: megarl.rollout.multi_turn.tree
     turn_rewards: np.ndarray | None = None  # f32[R], what the environment gave each turn, at the turn's last token
+    # Of an episode: those of prompt and response, in the order of their placeholders. None: the prompt's.
+    images: tuple[Image, ...] | None = None
 
     @property
     def own_tokens(self) -> int:

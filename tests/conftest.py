@@ -16,6 +16,7 @@ import torch
 from filelock import FileLock
 from model_families import FAMILIES
 from tiny_models import make_model
+from vision_models import TORCHVISION, make_vision_model
 
 pytest_plugins = ["shards_plugin"]
 
@@ -72,6 +73,25 @@ def deep(tiny_model) -> Path:
 def without_torchvision(monkeypatch):
     """Engines that the test starts can serve every family, whether torchvision is installed or not."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent / "support/without_torchvision"), prepend=os.pathsep)
+
+
+@pytest.fixture
+def with_torchvision(monkeypatch):
+    """Engines that the test starts can give Qwen's models images."""
+    monkeypatch.setenv("PYTHONPATH", TORCHVISION, prepend=os.pathsep)
+
+
+@pytest.fixture(scope="session")
+def vision_model(shared_folder):
+    """vision_model(model_type) -> the folder of a tiny model that takes images, made once in a run: don't change it."""
+
+    def get(model_type: str) -> Path:
+        with FileLock(f"{(folder := shared_folder / f'vision-{model_type}')}.lock"):
+            if not folder.exists():
+                make_vision_model(folder.with_suffix(".new"), model_type).rename(folder)
+        return folder
+
+    return get
 
 
 @pytest.fixture(scope="module")

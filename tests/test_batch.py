@@ -98,10 +98,12 @@ def annotated(*names):
     for i, name in enumerate(names):
         setattr(batch, name, torch.arange(len(batch.tokens)) + 100 * i + 0.25)
     batch.support_ids = torch.arange(7)
+    batch.images = [(f"image {i}",) * (i % 3) for i in range(6)]
     return batch
 
 
 PER_TOKEN = ("tokens", "mask", "advantages", "rollout_logprobs", "weight_versions")
+NOT_PER_TOKEN = ("support_ids", "images")
 
 
 @pytest.mark.parametrize("names", [(), ("old_logprobs",), ("values", "returns"), ANNOTATIONS], ids=str)
@@ -115,25 +117,31 @@ def test_selected_sequences_keep_all_that_belongs_to_them(chosen, names):
         assert of_sequences(picked, getattr(picked, name)) == [everything[i] for i in chosen]
         assert getattr(picked, name).dtype == getattr(batch, name).dtype
     assert picked.support_ids is batch.support_ids
+    assert picked.images == [batch.images[i] for i in chosen]
     assert picked.prompt_index.tolist() == [batch.prompt_index[i] for i in chosen]
     assert all(getattr(picked, name) is None for name in ANNOTATIONS if name not in names)
 
 
 def test_every_field_of_a_batch_is_selected():
-    assert {f.name for f in fields(Batch)} == {*PER_TOKEN, *ANNOTATIONS, *OF_SEQUENCE, "cu_seqlens", "support_ids"}
+    assert {f.name for f in fields(Batch)} == {*PER_TOKEN, *ANNOTATIONS, *OF_SEQUENCE, "cu_seqlens", *NOT_PER_TOKEN}
+
+
+def are_equal(one, other):
+    tensors = [f.name for f in fields(Batch) if f.name != "images"]
+    return one.images == other.images and all(torch.equal(getattr(one, name), getattr(other, name)) for name in tensors)
 
 
 def test_selecting_leaves_the_batch_as_it_was():
     batch, before = annotated(*ANNOTATIONS), annotated(*ANNOTATIONS)
     batch.select(torch.tensor([4, 1])).advantages.zero_()
-    assert all(torch.equal(getattr(batch, f.name), getattr(before, f.name)) for f in fields(Batch))
+    assert are_equal(batch, before)
 
 
 @pytest.mark.parametrize(("first", "last"), [(0, 6), (1, 4), (5, 6), (3, 3)])
 def test_neighbours_are_a_view_of_the_batch(first, last):
     batch = annotated(*ANNOTATIONS)
     part, picked = batch.between(first, last), batch.select(torch.arange(first, last))
-    assert all(torch.equal(getattr(part, f.name), getattr(picked, f.name)) for f in fields(Batch))
+    assert are_equal(part, picked)
     part.mask.fill_(7.0)
     inside = (batch.sequence_of_token >= first) & (batch.sequence_of_token < last)
     assert torch.equal(batch.mask == 7.0, inside)

@@ -42,14 +42,30 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "algorithms": [],
     "rewards": [],
     "data": ["rewards.extraction"],
-    "learner": ["algorithms", "data.packing", "data.batching", "data.prefix_tree"],
-    "rollout": ["algorithms.credit", "algorithms.recipe", "data.chat", "data.prompts", "data.templates", "rewards"],
+    "learner": [
+        "algorithms",
+        "data.packing",
+        "data.batching",
+        "data.prefix_tree",
+        "data.image_processor",
+        "data.image_tokens",
+    ],
+    "rollout": [
+        "algorithms.credit",
+        "algorithms.recipe",
+        "data.chat",
+        "data.image_processor",
+        "data.images",
+        "data.prompts",
+        "data.templates",
+        "rewards",
+    ],
 }
 ONLY_IN = {  # package -> the files, or folders, that may import it
     "megatron": ["learner/"],
     "transformer_engine": ["learner/"],
     "vllm": [
-        "rollout/engines/vllm_engine.py",
+        "rollout/engines/vllm_",
         "rollout/multi_turn/parser_worker.py",
         "rollout/weight_sync/vllm_",
     ],

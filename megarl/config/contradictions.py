@@ -52,6 +52,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"{longest}{')' if sequences == 2 else ''} = {sequences * config.max_sample_tokens}; use at least that"
         )
     yield from _tasks(config)
+    yield from _images(config)
     if config.model.reference and not recipe.needs_reference and not config.run.track_kl:
         yield (
             f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use recipe.kl_coef "
@@ -264,3 +265,14 @@ def _stale(config: Sections) -> Iterator[str]:
 def _correction(recipe: Recipe) -> str:
     """The usual mismatch correction, or the one that a sequence's ratio allows."""
     return f"recipe.mismatch={'seq' if recipe.ratio == 'sequence' else 'token'}_tis"
+
+
+def _images(config: Sections) -> Iterator[str]:
+    if not config.data.images:
+        for key in filter(vars(config.data).get, ("image_key", "image_processor")):
+            yield f"data.{key} has no effect without images; set data.images=true, or remove it"
+        return
+    if not config.data.chat_template:
+        yield "data.images=true needs the chat template, which places the images; set data.chat_template=true"
+    if any(task.teacher for task in config.of_tasks.values()):
+        yield "data.images=true: a served teacher wouldn't see the images; remove teacher"

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import Field, field_validator
 
 from megarl.config.evaluation_sets import EvalSet, eval_sets, expanded
-from megarl.config.section import Section, TrainingOnly, place
+from megarl.config.section import PathText, Runtime, Section, TrainingOnly, place
 
 
 class DataConfig(Section):
@@ -66,6 +66,17 @@ class DataConfig(Section):
         "last", description="sft: which assistant messages of a conversation are trained on"
     )
     max_prompt_tokens: int = Field(1024, ge=1, description="longer prompts are dropped and counted")
+    images: bool = Field(False, description="rows and tools may have images; loads the model's vision encoder, frozen")
+    image_key: str | None = Field(None, description="column of a row's image or images; null: images or image")
+    image_processor: dict[str, Any] = Field(
+        {}, description="changes to the model's image processor, e.g. {do_image_splitting: false}"
+    )
+    max_image_pixels: Runtime[int] = Field(2**26, ge=1, description="an image with more pixels is refused")
+    image_cache: Runtime[PathText | None] = Field(
+        None,
+        description="folder for images that rows and tools give as bytes, which every node must see; null: "
+        "~/.cache/megarl/images",
+    )
 
     @property
     def train_shares(self) -> dict[str, float]:

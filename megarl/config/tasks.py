@@ -16,7 +16,15 @@ from megarl.plugins.loader import terms
 from megarl.types import UserError
 
 SECTIONS = ("data", "reward", "environment", "teacher")
-OF_ALL_TASKS = ("chat_template", "max_prompt_tokens", "shuffle", "validation", "assistant_turns")  # keys of `data`
+OF_ALL_TASKS = (  # keys of `data`
+    "chat_template",
+    "max_prompt_tokens",
+    "shuffle",
+    "validation",
+    "assistant_turns",
+    "images",
+    "image_processor",
+)
 OF_ONE_REWARD = ("correct_at", "correct_term", "grade_truncated")  # a task with another reward doesn't inherit them
 OF_TERMS = {"judge": "judge", "code": "code", "lenient": "math"}  # nor these keys, unless it has that term
 

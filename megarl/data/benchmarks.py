@@ -103,7 +103,7 @@ class Layout:
             reply = reply[-1:] if column == self.problem[0] else reply_of(reply)
             text = truth = reply[-1]["content"]
         elif self.rule == LIST:
-            text = answer_text(truth := _list_in(truth, "['", '["'))
+            text = answer_text(truth := list_in(truth, "['", '["'))
         elif not (text := answer_text(truth)):
             self._refuse(where, row, column, self.answer_setting)
         if self.rule is None:
@@ -139,11 +139,11 @@ def _as_written(row: Row, column: str) -> Any:
     """
     value = value_of(row, column)
     if isinstance(row, TextRow):
-        return _list_in(value, '[{"', "[{'")
+        return list_in(value, '[{"', "[{'")
     return without_nulls(value) if isinstance(row, ArrowRow) else value
 
 
-def _list_in(value: Any, *beginnings: str) -> Any:
+def list_in(value: Any, *beginnings: str) -> Any:
     """Return the list that a text with one of these beginnings spells in JSON or Python; any other value as it is."""
     if isinstance(value, str) and value.startswith(beginnings) and len(value) <= LONGEST_LIST:
         for parse in (json.loads, ast.literal_eval):

@@ -31,6 +31,10 @@ def _turn(number: int, message: Any) -> Turn:
         content = "".join(str(part.get("text") or "") for part in content)
     elif message["role"] == "tool" and not isinstance(content, str | None):
         content = json.dumps(content, ensure_ascii=False, default=str)
+    if isinstance(content, list) and any(
+        isinstance(part, dict) and "image" in str(part.get("type")) for part in content
+    ):
+        raise BadMessage(f"the content of message {number} is not text; for images in a prompt, set data.images=true")
     if not isinstance(content, str | None):
         raise BadMessage(f"the content of message {number} is not text")
     said = {key: kept for key, kept in message.items() if kept is not None}  # Parquet gives each message all keys

@@ -14,6 +14,7 @@ import numpy as np
 
 from megarl.config import Config, DataConfig
 from megarl.data.conversations import Turn
+from megarl.data.image_processor import image_processor
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import Split, load_problems, load_prompts
 from megarl.data.templates import (
@@ -29,9 +30,10 @@ from megarl.data.templates import (
     role_tokens,
     shape_of,
 )
-from megarl.data.token_counts import TokenCounter
+from megarl.data.token_counts import TokenCounter, is_overlong
+from megarl.plugins.images import images_of
 from megarl.runtime.files import read_json
-from megarl.types import Prompt, UserError
+from megarl.types import Image, Prompt, UserError
 
 Parts = tuple[np.ndarray, ...]  # a sequence as i32 arrays: context, target, and so on; only targets are in the loss
 Row = Problem | Prompt
@@ -41,6 +43,12 @@ MARK = "7megarl3"  # placeholder for the message before the assistant's
 LOST_REASONING = "the reasoning is not trained on, as the template doesn't write it; put it into `content` to keep it"
 LOST_TEXT = "the text beside a tool call is not trained on, as the chat template doesn't write it"
 OTHER_START = "the rendered answer doesn't begin with {!r}, which the chat template writes before generation"
+
+
+class Sequences(list[Parts]):
+    """Sequences to train on. With data.images, `images` has those of each."""
+
+    images: list[tuple[Image, ...]] | None = None
 
 
 class Targets:
@@ -64,10 +72,11 @@ class Targets:
             return [True] * len(rows)
         return [tokens < limit for tokens in self._count([self._response(row) for row in rows], limit - 1)]
 
-    def sequences(self, prompts: Sequence[Prompt]) -> list[Parts]:
+    def sequences(self, prompts: Sequence[Prompt]) -> Sequences:
         responses = self._encoded([self._response(prompt) for prompt in prompts])
         end = self._tokenizer.eos_token_id
-        return [(p.token_ids, np.array([*ids, end], np.int32)) for p, ids in zip(prompts, responses, strict=True)]
+        pairs = zip(prompts, responses, strict=True)
+        return Sequences((p.token_ids, np.array([*ids, end], np.int32)) for p, ids in pairs)
 
     def _response(self, row: Row) -> str:
         with_space = row.answer.startswith(self._opened)
@@ -89,6 +98,7 @@ class Rendered(NamedTuple):
     target: str
     next_role: str  # tool after a tool call, else user
     losses: set[str]
+    images: tuple[Image, ...] = ()  # of the context
 
 
 class TemplateTargets(Targets):
@@ -110,31 +120,48 @@ class TemplateTargets(Targets):
         targets = [(i, turn.target) for i, own in enumerate(turns) for turn in own]
         wholes = [(i, turn.context + turn.target) for i, own in enumerate(turns) if len(own) > 1 for turn in own]
         too_long: set[int] = set()
+        for i, own in enumerate(turns):
+            for turn in own if rows[i].images and len(own) > 1 else ():
+                if is_overlong(turn.context + turn.target, most := self._data.max_prompt_tokens + limit):
+                    continue  # as the next loop finds
+                (context,), (whole,) = self._encoded([turn.context]), self._encoded([turn.context + turn.target])
+                if len(self._expanded(rows[i], turn, context)) + len(whole) - len(context) > most:
+                    too_long.add(i)
         for texts, most in ((targets, limit), (wholes, self._data.max_prompt_tokens + limit)):
             counts = self._count([text for _, text in texts], most)
             too_long |= {i for (i, _), count in zip(texts, counts, strict=True) if count > most}
         return [i not in too_long for i in range(len(rows))]
 
-    def sequences(self, prompts: Sequence[Prompt]) -> list[Parts]:
+    def sequences(self, prompts: Sequence[Prompt]) -> Sequences:
         """Return one sequence for each row, or several where the template rewrites a turn once another follows."""
         turns = [(i, turn) for i, prompt in enumerate(prompts) for turn in self._turns(prompt)]
         contexts = self._encoded([turn.context for _, turn in turns])
         wholes = self._encoded([turn.context + turn.target for _, turn in turns])
-        found: list[Parts] = []
+        found, images = Sequences(), list[tuple[Image, ...]]()
         row, before = -1, list[int]()
         for (i, turn), context, whole in zip(turns, contexts, wholes, strict=True):
             start = _shared(context, whole)  # a token that spans the boundary belongs to the target
+            read = self._expanded(prompts[i], turn, whole[:start])
+            start, whole = len(read), read + whole[start:]
             ends = [place for place in range(start, len(whole)) if whole[place] in self._closing]
             end = self._role_tokens.get(turn.next_role, self._tokenizer.eos_token_id)
             whole = whole[: ends[-1] + 1] if ends else [*whole, end]
             continues = i == row and len(before) <= start and whole[: len(before)] == before
             parts = whole[len(before) if continues else 0 : start], whole[start:]
             found.append((*(found.pop() if continues else ()), *(np.array(part, np.int32) for part in parts)))
+            images[len(found) - 1 :] = [turn.images]
             row, before = i, whole
+        found.images = images if self._data.images else None
         return found
 
+    def _expanded(self, row: Row, turn: Rendered, context: list[int]) -> list[int]:
+        if not turn.images:
+            return context
+        processor = image_processor(self._tokenizer.name_or_path, self._data.image_processor)
+        return processor.expand(context, turn.images, row.id)
+
     def _turns(self, row: Row) -> list[Rendered]:
-        prompt = chat_of(self._data, row.text, row.turns, row.fields)
+        prompt = chat_of(self._data, row.text, row.turns, row.fields, row.images)
         chat = [*prompt, *(row.reply or [{"role": "assistant", "content": row.answer}])]
         first = len(prompt)
         if self._data.assistant_turns == "all":  # but not a greeting that answers nothing
@@ -169,7 +196,7 @@ class TemplateTargets(Targets):
                 )
             losses.add(LOST_TEXT)
         next_role = "tool" if calls_of(turn) else "user"
-        return Rendered(context, target.rstrip() if self._closing else target, next_role, losses)
+        return Rendered(context, target.rstrip() if self._closing else target, next_role, losses, images_of(history))
 
     def _split(self, row: Row, history: list[Turn], turn: Turn, content: str = "") -> tuple[str, str, str]:
         """Return context, target, and the end of the generation prompt that the rendered conversation lacks.
@@ -253,12 +280,12 @@ class Demonstrations:
     def warnings(self) -> list[str]:
         return [f"{count} rows, first {first}: {loss}" for loss, (count, first) in self._targets.losses.items()]
 
-    def at_step(self, step: int) -> list[Parts]:
+    def at_step(self, step: int) -> Sequences:
         """Return the sequences of a training step."""
         count, seed = self._config.schedule.prompts_per_step, self._config.run.seed
         return self._targets.sequences(self.prompts.at_step(step, count, seed))
 
-    def between(self, first: int, last: int) -> list[Parts]:
+    def between(self, first: int, last: int) -> Sequences:
         """Return the sequences of these rows, in the order of the data."""
         return self._targets.sequences(self.prompts.prompts[first:last])
 

@@ -13,6 +13,7 @@ from megarl.config.evaluation_sets import GYM, VERIFIERS, set_name
 from megarl.data import arithmetic, gym, verifiers
 from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
+from megarl.data.images import RowImages, check_places, unread_column
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows, is_file_name
@@ -153,7 +154,11 @@ class _Loader:
         rows.expected = known.columns if known else own.columns
         doubts = _Doubts(rows, self.strict and rows.is_local)
         count = unusable = 0
+        pictures, unread = RowImages(data) if data.images else None, None
         for where, row in rows:
+            row, images = pictures.taken(where, row, rows.folder) if pictures else (row, ())
+            if not pictures and not unread and (unread := unread_column(row)):
+                warn(f"{where}: the model doesn't see the column {unread}; set data.images=true", "data.images")
             try:
                 problem = (known.layout_of(row) if known else own).problem_of(where, row)
             except UnusableRow:
@@ -162,6 +167,8 @@ class _Loader:
                 unusable += 1
                 continue
             _check_turns(data, where, problem.turns)
+            if images:
+                check_places(where, problem)
             doubts.check(where, problem)
             names = data.columns if self.split == "train" else [name for name in data.columns if has(row, name)]
             columns, kept = further_columns(where, problem.row, names), problem.row if self.whole_rows else {}
@@ -173,14 +180,17 @@ class _Loader:
                 id=rows.id_of(where),
                 source=source,
                 columns=columns,
-                row=kept,
+                row=kept | {"images": [*images]} if pictures and kept else kept,
                 data_source=origin if isinstance(origin, str) else "",
                 fields=fields_of(templated, where, problem.row),
+                images=images,
             )
             count += 1
             if count == limit:
                 break
         doubts.report()
+        if pictures and count and not pictures.count and not (self.environment and self.environment.has_episodes):
+            warn(f"{rows.setting}={rows.name} has no images; name their column in data.image_key", "data.image_key")
         if unusable:
             warn(f"{rows.setting}={source}: {unusable} rows have no answer, and are left out")
         if not count:

@@ -35,6 +35,7 @@ from megarl.data.benchmarks import ProblemSet, UnusableRow
 from megarl.data.columns import lost_backslash, value_of
 from megarl.data.conversations import Turn
 from megarl.data.decontamination import NGRAM, EvaluationProblems, Instructions, canonical, digest
+from megarl.data.images import unread_column
 from megarl.data.loading import load_problems, single_backslash
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts, stable_hash
@@ -43,6 +44,7 @@ from megarl.data.token_counts import is_overlong
 from megarl.data.tokenizer import load_tokenizer
 from megarl.runtime.files import sha256, writing
 from megarl.runtime.outputs import parents
+from megarl.runtime.terminal import warn
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
@@ -93,7 +95,7 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     source_hash = hashlib.sha256()
     checks = _Checks(job)
     counts: Counter[str] = Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0))
-    first_unusable = ""
+    first_unusable, unread = "", None
     with ExitStack() as stack:
         with writing(job.out.parent, ELSEWHERE):
             stack.enter_context(parents(job.out.parent))
@@ -104,6 +106,8 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 source_hash.update(json.dumps(row, sort_keys=True, default=str).encode())
             if advance:
                 advance("read", counts["read"], rows.done, rows.total)
+            if not unread and (unread := unread_column(row)):
+                warn(f"{where}: the output won't have the images of {unread}; to keep them, train on the source itself")
             layout = job.problem_set.layout_of(row)
             try:
                 problem = layout.problem_of(where, row)

@@ -21,7 +21,7 @@ import numpy as np
 
 from megarl.data.conversations import Turn
 from megarl.runtime.files import writing
-from megarl.types import Prompt
+from megarl.types import Image, Prompt
 
 BLOCK = 1024  # rows written at a time, and read at a time when iterating over all
 BLOCK_BYTES = 1 << 25  # a block ends earlier if its rows take this much
@@ -46,6 +46,7 @@ class Problem:
     task: str = ""  # its name in the config's `tasks`
     data_source: str = ""  # the row's column of that name, as in verl
     fields: dict[str, str] = field(default_factory=dict)  # the columns that the templates name, as texts
+    images: tuple[Image, ...] = ()
 
     def as_prompt(self, token_ids: Sequence[int] = ()) -> Prompt:
         return Prompt(token_ids=np.array(token_ids, dtype=np.int32), **vars(self))
@@ -177,13 +178,15 @@ class Digest:
             self._further["messages"].update(_CANONICAL([problem.turns, problem.tools, problem.reply]).encode())
         if problem.fields:
             self._further["template"].update(_CANONICAL(problem.fields).encode())
+        if problem.images:
+            self._further["images"].update(_CANONICAL([self._count, problem.images]).encode())
         if problem.row:
             self._further["columns"].update(_CANONICAL(problem.row).encode())
 
     @property
     def further(self) -> dict[str, str]:
-        """Digests of what the main one leaves out, where problems have it: whole `messages`, all `columns`, and
-        those of the `template`."""
+        """Digests of what the main one leaves out, where problems have it: whole `messages`, all `columns`,
+        those of the `template`, and `images`."""
         return {name: f"sha256 {found.hexdigest()}" for name, found in self._further.items()}
 
     def __str__(self) -> str:

@@ -6,6 +6,7 @@ import json
 import re
 from array import array
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from heapq import nlargest
 from typing import Any, Literal
 from unicodedata import normalize
@@ -27,7 +28,7 @@ from megarl.data.templates import (
     special_ids,
 )
 from megarl.data.token_counts import is_overlong
-from megarl.types import UserError
+from megarl.types import IMAGE_MARK, UserError
 
 SPREAD = 32  # rows spread over the set
 LONGEST = 8  # longest rows, which show what is cut off
@@ -57,6 +58,9 @@ def check_prompts(
     rows = [row for row, text in zip(rows, texts, strict=True) if not is_overlong(text, limit)]
     if not rows:  # too long to be tokenised; load_prompts drops and counts such rows
         return []
+    if data.images:  # the rest checks the texts around them
+        encode_prompts(data, rows, tokenizer)
+        data, rows = data.model_copy(update={"images": False}), [*map(_without_images, rows)]
     texts, prompts = prompt_texts(data, rows, tokenizer), encode_prompts(data, rows, tokenizer)
     if data.chat_template:
         _check_switches(data, tokenizer)
@@ -120,6 +124,11 @@ def sample_rows(problems: Sequence[Problem], skip: Callable[[Problem], bool] = l
             shapes.setdefault(shape_of([*problem.turns, *problem.reply], problem.tools), i)
     chosen |= {*nlargest(LONGEST, range(count), key=lengths.__getitem__), *shapes.values()}
     return [problems[i] for i in sorted(chosen) if lengths[i] >= 0]
+
+
+def _without_images(row: Problem) -> Problem:
+    turns = tuple(turn | {"content": turn["content"].replace(IMAGE_MARK, GONE)} for turn in row.turns)
+    return replace(row, text=row.text.replace(IMAGE_MARK, GONE), turns=turns, images=())
 
 
 def _asked(row: Problem) -> str:

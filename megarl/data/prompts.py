@@ -17,6 +17,7 @@ import numpy as np
 
 from megarl._compat.arguments import formerly
 from megarl.config import Config, DataConfig
+from megarl.data.image_processor import image_processor
 from megarl.data.loading import ARITHMETIC_SEED as ARITHMETIC_SEED
 from megarl.data.loading import ARITHMETIC_SIZES as ARITHMETIC_SIZES
 from megarl.data.loading import Split as Split
@@ -26,8 +27,8 @@ from megarl.data.loading import load_splits as load_splits
 from megarl.data.problems import BLOCK, Problem, Problems
 from megarl.data.tasks import train_shares
 from megarl.data.templates import chat_of, render_all
-from megarl.data.token_counts import TokenCounter
-from megarl.types import Prompt, UserError
+from megarl.data.token_counts import TokenCounter, is_overlong
+from megarl.types import IMAGE_MARK, Prompt, UserError
 
 Tasks = Mapping[str, DataConfig] | None  # the section of each task, for its templates
 
@@ -232,7 +233,8 @@ def _fitting(
     small = (range(start, start + BLOCK) for start in range(0, len(problems), BLOCK))
     for places in problems.blocks() if isinstance(problems, Problems) else small:
         start, block = places.start, problems[places.start : places.stop]
-        counts = np.array(count(prompt_texts(data, block, tokenizer, tasks), limit))
+        texts = prompt_texts(data, block, tokenizer, tasks)
+        counts = np.array(_with_images(data, tokenizer, block, texts) if data.images else count(texts, limit))
         if not counts.all():
             problem = block[int(counts.argmin())]
             raise UserError(f"{problem.id} ({setting}) has no tokens; this model's tokenizer drops all of its text")
@@ -250,6 +252,16 @@ def _fitting(
             f"(the shortest has {shortest} tokens)"
         )
     return np.concatenate(rows), kept, lost
+
+
+def _with_images(data: DataConfig, tokenizer: Any, rows: Sequence[Problem], texts: Sequence[str]) -> list[int]:
+    """Count the tokens of prompts, their images' included. A text that is_overlong counts as its characters."""
+    processor, counts = image_processor(tokenizer.name_or_path, data.image_processor), [*map(len, texts)]
+    if usual := [i for i, text in enumerate(texts) if not is_overlong(text, data.max_prompt_tokens)]:
+        encoded = tokenizer([texts[i] for i in usual], add_special_tokens=False)["input_ids"]
+        for i, ids in zip(usual, encoded, strict=True):
+            counts[i] = len(processor.expand(ids, rows[i].images, rows[i].id))
+    return counts
 
 
 def checked_prompts(config: Config, split: Split, tokenizer: Any, problems: Problems) -> PromptSet:
@@ -277,9 +289,14 @@ def _parts(shares: dict[str, float], counts: Counter[str]) -> tuple[Part, ...]:
 def encode_prompts(
     data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any, tasks: Tasks = None
 ) -> list[list[int]]:
-    """Return the token ids of each prompt, with templates applied."""
+    """Return the token ids of each prompt, with templates applied and images' placeholders expanded."""
     texts = prompt_texts(data, problems, tokenizer, tasks)
-    return tokenizer(texts, add_special_tokens=not data.chat_template)["input_ids"] if texts else []
+    encoded = tokenizer(texts, add_special_tokens=not data.chat_template)["input_ids"] if texts else []
+    if not data.images:
+        return encoded
+    processor = image_processor(tokenizer.name_or_path, data.image_processor)
+    pairs = zip(problems, encoded, strict=True)
+    return [ids if isinstance(row, str) else processor.expand(ids, row.images, row.id) for row, ids in pairs]
 
 
 def prompt_texts(data: DataConfig, problems: Sequence[Problem | str], tokenizer: Any, tasks: Tasks = None) -> list[str]:
@@ -292,7 +309,12 @@ def prompt_texts(data: DataConfig, problems: Sequence[Problem | str], tokenizer:
             for text in prompt_texts(tasks[task], [*own], tokenizer)
         ]
     if data.chat_template:
-        chats = [chat_of(data, row.text, row.turns, row.fields) for row in rows]
+        chats = [chat_of(data, row.text, row.turns, row.fields, row.images) for row in rows]
+        for row, chat in zip(rows, chats, strict=True) if data.images else ():
+            if (marks := sum(turn["content"].count(IMAGE_MARK) for turn in chat)) != len(row.images):
+                raise UserError(
+                    f"{row.id} has {len(row.images)} images, but {marks} {IMAGE_MARK}; write one for each, or none"
+                )
         return render_all(data, tokenizer, chats, [row.id for row in rows], [row.tools for row in rows])
     return ["\n".join(turn["content"] for turn in chat_of(data, row.text, row.turns, row.fields)) for row in rows]
 

@@ -56,6 +56,11 @@ class Rows:
     def done(self) -> int:
         return self._done + (self._file.done if self._file else 0)
 
+    @property
+    def folder(self) -> Path | None:
+        """Where the relative paths of the row just read start; None for the hub, whose rows may name no local file."""
+        return self._file.path.parent if self._file else Path(self.name) if self.is_local else None
+
     @cached_property
     def is_local(self) -> bool:
         return self._is_files or Path(self.name).is_dir()
@@ -154,6 +159,8 @@ class Rows:
             else:
                 builder.download_and_prepare()
                 rows = builder.as_dataset(self.split)
+            if "Image(" in repr(rows.features):  # its bytes or path, not its pixels
+                rows = rows.cast(_undecoded(rows.features))
             splits = rows.info.splits or {}
             self.total = splits[self.split].num_examples if self.split in splits else None
             convert = row_converter(self.name, rows.features.arrow_schema, False) if rows.features else ArrowRow
@@ -180,3 +187,16 @@ class Rows:
                 f"{self.setting}={self.name}: neither a file nor a data set that could be loaded "
                 f"(split {self.split}): {reason}"
             ) from None
+
+
+def _undecoded(feature: Any) -> Any:
+    """Return features of the datasets library in which no image is decoded."""
+    import datasets
+
+    if isinstance(feature, datasets.Image):
+        return datasets.Image(decode=False)
+    if isinstance(feature, datasets.List):
+        return datasets.List(_undecoded(feature.feature), feature.length)
+    if isinstance(feature, dict):
+        return type(feature)({name: _undecoded(inner) for name, inner in feature.items()})
+    return feature

@@ -15,7 +15,8 @@ from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.placeholders import filled
 from megarl.models.storage.generation import generation_settings, stop_tokens
-from megarl.types import UserError
+from megarl.plugins.images import IMAGE_FILES, in_parts, placed
+from megarl.types import Image, UserError
 
 Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's API
 
@@ -32,6 +33,7 @@ CALL_ID = "a1b2c3d4e"  # Mistral's templates require nine letters or digits
 TOOL_NAME = "megarl_probe"
 _SCHEMA = {"type": "object", "properties": {"text": {"type": "string", "description": "A text."}}, "required": ["text"]}
 TOOL = {"type": "function", "function": {"name": TOOL_NAME, "description": "A tool.", "parameters": _SCHEMA}}
+_ONLY_PARTS: dict[str, bool] = {}  # by template
 
 
 class Unwritable(UserError):
@@ -46,18 +48,23 @@ class Frame(NamedTuple):
 
 
 def chat_of(
-    data: DataConfig, text: str, turns: Sequence[Turn] = (), fields: Mapping[str, str] | None = None
+    data: DataConfig,
+    text: str,
+    turns: Sequence[Turn] = (),
+    fields: Mapping[str, str] | None = None,
+    images: Sequence[Image] = (),
 ) -> list[Turn]:
     """Return the conversation that the model is to continue: the row's own `turns`, or the problem's `text`.
 
     The last user message is put into data.prompt_template. `fields`: the columns that the templates name.
+    Unless the texts mark their places, the `images` begin the first user message.
     """
     chat = list(turns) or [{"role": "user", "content": text}]
     for i in [i for i, turn in enumerate(chat) if turn["role"] == "user"][-1:]:
         chat[i] = chat[i] | {"content": fill(data, chat[i]["content"], fields)}
     if data.system_prompt and not any(turn["role"] == "system" for turn in chat):
         chat.insert(0, {"role": "system", "content": filled(data.system_prompt, fields or {})})
-    return chat
+    return placed(chat, images) if images else chat
 
 
 def fill(data: DataConfig, text: str, fields: Mapping[str, str] | None = None) -> str:
@@ -89,8 +96,10 @@ def _decoded(value: Any) -> Any:
     return value
 
 
-def _for_template(turn: Turn) -> Turn:
+def _for_template(turn: Turn, as_parts: bool = False) -> Turn:
     """Return a message with its tool calls decoded, and its reasoning under every name that a template may read."""
+    if as_parts or turn.get(IMAGE_FILES):
+        return _for_template(in_parts(turn, lambda _: {"type": "image"}))
     if turn["role"] != "assistant":
         return turn
     message = {key: value for key, value in turn.items() if key != "tool_calls"}  # templates test for the key
@@ -100,6 +109,21 @@ def _for_template(turn: Turn) -> Turn:
         has_both = calls and turn["content"]  # gpt-oss's template rejects `thinking` beside both
         message |= dict.fromkeys(REASONING[:2] if has_both else REASONING, reasoning)
     return message
+
+
+def _reads_only_parts(tokenizer: Any) -> bool:
+    """Return whether a template for images loses a content that is a string, and writes it as a list of parts."""
+    if "image" not in (template := str(tokenizer.chat_template)):
+        return False
+
+    def writes(content: Any) -> bool:
+        with suppress(Exception):  # as in `render`
+            return ANSWER in tokenizer.apply_chat_template([{"role": "user", "content": content}], tokenize=False)
+        return False
+
+    if template not in _ONLY_PARTS:
+        _ONLY_PARTS[template] = not writes(ANSWER) and writes([{"type": "text", "text": ANSWER}])
+    return _ONLY_PARTS[template]
 
 
 def render(
@@ -133,7 +157,8 @@ def render_all(
     """Render several chats at once, faster than `render` does one by one. `tools`: those of each chat."""
     if not any(tools):
         with suppress(Exception):  # any type, as in `render`, which then says what is wrong and where
-            return _apply(data, tokenizer, [[*map(_for_template, chat)] for chat in chats], True, ())
+            as_parts = _reads_only_parts(tokenizer)
+            return _apply(data, tokenizer, [[_for_template(t, as_parts) for t in chat] for chat in chats], True, ())
     each = zip(chats, places, tools or [()] * len(chats), strict=True)
     return [render(data, tokenizer, chat, where, tools=own) for chat, where, own in each]
 
@@ -151,7 +176,8 @@ def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_pro
 
 
 def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
-    return _apply(data, tokenizer, [*map(_for_template, chat)], generation, tools)
+    as_parts = _reads_only_parts(tokenizer)
+    return _apply(data, tokenizer, [_for_template(turn, as_parts) for turn in chat], generation, tools)
 
 
 def _attempt(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 
 from megarl.environments.episode import Branch, Episode, OutOfTokens, checked_tools
 from megarl.environments.messages import Said, Turn
+from megarl.plugins.images import IMAGE_FILES, has_image, marked
 
 Json = dict[str, Any]
 
@@ -98,6 +99,8 @@ class _Chat:
         try:
             asked, body = await request.json(), hash(await request.read())
             if request.headers.get(RETRIED, "0") == "0" or body not in self._requests:
+                if not self._episode.takes_images and any(has_image(one.get("content")) for one in asked["messages"]):
+                    raise _Refused("content of type image_url needs data.images=true; set it, or send text")
                 messages = [_message(message) for message in asked["messages"]]
                 self._check_parameters(asked)
                 branch = self._branch_for(messages, checked_tools(asked.get("tools") or ()))
@@ -222,7 +225,8 @@ def _error(message: str, status: int, code: str | None = None) -> Any:
 
 
 def _message(message: Json) -> Turn:
-    """Return a request's message with its content as one string."""
+    """Return a request's message with its content as one string, and its images beside it."""
+    message = marked(message)
     content = message.get("content") or ""
     if not isinstance(content, str):
         if odd := [part["type"] for part in content if part.get("type", "text") != "text"]:
@@ -240,6 +244,8 @@ def _key(messages: Sequence[Turn], tools: list[Json] | None = None) -> str:
     """
     found: list[Any] = [tools]
     for message in messages:
+        message = _message(message)
+        found += [hashlib.sha256(file).hexdigest() for file in message.get(IMAGE_FILES, ())]
         content, thought = message["content"], ""
         if message["role"] == "assistant":
             thought, _, content = content.rpartition("</think>")

@@ -9,7 +9,21 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from megarl.environments.messages import Begin, Begun, Fork, Generate, Open, Parse, Reward, Said, Say, ToolError, Turn
+from megarl.environments.messages import (
+    Begin,
+    Begun,
+    Fork,
+    Generate,
+    Open,
+    Parse,
+    Reward,
+    Said,
+    Say,
+    ToolError,
+    Turn,
+    Unseen,
+)
+from megarl.plugins.images import IMAGE_FILES, in_parts, marked, url_part
 
 
 class OutOfTokens(BaseException):
@@ -51,13 +65,24 @@ class Branch:
         self._answered: int | None = None
         self._running: int | None = None
 
+    @property
+    def conversation(self) -> Sequence[Turn]:
+        """In a message with images, the content is a list of OpenAI's parts, with data URLs."""
+        if not any(IMAGE_FILES in message for message in self.marked_conversation):
+            return self.marked_conversation
+        return [in_parts(one, url_part) if IMAGE_FILES in one else one for one in self.marked_conversation]
+
+    @conversation.setter
+    def conversation(self, messages: Sequence[Turn]) -> None:
+        self.marked_conversation = messages  # as megarl.plugins.images describes
+
     def begin(self, messages: Sequence[Turn] | None = None, tools: Sequence[Turn] | None = None) -> None:
         """Replace the prompt's messages, its tools, or both. Call this before anything is generated or said."""
         if self.has_begun:
             raise ValueError("begin() must come before the episode's first turn or message")
-        conversation = _prompt(self.conversation if messages is None else messages)
+        conversation = _prompt(self.marked_conversation if messages is None else messages)
         self.conversation, self.tools = conversation, checked_tools(self.tools if tools is None else tools)
-        self._link.send(Open(self._link.number, self.conversation, self.tools, self._branch))
+        self._link.send(Open(self._link.number, conversation, self.tools, self._branch))
 
     def branch(self, messages: Sequence[Turn], tools: Sequence[Turn] = ()) -> Branch:
         """Return a new conversation of this episode, such as a sub-agent's, or one that starts from a summary."""
@@ -72,7 +97,7 @@ class Branch:
         """
         if (turn := self._answered if turn is None else turn) is None:
             raise ValueError("fork() needs a turn to go on from; use branch(messages) before the first")
-        new = Branch(self._link, next(self._link.branches), self.conversation, self.tools)
+        new = Branch(self._link, next(self._link.branches), self.marked_conversation, self.tools)
         new.has_begun, new._answered = True, None if repeats else turn
         self._link.send(Fork(self._link.number, new._branch, turn, repeats))
         return new
@@ -111,10 +136,11 @@ class Branch:
             raise OutOfTokens(said)
         return said
 
-    def say(self, text: str, role: str | None = None) -> None:
+    def say(self, text: Any, role: str | None = None) -> None:
         """Add the environment's text to the conversation.
 
-        With a role, such as user or tool, it is a message of that role, after which the policy has the next turn.
+        With a role, such as user or tool, it is a message of that role, after which the policy has the next turn. It
+        may then also be an image, or a list of texts and images.
         """
         self._say(_messages([{"role": role, "content": text}]) if role else _written(text))
 
@@ -160,7 +186,12 @@ class Episode(Branch):
         self.problem, self.answer = begin.problem, begin.answer
         self.source, self.columns = begin.source, begin.columns  # the row's, as rewards get them
         self.template_kwargs = begin.template_kwargs  # data.chat_template_kwargs
+        self.takes_images = begin.takes_images  # data.images
         self.said = self._link  # takes the trainer's answers
+
+    def note_unseen_image(self) -> None:
+        """Have the user told, once, that the policy gets a text in place of an image."""
+        self._link.send(Unseen(self._link.number))
 
     def _rewarded(self) -> int | None:
         return self._link.latest  # of any branch: an agent behind the endpoint has no other handle
@@ -188,12 +219,13 @@ def _prompt(messages: Sequence[Turn]) -> list[Turn]:
 
 
 def _messages(messages: Sequence[Turn]) -> list[Turn]:
-    turns = []
-    for message in messages:
+    turns, files = [], []
+    for message in map(marked, messages):
         content = message.get("content") or "" if message.get("tool_calls") else message["content"]
         given = {key: value for key, value in message.items() if value is not None}
+        files.append({IMAGE_FILES: [*given.pop(IMAGE_FILES)]} if IMAGE_FILES in given else {})
         turns.append(given | {"role": _written(message["role"]), "content": _written(content)})
-    return _plain(turns)
+    return [turn | own for turn, own in zip(_plain(turns), files, strict=True)]
 
 
 def _plain(value: Any) -> Any:

@@ -26,6 +26,7 @@ class Begin:
     conversation: Sequence[Turn] = ()
     tools: Sequence[Turn] = ()
     template_kwargs: dict[str, Any] = field(default_factory=dict)
+    takes_images: bool = False
 
 
 @dataclass(frozen=True)
@@ -119,6 +120,13 @@ class Reward:
 @dataclass(frozen=True)
 class ToolError:
     """A tool call has failed."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class Unseen:
+    """A text stands in for an image, as the run takes none."""
 
     number: int
 

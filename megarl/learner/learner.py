@@ -39,6 +39,7 @@ from megarl.learner.model import (
     token_multiple,
     transformer_config,
 )
+from megarl.learner.modules.images import Vision
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged, without_adapters
 from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.offload import LearnerOffload
@@ -122,9 +123,19 @@ class Learner:
         elif compares:
             self.reference = build_model(hf_config, transformer(), mesh).requires_grad_(False)
             self.renew_reference()
+        self._visions = self._with_encoders() if config.data.images else None
         self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
         self._shards: dict[bool, LiveShards] = {}  # by whether adapters are sent apart
+
+    def _with_encoders(self) -> tuple[Vision, Vision]:
+        """Return the vision encoders of policy and reference: the same one, unless that is another model."""
+        model, data, stages = self.config.model, self.config.data, [one.module for one in self.trainables.values()]
+        if self.reference is not None and model.reference:
+            other = Vision(model.reference, data, self.reference_arch, self.mesh, [self.reference])
+            return Vision(model.path, data, self.arch, self.mesh, stages), other
+        stages += [self.reference] if self.reference is not None and self.reference not in stages else []
+        return (own := Vision(model.path, data, self.arch, self.mesh, stages)), own
 
     @property
     def trainables(self) -> dict[str, Trainable]:
@@ -245,7 +256,7 @@ class Learner:
         chunks = list(module.chunks) if reference else self.policy.chunks
         with without_adapters(module) if reference else nullcontext():
             head = self._policy_head(module, share.batch, self.reference_arch if reference else self.arch)
-            (logprobs, entropy), _ = self._run(chunks, share, head, 2, routes=routes)
+            (logprobs, entropy), _ = self._run(chunks, share, head, 2, reference, routes=routes)
         if module is not self.policy.module:
             free_fp8_weights(module)
         if reference and self.mesh.is_last_stage:
@@ -414,8 +425,13 @@ class Learner:
 
         return head
 
-    def _run(self, chunks: list[Any], share: Share, head: Head, width: int, **more: Any) -> tuple[Tensor, float]:
+    def _run(
+        self, chunks: list[Any], share: Share, head: Head, width: int, reference: bool = False, **more: Any
+    ) -> tuple[Tensor, float]:
         """Lay the share out as micro-batches, and call `run_pass` on them."""
+        if share.batch.images:
+            assert self._visions and self.config.learner.packing, "images need data.images and learner.packing"
+            share, more["images"] = self._visions[reference].of_pass(share)
         mesh, turns = self.mesh, self.mesh.pp_size if len(chunks) > 1 else 1  # interleaving needs multiples of pp_size
         if turns > 1:  # in a single round, Megatron's exchanges of shapes complete only if NCCL buffers the sends
             share = replace(share, micro_batches=share.micro_batches + [[]] * (2 * turns - len(share.micro_batches)))

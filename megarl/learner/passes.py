@@ -13,6 +13,7 @@ from torch import Tensor
 from megarl.batch import Batch
 from megarl.data.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules.images import PassImages
 from megarl.learner.modules.packed import PackedSequences
 from megarl.learner.modules.routing import Routes, of_micro_batch, padding_mask, weigh_balance
 from megarl.ops.transfer import upload
@@ -32,6 +33,7 @@ def run_pass(
     width: int,
     loss: Loss | None = None,
     routes: Routes | None = None,
+    images: PassImages | None = None,
 ) -> tuple[Tensor, float]:
     """Run `chunks`, this rank's part of a model; return the head's outputs and the loss of all ranks. Collective.
 
@@ -51,8 +53,9 @@ def run_pass(
         if packed and batch.routes is not None:
             packed.routes = upload(of_micro_batch(batch.routes, own, mesh, model.config), mesh.device)
         padding = upload(padding_mask(own, mesh, model.module).contiguous(), mesh.device) if balances else None
+        inputs = images.add_to(packed, micro, own) if images and packed else own.inputs
         # No positions: only learned position embeddings need them, and no model family has these.
-        output = model(upload(own.inputs, mesh.device), None, None, packed_seq_params=packed, padding_mask=padding)
+        output = model(upload(inputs, mesh.device), None, None, packed_seq_params=packed, padding_mask=padding)
         if packed and routes:
             routes.keep(own, packed)
 

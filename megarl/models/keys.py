@@ -56,6 +56,7 @@ SILENT = {
     "max_window_layers",  # use_sliding_window decides
     "model_max_length",
     "pretraining_tp",  # only slices the same matrix products
+    "sep_token_id",
     "sliding_window",  # use_sliding_window decides
     "tokenizer_class",
     "torch_dtype",

@@ -73,6 +73,14 @@ class Manifest:
     sections: dict[str, tuple[int, ...]] = field(default_factory=dict)  # as in `Layout`, of the tensors that have them
     adapted: tuple[str, ...] = ()  # the weights whose LoRA adapters are among the tensors, not merged into them
     is_frozen: bool = False  # whether only those adapters change, so that a transfer may bring them alone
+    # For engines that take images, and so run the whole multimodal model:
+    encoder: tuple[str, ...] = ()  # the vision encoder's tensors among `shapes`, which no source of weights holds
+    encoder_folder: str = ""  # where a sync reads them
+    decoder: str = "model."  # what stands for this in the other names
+
+    def name_in_engine(self, name: str) -> str:
+        is_decoder = name.startswith("model.") and name not in self.encoder
+        return self.decoder + name.removeprefix("model.") if is_decoder else name
 
 
 def manifest(arch: Architecture) -> Manifest:

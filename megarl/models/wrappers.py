@@ -1,12 +1,15 @@
-"""Multimodal checkpoints, of which megarl trains the text model.
+"""Multimodal checkpoints, of which megarl trains the text model. vision.py has their encoders.
 
 A wrapper exists only in folders. It is taken off when a folder is read and put on again when one is written, so that
-learner, planner, engines and weight sync see a causal LM of the text model's family, under its usual tensor names.
+learner, planner and weight sync see a causal LM of the text model's family, under its usual tensor names. So do the
+engines, unless a run has images.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,6 +22,8 @@ from megarl.types import UserError
 TEXT, TIE = "text_config", "tie_word_embeddings"
 IN_MEMORY = "model.language_model."  # the decoder in transformers' multimodal classes, as adapters must name it
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")  # the outer values overrule the text model's
+# transformers warns of the padding token of its own default Idefics3Config, which it builds to compare others with.
+logging.getLogger("transformers.configuration_utils").addFilter(lambda said: "31999), got 128002" not in str(said.msg))
 
 
 @dataclass(frozen=True)
@@ -33,6 +38,11 @@ class Wrapper:
     head: str  # likewise for "lm_head."
     carried: tuple[str, ...]  # the modules that aren't trained, and go into every export as they are
     silent: tuple[str, ...] = ()  # published keys beside text_config that neither transformers nor vLLM reads
+    encoder: tuple[str, ...] = ()  # the carried modules that turn images into embeddings; empty: text only
+    has_mrope: bool = False
+    has_deepstack: bool = False
+    in_memory: str = IN_MEMORY
+    as_family: Callable[[dict[str, Any]], dict[str, Any]] = dict  # text_config -> the keys that its family reads
 
     def stored_name(self, name: str) -> str:
         """Return the published name of a tensor of the text model."""
@@ -45,7 +55,8 @@ class Wrapper:
     def text_keys(self, keys: Mapping[str, Any]) -> dict[str, Any]:
         """Return the config.json that the text model would have by itself, from the wrapper's corrected one."""
         outer = {key: keys[key] for key in _TOKENS if keys.get(key) is not None}
-        return _text(keys) | outer | {"model_type": self.text_type, "architectures": [self.text_architecture]}
+        own = self.as_family(_text(keys))
+        return own | outer | {"model_type": self.text_type, "architectures": [self.text_architecture]}
 
     def tie_corrections(self, keys: Mapping[str, Any], has_own_head: Callable[[], bool]) -> dict[str, Any]:
         """Return the changes that make both levels of config.json agree on tied embeddings.
@@ -73,7 +84,25 @@ class Wrapper:
         check_keys(keys, Family(self.model_type, self.architecture, silent=(*own, *inner, *self.silent)))
 
 
-_QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp"), ("language_model_only",)
+def _as_qwen3(text: dict[str, Any]) -> dict[str, Any]:
+    """Qwen3-VL's text model is Qwen3 with other defaults. For text, the three positions of M-RoPE are the same."""
+    from transformers import Qwen3VLTextConfig
+
+    own = Qwen3VLTextConfig(**deepcopy(text))
+    rope = {key: value for key, value in dict(own.rope_parameters or {}).items() if not key.startswith("mrope_")}
+    others = {key: value for key, value in text.items() if key not in ("rope_scaling", "rope_theta")}
+    return others | {"rope_parameters": rope, "max_position_embeddings": own.max_position_embeddings}
+
+
+def _as_llama(text: dict[str, Any]) -> dict[str, Any]:
+    """SmolVLM's has keys of the code that trained it, which neither transformers nor vLLM reads."""
+    if text.get("model_type", "llama") != "llama":
+        raise UserError(f"{TEXT}.model_type={text['model_type']} is not supported in an idefics3 model; only llama")
+    unread = ("neftune_noise_alpha", "perceiver_config", "pixel_shuffle_factor", "qk_layer_norms", "use_resampler")
+    return {key: value for key, value in text.items() if key not in unread}
+
+
+_QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp"), ("language_model_only",), ("visual",), True
 WRAPPERS = {
     wrapper.model_type: wrapper
     for wrapper in (
@@ -89,6 +118,31 @@ WRAPPERS = {
         Wrapper("qwen3_5", "Qwen3_5ForConditionalGeneration", "qwen3_5_text", "Qwen3_5ForCausalLM", *_QWEN3_5),
         Wrapper(
             "qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration", "qwen3_5_moe_text", "Qwen3_5MoeForCausalLM", *_QWEN3_5
+        ),
+        Wrapper(
+            "qwen3_vl",
+            "Qwen3VLForConditionalGeneration",
+            "qwen3",
+            "Qwen3ForCausalLM",
+            decoder=IN_MEMORY,
+            head="lm_head.",
+            carried=("visual",),
+            encoder=("visual",),
+            has_mrope=True,
+            has_deepstack=True,
+            as_family=_as_qwen3,
+        ),
+        Wrapper(
+            "idefics3",
+            "Idefics3ForConditionalGeneration",
+            "llama",
+            "LlamaForCausalLM",
+            decoder="model.text_model.",
+            head="lm_head.",
+            carried=("vision_model", "connector"),
+            encoder=("vision_model", "connector"),
+            in_memory="model.text_model.",
+            as_family=_as_llama,
         ),
     )
 }
@@ -109,7 +163,9 @@ def engine_overrides(folder: str | Path, changes: dict[str, Any]) -> dict[str, A
         return changes
     keys = wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
     further = {key: value for key, value in changes.items() if key != TEXT}
-    return partial(_unwrap, further | {key: keys[key] for key in ("architectures", TIE, *_TOKENS) if key in keys})
+    rope = ("rope_parameters",) if wrapper.as_family is _as_qwen3 else ()
+    named = ("architectures", TIE, *_TOKENS, *rope)
+    return partial(_unwrap, further | {key: keys[key] for key in named if key in keys})
 
 
 def _unwrap(changes: dict[str, Any], hf_config: Any) -> Any:

@@ -183,6 +183,7 @@ class RunLog:
                         "prompt_id": group.prompt.id,
                         "sample": "greedy" if sample is group.greedy else sample.index,
                         "prompt": group.prompt.text,
+                        **({"images": [*map(vars, group.prompt.images)]} if group.prompt.images else {}),
                         "response": sample.text,
                         "answer": group.prompt.answer,
                         "extracted": sample.extracted,

@@ -15,6 +15,7 @@ from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
+from megarl.preflight.vision import check_same_images, check_vision
 from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.quantization import check_shapes
 from megarl.run.resume import held_by
@@ -45,6 +46,8 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
     if too_long := _too_long(config, arch):
         raise UserError(too_long)
+    if config.data.images:
+        check_vision(config, path, command, weights)
 
 
 def check_reference(config: Config, *, weights: bool = True) -> None:
@@ -63,6 +66,9 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
             )
         check_vocabulary(tokenizer, arch.vocab_size, path)
         _check_learner(config, hf_config, arch, config.learner.expert_model_parallel_size if arch.experts else 1)
+        if config.data.images:
+            check_vision(config, path, "sft", weights)
+            check_same_images(config, path)
         if too_long := _too_long(config, arch):
             if held_by(Path(config.run.dir)) is None:  # earlier releases began such runs; a resume keeps lengths
                 raise UserError(too_long)

@@ -32,9 +32,11 @@ class WorstCaseSampler(Sampler):
         seconds: dict[str, float] | None = None,
     ) -> list[SampleGroup]:
         longest = self.config.data.max_prompt_tokens
-        groups = [SampleGroup(replace(one, token_ids=np.resize(one.token_ids, longest)), []) for one in prompts]
+        groups = [SampleGroup(_lengthened(one, longest), []) for one in prompts]
         requests = [
-            Request(token_ids, stable_hash(self.config.run.seed, *seed, group.prompt.id, i), due)
+            Request(
+                token_ids, stable_hash(self.config.run.seed, *seed, group.prompt.id, i), due, images=group.prompt.images
+            )
             for group in groups
             for token_ids in [group.prompt.token_ids.tolist()]
             for i in range(first, first + n)
@@ -51,3 +53,10 @@ class WorstCaseSampler(Sampler):
             sample.teacher_ids = np.zeros(shape, np.int32)
             sample.teacher_logprobs = np.full((shape[0], 1 + shape[1]), -np.log(1 + shape[1]), np.float32)
         return groups
+
+
+def _lengthened(prompt: Prompt, length: int) -> Prompt:
+    """Repeat a prompt's tokens up to this length; of one with images, whose placeholders must stay, only the last."""
+    ids = prompt.token_ids
+    longer = np.pad(ids, (0, length - len(ids)), "edge") if prompt.images else np.resize(ids, length)
+    return replace(prompt, token_ids=longer)

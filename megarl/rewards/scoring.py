@@ -111,8 +111,8 @@ def prompt_of(reference: str) -> Prompt:
 
 
 def columns_of(prompt: Prompt) -> dict[str, Any]:
-    """Return the row's columns, and those that data.columns picks out of nested ones."""
-    return prompt.row | prompt.columns
+    """Return the row's columns, and those that data.columns picks out of nested ones; `images`, if it has any."""
+    return prompt.row | prompt.columns | ({"images": [*prompt.images]} if prompt.images else {})
 
 
 def ground_truth_of(prompt: Prompt) -> Any:

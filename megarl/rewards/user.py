@@ -22,6 +22,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
+from megarl.plugins.images import IMAGE_FILES, has_pillow, in_parts, placed, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
 from megarl.rewards.scoring import (
     Batch,
@@ -34,7 +35,7 @@ from megarl.rewards.scoring import (
     prompt_of,
     reference_of,
 )
-from megarl.types import Prompt
+from megarl.types import Image, Prompt
 
 Function = Callable[..., Any]
 Parameters = dict[str, inspect.Parameter]
@@ -118,12 +119,18 @@ def _own(function: Function, parameters: Parameters, batch: Batch) -> Scores:
 
 def _verl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
     known = columns_of(batch.prompt) | _verl_arguments(batch.prompt, batch.completions[0])
+    if batch.prompt.images:
+        known = _with_pixels(parameters, _taken(parameters, known))
     return _then(_called(function, parameters, known), lambda value: [_score_of(value)])
 
 
 def _verl_batch(function: Function, parameters: Parameters, batch: Batch) -> Scores:
     rows = [_verl_arguments(batch.prompt, completion) for completion in batch.completions]
     known = {f"{name}s": [deepcopy(row[name]) for row in rows] for name in rows[0]}
+    if "images" in parameters and "images" in (columns := columns_of(batch.prompt)):
+        known["images"] = [columns["images"]] * len(rows)
+    if batch.prompt.images:
+        known = _with_pixels(parameters, known)
     result = _called(function, parameters, known)
     return _then(result, lambda values: [_score_of(value) for value in _one_each(values, len(rows))])
 
@@ -148,12 +155,21 @@ def _trl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
     """Call a function as GRPOTrainer does. A conversation's completion is a list of messages."""
     prompt, completions, log = batch.prompt, batch.completions, _Log(len(batch.completions))
     columns = columns_of(prompt) | {"answer": _answer_column(prompt), "prompts": list(prompt.turns) or prompt.text}
+    if prompt.images and prompt.turns:
+        columns["prompts"] = [in_parts(turn, _image_part) for turn in placed(prompt.turns, prompt.images)]
     wanted = _taken(parameters, columns)
     known: dict[str, Any] = {name: [deepcopy(value) for _ in completions] for name, value in wanted.items()}
     known["completions"] = [
         deepcopy([*c.messages]) or [{"role": "assistant", "content": c.text}] if prompt.turns else c.whole or c.text
         for c in completions
     ]
+    has_images = any(IMAGE_FILES in message for c in completions for message in c.messages)
+    if has_images and prompt.turns:
+        known["completions"] = [
+            [in_parts(one, _image_part) if IMAGE_FILES in one else one for one in said] for said in known["completions"]
+        ]
+    if has_images or prompt.images:
+        known = _with_pixels(parameters, known)
     if token_ids := [c.token_ids.tolist() for c in completions if c.token_ids is not None]:
         known["completion_ids"] = token_ids
     known |= {"trainer_state": batch.state, "log_metric": log.metric, "log_extra": log.column}
@@ -173,6 +189,17 @@ def _trl(function: Function, parameters: Parameters, batch: Batch) -> Scores:
                 f"{error}: completions are texts, as data.prompt_key holds texts; set reward.as_messages=true"
             ) from None
         raise
+
+
+def _image_part(file: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "image", "image": Image(**file)}
+
+
+def _with_pixels(parameters: Parameters, known: dict[str, Any]) -> dict[str, Any]:
+    """Return arguments with PIL images, as TRL and verl have them; each response has its own."""
+    if not has_pillow() and (named := sorted({"image", "images"} & parameters.keys())):
+        raise TypeError(f"the function takes {named[0]}, but reward.python has no Pillow; pip install pillow there")
+    return with_pixels(known)
 
 
 def _answer_column(prompt: Prompt) -> Any:

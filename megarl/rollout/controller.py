@@ -173,7 +173,9 @@ async def _responses(
     """
     sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False)
     seeds = (stable_hash(sampler.config.run.seed, "probe", version, len(asked), i) for i in range(len(asked)))
-    requests = [Request(one.token_ids.tolist(), seed) for one, seed in zip(asked, seeds, strict=True)]
+    requests = [
+        Request(one.token_ids.tolist(), seed, images=one.images) for one, seed in zip(asked, seeds, strict=True)
+    ]
     generating = (sampler.pool.generate(requests, sampling, on_response=on_response, on=index) for index in engines)
     of_prompts = zip(asked, zip(*await asyncio.gather(*generating), strict=True), strict=True)
     return [SampleGroup(prompt, [one.as_sample(i) for i, one in enumerate(own)]) for prompt, own in of_prompts]

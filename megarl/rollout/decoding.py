@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import groupby
 from typing import Any
 
 from megarl.config import Config
+from megarl.data.image_processor import image_processor
 from megarl.data.templates import closing_tokens, ends_of_turn, frame
 from megarl.rewards import Reward, parts_of
 from megarl.types import UserError
@@ -20,9 +22,14 @@ class Reader:
         self.closing = closing_tokens(config.data, tokenizer)  # a base model's files may not list it as an end
         self.ends = ends_of_turn(config.data, config.model.path, tokenizer)
         self._hidden = {tokenizer.pad_token_id, *self.ends}
+        data = config.data
+        self.processor = image_processor(tokenizer.name_or_path, data.image_processor) if data.images else None
 
     def read(self, responses: Iterable[Iterable[int]]) -> list[str]:
         shown = [[int(i) for i in response if i not in self._hidden] for response in responses]
+        if self.processor:  # an image's run of placeholders reads as one
+            mark = self.processor.token_id
+            shown = [[i for key, run in groupby(ids) for i in ([key] if key == mark else run)] for ids in shown]
         texts = self.tokenizer.batch_decode(shown, skip_special_tokens=False, clean_up_tokenization_spaces=False)
         return [self.opened + text for text in texts]
 

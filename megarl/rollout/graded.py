@@ -7,6 +7,7 @@ which step_000041 has its response. Responses that the journal lacks, those of p
 from __future__ import annotations
 
 import json
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import numpy as np
 
 from megarl.rollout.engines.messages import OF_SAMPLES, Response
 from megarl.rollout.journal import record_of, responses_in
-from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+from megarl.types import Image, Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
 KINDS = ("groups", "replaced", "probe")
 
@@ -37,7 +38,7 @@ def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
     def of_group(group: SampleGroup, is_journaled: bool) -> dict[str, Any]:
         lists = {"samples": group.samples, "unused": group.unused, "greedy": [group.greedy] if group.greedy else []}
         prompt = {"id": group.prompt.id, "source": group.prompt.source, "tokens": group.prompt.token_ids.tolist()}
-        prompt["task"] = group.prompt.task
+        prompt |= {"task": group.prompt.task, "images": [*map(astuple, group.prompt.images)]}
         return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
@@ -54,9 +55,8 @@ def read_graded(folder: Path, step: int) -> Rollout:
         return responses[seed].as_sample(index, status=RewardStatus(status), score=score)
 
     def group(stored: dict[str, Any]) -> SampleGroup:
-        prompt = Prompt(
-            stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], task=stored.get("task", "")
-        )
+        newer = {"task": stored.get("task", ""), "images": tuple(Image(*one) for one in stored.get("images", ()))}
+        prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **newer)
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
         return SampleGroup(prompt, samples, unused, greedy[0] if greedy else None)
 

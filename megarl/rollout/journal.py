@@ -19,6 +19,7 @@ import re
 import struct
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -30,6 +31,7 @@ from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 from megarl.rollout.engines.messages import FIRST, Request, Response
 from megarl.runtime.outputs import remove_own
+from megarl.types import Image
 
 FOLDER = "rollouts"
 MOST_STEPS, MOST_BYTES = 50, 2**31  # while it is smaller, the journal keeps ten times as many steps
@@ -66,6 +68,9 @@ class KeptResponses:
         failed = [places for places in whole if all(found[requests[place].seed].failure for place in places)]
         if len(failed) > len(whole) / 2:  # something that the environment needs was missing, and may be back
             whole = [places for places in whole if places not in failed]
+            self._forget_beyond(requests[0].due)
+        if lost := [places for places in whole if any(_lacks_image(found[requests[place].seed]) for place in places)]:
+            whole = [places for places in whole if places not in lost]
             self._forget_beyond(requests[0].due)
         return {place: found[requests[place].seed] for places in whole for place in places}
 
@@ -173,6 +178,11 @@ class KeptResponses:
                 self._folder.rmdir()
 
 
+def _lacks_image(response: Response) -> bool:
+    """Return whether an image that a tool has returned is gone from data.image_cache."""
+    return not all(os.path.isfile(image.path) for image in response.images or ())
+
+
 def _step_of(file: Path) -> int:
     return int(file.name.rpartition("_")[2]) - 1
 
@@ -229,11 +239,13 @@ def record_of(seed: int, response: Response) -> bytes:
 
 def _encode(seed: int, response: Response) -> bytes:
     arrays = {name: value for name, value in vars(response).items() if isinstance(value, np.ndarray)}
-    header = {
+    header: dict[str, Any] = {
         "seed": seed,
         "fields": {name: value for name, value in vars(response).items() if name not in arrays},
         "arrays": {name: [array.dtype.str, array.shape] for name, array in arrays.items()},
     }
+    if (images := header["fields"].pop("images", None)) is not None:
+        header["images"] = [*map(astuple, images)]
     line = json.dumps(header, default=np.generic.item).encode() + b"\n"
     return line + b"".join(array.tobytes() for array in arrays.values())
 
@@ -250,6 +262,8 @@ def _decode(content: bytes) -> tuple[int, Response] | None:
         for name, (dtype, shape) in header["arrays"].items():  # earlier versions wrote a size for the shape
             fields[name] = np.frombuffer(data, dtype, int(np.prod(shape)), offset).reshape(shape).copy()
             offset += fields[name].nbytes
+        if "images" in header:
+            fields["images"] = tuple(Image(*image) for image in header["images"])
         return int(header["seed"]), Response(**fields)
     except (RefusedPickle, ValueError, TypeError, KeyError, AttributeError):
         return None

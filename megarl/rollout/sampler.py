@@ -140,7 +140,7 @@ class Sampler:
         each = [prompt for prompt in prompts for _ in range(n)]
         grading = Grading(task.reader, task.rewards, self._grader, each, n, state, task.only_answered)
         requests = [
-            Request(token_ids, stable_hash(self.config.run.seed, *seed, prompt.id, i), due)
+            Request(token_ids, stable_hash(self.config.run.seed, *seed, prompt.id, i), due, images=prompt.images)
             for prompt in prompts
             for token_ids in [prompt.token_ids.tolist()]
             for i in range(first, first + n)

@@ -61,6 +61,7 @@ class _SavedRow(BaseModel):
     id: str
     problem: str
     answer: str
+    images: list[dict[str, Any]] = []
     correct: int
     samples: list[_SavedSample]
 
@@ -291,6 +292,7 @@ def _row(group: SampleGroup) -> Row:
     ]
     return {
         **_about(group.prompt),
+        **({"images": [*map(vars, group.prompt.images)]} if group.prompt.images else {}),
         "correct": sum(sample.correct for sample in group.samples),
         "samples": samples,
     }

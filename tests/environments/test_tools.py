@@ -1,15 +1,19 @@
 """The built-in tool loop, in real workers, against a scripted policy."""
 
+import asyncio
 import json
 import socket
 import subprocess
 import sys
 
 import pytest
-from scripted_episodes import answer, call, config_in, in_turns, play, results_of
+from scripted_episodes import answer, call, calling_model, config_in, in_turns, play, results_of
+from small_runs import gone, metrics_of, rows_of, write_config
 from waiting import wait_until
+from whole_runs import train
 
 from megarl.data.tasks import load_tasks
+from megarl.environments.tools.mcp_servers import Server, ToolFailed
 from megarl.preflight.environment import check_episodes
 from megarl.runtime.terminal import findings_of
 from megarl.types import UserError
@@ -177,6 +181,24 @@ def looks_up(context):
 
 
 @pytest.mark.full
+def test_a_result_that_misses_its_schema_is_the_tools_error_and_the_server_stays(here, monkeypatch):
+    from mcp import ClientSession
+
+    async def refuse(*_):
+        raise RuntimeError("Invalid structured content")
+
+    async def ask():
+        server = Server("notes", {"command": sys.executable, "args": ["notes.py"], "env": {}, "headers": {}, "url": ""})
+        client = await server._connected()
+        with pytest.raises(ToolFailed, match="Invalid structured content"):
+            await server._call("look_up", {"word": "owl"})
+        assert await server._connected() is client
+
+    monkeypatch.setattr(ClientSession, "validate_tool_result", refuse)
+    asyncio.run(ask())
+
+
+@pytest.mark.full
 def test_an_mcp_server_that_dies_costs_its_episode_and_is_started_again(here, monkeypatch):
     monkeypatch.setenv("OWL", "a night bird")
     server = {"command": sys.executable, "args": ["notes.py"], "env": {"MEANING": "${OWL}"}, "tools": ["look_up"]}
@@ -207,6 +229,30 @@ def test_an_mcp_server_at_a_url_serves_tools_until_it_is_gone(here):
         finally:
             server.kill()
     assert results_of(first) == ["a bird"] and all("doesn't answer" in response.failure for response in rest)
+
+
+@pytest.mark.full
+@pytest.mark.needs("bwrap")
+def test_a_run_trains_with_a_factory_a_server_and_python_together(here, tmp_path):
+    calls = [call("step", {"by": 7}), call("look_up", {"word": "owl"}), call("python", {"code": "print(6 * 7)"})]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps({"question": "Go.", "goal": n}) + "\n" for n in (7, 14)))
+    server = {"command": sys.executable, "args": ["notes.py"]}
+    config = write_config(
+        tmp_path,
+        calling_model(tmp_path / "model", calls),
+        1,
+        recipe="grpo",
+        data={"train": str(tmp_path / "rows.jsonl"), "answer_key": None, "chat_template": True},
+        schedule={"prompts_per_step": 2, "samples_per_prompt": 12},
+        rollout={"max_response_tokens": 400, "engines": 1},
+        environment={"tools": ["python"], "factory": "kit:Counter", "mcp_servers": {"notes": server}, "workers": 1},
+    )
+    train(config, run := tmp_path / "run", "data.max_prompt_tokens=2000", folder=here)
+    assert gone(run, 60)
+    (step,) = metrics_of(run)
+    assert step["reward/error"] == 0 and step["optim/grad_norm"] > 0
+    turns = [turn for file in run.glob("samples/*.jsonl") for row in rows_of(file) for turn in row["turns"]]
+    assert {"7", "a bird", "42\n"} <= {message["content"] for turn in turns for message in turn["given"]}
 
 
 def full(*case):

@@ -9,7 +9,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from scripted_episodes import answer, call, config_in, play, results_of
+from scripted_episodes import answer, call, calling_model, config_in, play, results_of
+from small_runs import gone, rows_of, write_config
+from whole_runs import train
 
 from megarl.config import parse_config
 from megarl.data.tasks import load_tasks
@@ -146,6 +148,26 @@ def test_episodes_have_the_task_sets_tools_and_weighted_rewards(here):
     assert "boom" in responses[3].failure and results_of(responses[1]) == ["coin4"]
     assert all("Open a locker." in context and "Look." in context and "bash" not in context for context in contexts)
     assert not (here / ".local").exists()  # where verifiers would install uv
+
+
+def test_a_run_trains_and_evaluates_on_a_task_set(here, tmp_path):
+    config = write_config(
+        tmp_path,
+        calling_model(tmp_path / "model", [call("door_open", {"number": n}) for n in (3, 4)]),
+        1,
+        recipe="grpo",
+        data={"train": "verifiers(stop=2)", "eval": "verifiers(start=2, stop=3)", "chat_template": True},
+        schedule={"prompts_per_step": 1, "samples_per_prompt": 4},
+        run={"steps": 1, "seed": 1, "export": False},
+        rollout={"max_response_tokens": 400, "engines": 1},
+        eval={"samples_per_prompt": 1},
+        environment={"python": str(PYTHON), "verifiers": {"taskset": "lockers"}, "workers": 1},
+    )
+    train(config, run := tmp_path / "run", "data.max_prompt_tokens=1000", folder=here)
+    assert gone(run, 60)
+    metrics = {name: value for row in rows_of(run / "metrics.jsonl") for name, value in row.items()}
+    assert metrics["reward/error"] == 0 and metrics["episode/tool_calls"] > 0 and metrics["optim/grad_norm"] > 0
+    assert metrics["reward/mean"] == -0.25 * metrics["response/turns"] and metrics["eval/score"] <= -0.25
 
 
 def test_the_policy_gets_the_score_of_its_own_agent(here):

@@ -3,7 +3,7 @@
 import re
 from itertools import product
 
-from model_families import families_with
+from model_families import WITH_IMAGES, families_with
 
 from generated.factors import FACTORS
 
@@ -31,6 +31,9 @@ RULES = [  # each level of the first factor, with each of the second
     {"memory": ["offload"], "staleness": STALE},
     {"memory": ["offload"], "engines": ["disaggregated"]},
     {"sampling": ["stop_strings"], "environment": ["scoring", "rewarded", "branching"]},
+    {"images": ["in_rows"], "family": [name for name in FACTORS["family"] if name not in WITH_IMAGES]},
+    {"images": ["in_rows"], "packing": ["padded"]},
+    {"images": ["in_rows"], "teacher": ["other_family", "experts", "served"]},
     {"retention": ["best"], "evaluation": ["none"]},
 ]
 CONFLICTS = {

@@ -128,6 +128,7 @@ SECOND = {  # a task
     "max_response_tokens": 7,
 }
 BF16 = {"model.precision": "bf16"} | run(keep_every=1)  # the oracle reads gradients from a checkpoint
+IMAGES = data(images=True, chat_template=True, max_prompt_tokens=32) | {"+policy": ("images",), "+teacher": ("images",)}
 PHASES = [
     ("rollout", "scatter", "annotate"),
     ("update",),
@@ -349,6 +350,13 @@ FACTORS = {
             data(chat_template=True, system_prompt="0", chat_template_kwargs={"think": True}, assistant_turns="all"),
         ],
     },
+    "images": {  # of the policy's family, the checkpoint that takes them
+        "none": [{}],
+        "in_rows": [
+            IMAGES,
+            IMAGES | data(image_key="images", image_processor={"image_mean": [0.3, 0.5, 0.7]}, max_image_pixels=999),
+        ],
+    },
     "retention": {
         "plain": [{}],
         "every": [run(keep_every=3, keep_checkpoints=1, checkpoint_every=1), run(keep_every=2, checkpoint_every=0)],
@@ -439,6 +447,7 @@ NOT_FACTORS = {
     "becomes run.steps before anything starts: tests/tasks": "run.epochs",
     "acts inside the teacher's worker, on no other key: tests/tasks": """
         teacher.api_key_variable teacher.concurrency teacher.timeout_seconds teacher.retries""",
+    "only says where files are kept: tests/data": "data.image_cache",
     "only `megarl eval` reads it": "eval.problems_per_batch",
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",

@@ -10,8 +10,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import yaml
-from model_families import FAMILIES
-from tiny_models import make_model
+from model_families import FAMILIES, WITH_IMAGES
+from tiny_models import VOCABULARY, make_model
+from transformers import AutoTokenizer
+from vision_models import make_vision_model, with_pictures
 
 from generated import user_code
 from generated.factors import BASE
@@ -92,8 +94,8 @@ def write_inputs(folder, settings, cache):
     folder.mkdir(parents=True)
     shutil.copy(base_config(cache), folder)
     shutil.copy(user_code.__file__, folder)
-    write_data(folder / "data")
     policy = settings["+policy"]
+    write_data(folder / "data", "images" in policy)
     shutil.copytree(model(cache, policy, seed=0), folder / "models/policy")
     if settings.keys() & {"model.reference", "teacher.url"}:
         traits = settings["+teacher"]
@@ -101,20 +103,24 @@ def write_inputs(folder, settings, cache):
         shutil.copytree(model(cache, (family, *traits), seed=1), folder / "models/teacher")
 
 
-def write_data(folder):
+def write_data(folder, images=False):
     import pyarrow
     import pyarrow.parquet
 
+    folder.mkdir(parents=True)
+    files = {name: with_pictures(rows, folder.absolute()) if images else rows for name, rows in FILES.items()}
     for split, name in {"train": "second", "test": "train", "validation": "test"}.items():
         (folder / "splits" / split).mkdir(parents=True)
-        (folder / "splits" / split / "rows.json").write_text(json.dumps(FILES[name]))
-    for name, rows in FILES.items():
+        (folder / "splits" / split / "rows.json").write_text(json.dumps(files[name]))
+    for name, rows in files.items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(FILES["train"]), folder / "train.parquet")
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(files["train"]), folder / "train.parquet")
     with (folder / "train.csv").open("w", newline="") as file:
-        writer = csv.DictWriter(file, ["question", "problem", "solution", "checks"], extrasaction="ignore")
+        writer = csv.DictWriter(
+            file, ["question", "problem", "solution", "checks", *["images"] * images], extrasaction="ignore"
+        )
         writer.writeheader()
-        writer.writerows(FILES["train"])
+        writer.writerows(row | {"images": json.dumps(row.get("images"))} for row in files["train"])
 
 
 def model(cache, traits, seed):
@@ -130,18 +136,25 @@ def model(cache, traits, seed):
         keys = FAMILIES[FAMILIES[family].wraps or family].keys
         count = next(keys[name] for name in ("num_experts", "n_routed_experts", "num_local_experts") if name in keys)
         changes |= {"num_experts_per_tok": count} | ({"topk_group": keys["n_group"]} if "n_group" in keys else {})
+    if has_images := "images" in traits and (family in WITH_IMAGES or family in WITH_IMAGES.values()):
+        family = WITH_IMAGES.get(family, family)
+        changes["vocab_size"] = {32: 42}.get(size := changes.get("vocab_size", VOCABULARY), size)  # with image tokens
     folder = cache / f"{family}-{seed}-{zlib.crc32(repr(changes).encode()):x}"
     if not folder.exists():
         made = Path(f"{folder}.{threading.get_native_id()}")
         if family == "built-in":
             shutil.copytree(BUILT_IN_MODEL, made)
         else:
-            make_model(made, family, seed=seed, **changes)
-            tokenizer = arithmetic.tokenizer()
+            if has_images:
+                make_vision_model(made, family, seed, splits=False, **changes)
+            else:
+                make_model(made, family, seed=seed, **changes)
+            tokenizer = AutoTokenizer.from_pretrained(made) if has_images else arithmetic.tokenizer()
             tokenizer.add_tokens([arithmetic.VOCABULARY[end] for end in ENDS], special_tokens=True)
             tokenizer.save_pretrained(made)
             (made / "generation_config.json").write_text(json.dumps({"eos_token_id": ENDS}))
-        (made / "chat_template.jinja").write_text(CHAT)
+        if not has_images:
+            (made / "chat_template.jinja").write_text(CHAT)
         with contextlib.suppress(OSError):  # another worker was first
             made.rename(folder)
     return folder
@@ -150,7 +163,7 @@ def model(cache, traits, seed):
 class Judge(BaseHTTPRequestHandler):
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        score = user_code.hashed(request["messages"][-1]["content"], 11)
+        score = user_code.hashed(str(request["messages"][-1]["content"]), 11)
         message = {"role": "assistant", "content": f"Score: {score}"}
         reply = {"data": [{"probs": [score / 10]}], "choices": [{"message": message, "finish_reason": "stop"}]}
         self.send_response(200)

@@ -18,6 +18,16 @@ FIXED = [
     "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
 ]
 SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(8)]
+WITH_IMAGES = {
+    "llama": "recipe=critic,kl=in_loss,teacher=other_vocabulary,evaluation=plain,data=other_files,seed=4",
+    "qwen3": "layout=PP,lora=other_serving,engines=tensor_parallel,retention=exports,seed=5",
+    "qwen3_5_text": "precision=bf16,evaluation=plain,seed=6",
+    "qwen3_5_moe_text": "precision=bf16,layout=EP,environment=rewarded,seed=7",
+}
+SAMPLE += [
+    pytest.param(f"family={name},images=in_rows,{levels}", marks=pytest.mark.full, id=f"images {name}")
+    for name, levels in WITH_IMAGES.items()
+]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
 

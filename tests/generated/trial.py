@@ -15,6 +15,7 @@ from pathlib import Path
 import mock_teacher
 import oracle
 from small_runs import rows_of
+from vision_models import TORCHVISION
 from whole_runs import megarl
 
 from generated import inputs, on_gpus, properties
@@ -112,10 +113,12 @@ class Trial:
 
     def _launch(self, name, settings, *flags, failpoint=""):
         command, arguments = settings.get("+command", "train"), [*self.arguments(settings), *flags]
-        path = os.pathsep.join([str(HOOKS), *filter(None, [os.environ.get("PYTHONPATH")])])
+        hooks = TORCHVISION if settings.get("data.images") else str(HOOKS)
+        path = os.pathsep.join([hooks, *filter(None, [os.environ.get("PYTHONPATH")])])
         program, variables = "megarl", {"TMPDIR": str(self._temporary), "PYTHONPATH": path}
         if "+gpus" in settings:
             more, node = on_gpus.launch(self._config(settings), self.folder / "node")
+            node["PYTHONPATH"] += f"{os.pathsep}{TORCHVISION}" * bool(settings.get("data.images"))
             arguments, variables = [*self.arguments(settings), *more, *flags], variables | node
             program = f"PYTHONPATH={HOOKS.parents[1]} python -m emulated_gpu --gpus {node['EMULATED_GPUS']} megarl"
         line = f"{program} {shlex.join([command, 'base.yaml', f'run.dir={name}', *arguments])}"

@@ -23,11 +23,13 @@ from pathlib import Path
 import emulated_gpu
 import torch
 import torch.distributed as dist
-from published_models import MODELS
+from published_models import MODELS, WITH_IMAGES
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from megarl.batch import build_demonstration_batch
 from megarl.config import load_config
+from megarl.data.image_processor import image_processor
+from megarl.data.images import ImageStore
 from megarl.models.family import read_hf_config, rotary
 from megarl.planner.sync_time import colocated_plan
 from megarl.resharding.layouts import learner_shards, model_boxes
@@ -80,7 +82,8 @@ def install():
 def published_config(name, overrides=(), **changes):
     """Yield a shipped config whose model folder holds only the published model's config.json, with these changes."""
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "config.json").write_text(json.dumps(MODELS[name][1] | changes))
+        for file, keys in (WITH_IMAGES.get(name) or {"config.json": MODELS[name][1] | changes}).items():
+            Path(folder, file).write_text(json.dumps(keys))
         rotary(read_hf_config(folder))  # imports the family's part of transformers before ranks are forked
         yield load_config(name, [f"model.path={folder}", *overrides])
 
@@ -243,10 +246,22 @@ def _full_batch(config, learner):
     # The peak comes in the first forward pass after a backward pass; virtual stages take multiples of pp_size.
     micro_batches = mesh.pp_size + 1 if len(learner.policy.chunks) == 1 else 2 * mesh.pp_size
     count = each * mesh.dp_size * micro_batches
-    batch = build_demonstration_batch([([0] * prompt, [0] * (length - prompt))] * count)
+    asked, images = _with_images(config, prompt, count) if config.data.images else ([0] * prompt, None)
+    batch = build_demonstration_batch([(asked, [0] * (length - prompt))] * count, images)
     batch.prompt_index = batch.prompt_index * min(config.schedule.minibatch_prompts or count, count) // count
     batch.rollout_logprobs = torch.zeros(len(batch.tokens))
     return batch
+
+
+def _with_images(config, length, count):
+    """Return a prompt that is full of images of the largest size, and such images for so many sequences."""
+    import PIL.Image
+
+    PIL.Image.new("RGB", (2048, 2048)).save(file := Path(config.model.path, "picture.png"))
+    image = ImageStore(config.data).reference(str(file), Path())
+    tokens = [0, *image_processor(config.model.path, config.data.image_processor).tokens(image).tolist()]
+    each = (length - 1) // len(tokens)
+    return (tokens * each + [0] * length)[:length], [(image,) * each] * count
 
 
 def run_case(case):

@@ -1,5 +1,8 @@
 """What a shapes-only run replaces besides the device: weight files, compiled kernels, and ranks that aren't there."""
 
+from functools import partial
+from types import SimpleNamespace
+
 import torch
 from emulated_gpu.device import launch
 from megatron.core.fusions import fused_bias_swiglu
@@ -8,12 +11,16 @@ from megatron.core.transformer.attention import Attention
 
 from megarl.learner import learner, scatter
 from megarl.learner.mesh import Mesh
-from megarl.learner.modules import delta_net
+from megarl.learner.modules import delta_net, vision_encoder
+from megarl.models.vision import encoder_shapes
 
 
 def without_weight_files():
     """Build models from config.json alone."""
     learner.load_hf_weights = lambda *_: None
+    vision_encoder.encoder_tensors = lambda folder: {
+        name: SimpleNamespace(read=partial(torch.empty, shape)) for name, shape in encoder_shapes(folder).items()
+    }
 
 
 def with_fused_swiglu():

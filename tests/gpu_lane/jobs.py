@@ -1,6 +1,7 @@
 """Whole jobs on emulated GPUs, with `cuda` in ranks and engines, and what each of them must do."""
 
 import contextlib
+import os
 import re
 from collections.abc import Callable
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from generated import inputs
 from generated.on_gpus import NO_DYNAMO, SMALL_GRAPHS
 from safetensors.torch import load_file
 from small_runs import rows_of
+from vision_models import TORCHVISION
 from whole_runs import megarl
 
 BASE = f"""model.precision=bf16 run.steps=2 run.checkpoint_every=1 run.keep_every=1 rollout.engines=auto
@@ -26,6 +28,7 @@ LORA, MASKED = (
     "learner.lora.rank=4 optim.lr=1e-2 run.track_kl=true",
     "rollout.sampling_mask=true rollout.top_p=0.9 rollout.top_k=8 reward.grade_truncated=true",
 )
+IMAGES = "data.images=true data.chat_template=true data.max_prompt_tokens=32"
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
 UNHEALTHY = "alarm|warning|Traceback|damaged|starting another|repeat|pinned host memory"
@@ -79,6 +82,9 @@ FULL = {
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
     "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "idefics3 images": Job("llama images", 1, f"{NO_DYNAMO} {IMAGES} learner.share_prompts=true"),
+    "qwen3_vl images": Job("qwen3 images", 2, f"{NO_DYNAMO} {IMAGES} {TP} learner.context_parallel_size=2"),
+    "qwen3_5_moe images": Job("qwen3_5_moe images few_states", 1, f"{NO_DYNAMO} {IMAGES} {REPLAY}"),
 }
 JOBS = QUICK | FULL
 
@@ -88,6 +94,7 @@ def faults_of(job, folder, cache, **variables):
     inputs.write_inputs(folder, {"+policy": tuple(job.model.split())}, cache)
     (folder / "node").mkdir()
     variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
+    variables["PYTHONPATH"] += f"{os.pathsep}{TORCHVISION}" * (IMAGES in job.settings)
     arguments = f"{BASE} {job.settings}".split()
     done = job.launch("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=400)
     said, logs = done.stdout + done.stderr, [file.read_text() for file in sorted(folder.glob("run/logs/rollout_?.log"))]

@@ -100,6 +100,17 @@ def test_the_planner_agrees_with_the_recorded_counts_and_the_config_fits(name, p
     assert counts["own_syncs"] == 0 and counts["fault"] is None
 
 
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_config_with_images_fits_as_planned(evaluated):
+    counts, (config, of) = evaluated("run_case('qwen3_vl_4b')"), planned("qwen3_vl_4b", "bf16")
+    print(counts, of, free_gib(of, counts))
+    assert of.learner + of.activations == close(counts["peak"])
+    assert of.resting(config.learner.offload) == close(counts["resting"]) and free_gib(of, counts) >= 8
+    assert of.engine_weights == pytest.approx(2 * 4.44e9 / 2**30, rel=5e-3), "by the model card, with the encoder"
+    assert not [site for site in counts["syncs"] if site.startswith("megarl")]
+
+
 def test_the_page_shows_the_recorded_counts():
     assert table(RECORDED) in PAGE.read_text()
     assert RECORDED["qwen2_5_math_7b"]["bf16"]["peak"] <= 57

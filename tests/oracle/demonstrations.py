@@ -79,6 +79,7 @@ class Demonstrations:
             said = prompts.tokenizer(answer, add_special_tokens=False)["input_ids"]
             start, whole = len(prompt), [*prompt, *said, prompts.tokenizer.eos_token_id]
         count, verdict = len(whole) - start, {"reward": 1.0, "correct": True, "valid": True, "truncated": False}
+        verdict["images"] = prompts.images_of(row)
         return Drawn(f"the row of {answer!r}", 0, whole, whole[start:], [True] * count, [0.0] * count, [], **verdict)
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+IMAGE = -1  # no token: the policy may sample the placeholder, which is then embedded like other tokens
+
 
 @dataclass(eq=False)
 class Drawn:
@@ -25,6 +27,7 @@ class Drawn:
     limit: int | None = None  # of its task's responses
     parents: list[int] | None = None  # with branches: where in `context` the token before each is; -1: nowhere
     turn_rewards: list[float] | None = None
+    images: tuple[dict, ...] = ()  # the encoder's inputs for those of the prompt, whose places in `context` have IMAGE
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]
@@ -47,5 +50,6 @@ class Drawn:
                 path.insert(0, parents[path[0]])
             context, routes = ([values[i] for i in path] if values else None for values in (self.context, self.routes))
             tokens, own = [self.tokens[i] for i in run], [True] * len(run)
-            calls.append(replace(self, context=context, tokens=tokens, own=own, routes=routes, parents=None))
+            changes = {"context": context, "routes": routes, "images": self.images if IMAGE in context else ()}
+            calls.append(replace(self, tokens=tokens, own=own, parents=None, **changes))
         return calls

@@ -11,7 +11,7 @@ import transformers
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from oracle.drawn import Drawn
+from oracle.drawn import IMAGE, Drawn
 
 Weights = dict[str, Tensor]  # by their names in the decoder, and HEAD unless that is the embedding
 HEAD, EMBEDDING = "lm_head.weight", "embed_tokens.weight"
@@ -47,6 +47,9 @@ class Network:
         self.decoder, self.weights = model.get_decoder(), weights_of(model)
         self.config = self.decoder.config
         self.decoder.embed_tokens.padding_idx = None  # a sampled padding token has a gradient like any other
+        self._whole = model.model
+        self._whole.config.image_token_id = IMAGE
+        self.decoder.embed_tokens.register_forward_pre_hook(lambda _, inputs: (inputs[0].clamp(min=0),))
         self._routers: list[Tensor] = []
         self._mixtures = [i for i, layer in enumerate(self.decoder.layers) if any(map(is_router, layer.modules()))]
         self._experts = 0
@@ -66,7 +69,7 @@ class Network:
         engines = self._engines_routes(responses, width)
         with Intercepted(weights[EMBEDDING].dtype, routes, engines, self._experts) as seen:
             own = {name: weight for name, weight in weights.items() if name in self.weights and name != HEAD}
-            hidden = torch.func.functional_call(self.decoder, own, (inputs,), {"use_cache": False}).last_hidden_state
+            hidden = self._hidden(own, inputs, [image for s in responses for image in s.images])
         real = is_real.flatten()
         return Pass(
             hidden[torch.tensor(predicts)],
@@ -77,6 +80,19 @@ class Network:
             *is_real.nonzero().T,
             support,
         )
+
+    def _hidden(self, weights: Weights, inputs: Tensor, images: list[dict]) -> Tensor:
+        if not images:
+            return torch.func.functional_call(self.decoder, weights, (inputs,), {"use_cache": False}).last_hidden_state
+        decoder = next(name for name, module in self._whole.named_children() if module is self.decoder)
+        frozen = {name: one.detach().to(weights[EMBEDDING].dtype) for name, one in self._whole.named_parameters()}
+        given = {name: torch.cat([image[name] for image in images]) for name in images[0]}
+        if "image_grid_thw" in given:
+            given["mm_token_type_ids"] = (inputs == IMAGE).int()
+        else:  # tiles, which are used in their order whatever the row
+            given = {name: tiles[None] for name, tiles in given.items()}
+        named = frozen | {f"{decoder}.{name}": weight for name, weight in weights.items()}
+        return torch.func.functional_call(self._whole, named, (inputs,), given | {"use_cache": False}).last_hidden_state
 
     def _engines_routes(self, responses: list[Drawn], width: int) -> list[Tensor]:
         """For each layer with experts i64[responses * width, k]; -1 where the engine has chosen none."""

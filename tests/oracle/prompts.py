@@ -15,6 +15,8 @@ from pathlib import Path
 import pyarrow.parquet
 from transformers import AutoTokenizer
 
+from oracle.images import Images
+
 DATE = datetime(2024, 7, 26)  # for chat templates that print one
 
 
@@ -32,6 +34,21 @@ class Prompts:
         if (problem, source) not in self._tokens:
             self._tokens[problem, source] = self.encoded(self._row(problem, source))
         return self._tokens[problem, source]
+
+    def images(self, problem: str, source: str) -> tuple[dict, ...]:
+        return self.images_of(self._row(problem, source))
+
+    def images_of(self, row: dict) -> tuple[dict, ...]:
+        return tuple(self._images.read(file)[1] for file in self._files(row))
+
+    @cached_property
+    def _images(self) -> Images:
+        return Images(self._model, self._data.image_processor)
+
+    def _files(self, row: dict) -> list[Path]:
+        """Those of a column `images` of absolute paths. They begin the first message of the user."""
+        given = row.get("images") if getattr(self._data, "images", False) else None
+        return [*map(Path, json.loads(given) if isinstance(given, str) else given or ())]
 
     def reads_as(self, tokens: list[int], text: str) -> bool:
         """Whether the text has what the tokens say in ASCII, in order. It may hide special tokens, and add more."""
@@ -59,9 +76,13 @@ class Prompts:
             return self.tokenizer("\n".join(turn["content"] for turn in chat))["input_ids"]
         chat += [] if is_prompt else [{"role": "assistant", "content": answer}]
         options = self._data.chat_template_kwargs | ({"tools": row["tools"]} if row.get("tools") else {})
-        return self.tokenizer.apply_chat_template(
+        if files := self._files(row):
+            first = next(turn for turn in chat if turn["role"] == "user")
+            first["content"] = [*({"type": "image"} for _ in files), {"type": "text", "text": first["content"]}]
+        tokens = self.tokenizer.apply_chat_template(
             chat, add_generation_prompt=is_prompt, return_dict=False, strftime_now=DATE.strftime, **options
         )
+        return self._images.expanded(tokens, files) if files else tokens
 
     def _row(self, problem: str, source: str) -> dict:
         """The row in a local file, for its messages and tools: samples/ has only what the messages say."""

@@ -12,7 +12,7 @@ import numpy as np
 import yaml
 
 from oracle.demonstrations import Demonstrations, as_sft
-from oracle.drawn import Drawn
+from oracle.drawn import IMAGE, Drawn
 from oracle.prompts import Prompts, stable_hash
 from oracle.report import Inconsistent, Unreplayable
 
@@ -86,12 +86,15 @@ class Run:
             raise Inconsistent(f"{name} has {len(tokens)} tokens, more than its max_response_tokens")
         if not self._prompts.reads_as(tokens, row["response"]):
             raise Inconsistent(f"{name} has other tokens in the journal than its text in samples/")
+        asked = row["prompt"], row["set"].removeprefix(task).removeprefix("/" * bool(task))
+        context = response.get("context_ids") or self._of_tasks[task].tokens(*asked) + tokens
+        if images := self._of_tasks[task].images(*asked) if getattr(self.config.data, "images", False) else ():
+            context, images = with_images(context, self._of_tasks[task].tokens(*asked), images, response)
         return Drawn(
             name,
             index,
-            context=response.get("context_ids")
-            or self._of_tasks[task].tokens(row["prompt"], row["set"].removeprefix(task).removeprefix("/" * bool(task)))
-            + tokens,
+            context=context,
+            images=images,
             tokens=tokens,
             own=response.get("sampled") or [True] * len(tokens),
             logprobs=response["logprobs"],
@@ -112,6 +115,17 @@ class Run:
         linked = self.folder.with_name(f"{self.folder.name}.journal").glob(f"{name}.*")
         files = [*sorted(linked, key=lambda file: int(file.suffix[1:])), *self.folder.glob(f"rollouts/{name}")]
         return {seed: response for file in files for seed, response in responses_in(file)}
+
+
+def with_images(context: list[int], prompt: list[int], images: tuple, response: dict) -> tuple[list[int], tuple]:
+    """An episode's context with its images marked. Its first call may have the prompt's images, or none."""
+    if response.get("images") == []:
+        return context, ()
+    end = max(i for i, token in enumerate(prompt) if token == IMAGE) + 1
+    is_alike = all(token in (read, IMAGE) for token, read in zip(prompt[:end], context, strict=False))
+    if not is_alike or len(response.get("images") or images) != len(images):
+        raise Unreplayable("an episode has other images than its prompt, or has them elsewhere")
+    return prompt[:end] + context[end:], images
 
 
 def supports_of(response: dict) -> list[list[int]]:

@@ -122,3 +122,6 @@ def families_with(**traits: bool) -> list[str]:
 
 # One of each learner: a wrapper changes only folders, unless its row has keys of its own.
 DISTINCT = [name for name, row in FAMILIES.items() if not row.wraps or row.keys]
+
+# The checkpoints that take images (vision_models.py), by the rows of their text models.
+WITH_IMAGES = {"llama": "idefics3", "qwen3": "qwen3_vl", "qwen3_5_text": "qwen3_5", "qwen3_5_moe_text": "qwen3_5_moe"}

@@ -1,6 +1,7 @@
 """Put a tiny text model into a multimodal checkpoint, as transformers writes one."""
 
 import json
+import re
 from pathlib import Path
 
 import torch
@@ -16,7 +17,10 @@ OUTER = {
     },
     "qwen3_5": _QWEN,
     "qwen3_5_moe": _QWEN,
+    "qwen3_vl": {"vision_config": _QWEN["vision_config"] | {"depth": 4, "deepstack_visual_indexes": [0, 1, 2]}},
+    "idefics3": {"vision_config": _SIGLIP | {"image_size": 16, "patch_size": 4}, "pad_token_id": 0},
 }
+QWEN3_VL_ROPE = {"mrope_interleaved": True, "mrope_section": [6, 5, 5], "rope_theta": 100.0}
 PROCESSOR = "preprocessor_config.json"
 
 
@@ -27,6 +31,9 @@ def wrap(folder: Path, model_type: str) -> Path:
 
     text = AutoModelForCausalLM.from_pretrained(folder)
     keys = {key: value for key, value in text.config.to_diff_dict().items() if key != "architectures"}
+    if model_type == "qwen3_vl":
+        keys = {key: value for key, value in keys.items() if key != "model_type"}
+        keys["rope_parameters"] |= QWEN3_VL_ROPE
     tied = text.config.tie_word_embeddings
     config = AutoConfig.for_model(model_type, text_config=keys, tie_word_embeddings=tied, **OUTER[model_type])
     model = AutoModelForImageTextToText.from_config(config)
@@ -37,7 +44,7 @@ def wrap(folder: Path, model_type: str) -> Path:
     model.lm_head.load_state_dict(text.lm_head.state_dict())
     (file := folder / "model.safetensors").unlink()
     model.save_pretrained(folder)
-    if model_type != "gemma3":
+    if model_type.startswith("qwen3_5"):
         mtp = {"mtp.fc.weight": torch.randn(8, 16), "mtp.layers.0.input_layernorm.weight": torch.randn(8)}
         tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
         save_file(tensors | mtp, file, metadata={"format": "pt"})
@@ -60,11 +67,12 @@ def as_gemma_is_published(folder: Path) -> Path:
 
 def unwrapped(name: str) -> str:
     """A tensor's name in the text model by itself."""
-    return name.replace("model.language_model.", "model.").removeprefix("language_model.")
+    return re.sub(r"model\.(language|text)_model\.", "model.", name).removeprefix("language_model.")
 
 
 def is_untrained(name: str) -> bool:
-    return name.removeprefix("model.").startswith(("vision_tower.", "multi_modal_projector.", "visual.", "mtp."))
+    modules = ("vision_tower.", "multi_modal_projector.", "visual.", "mtp.", "vision_model.", "connector.")
+    return name.removeprefix("model.").startswith(modules)
 
 
 def keep_text_weights(folder: Path) -> None:

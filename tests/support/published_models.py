@@ -171,3 +171,26 @@ QWEN3_5_4B = {
     "tie_word_embeddings": True,
 }
 MODELS["qwen3_5_4b"] = (4.21, QWEN3_5_4B)  # of the text model, by its tensors' shapes
+# Qwen3-VL-4B's config.json and preprocessor_config.json, for the config qwen3_vl_4b
+QWEN3_VL_4B = {
+    "architectures": ["Qwen3VLForConditionalGeneration"],
+    "model_type": "qwen3_vl",
+    "tie_word_embeddings": True,
+    "text_config": {key: value for key, value in MODELS["qwen3_4b"][1].items() if key != "architectures"}
+    | {
+        "model_type": "qwen3_vl_text",
+        "max_position_embeddings": 262144,
+        "rope_scaling": {"mrope_interleaved": True, "mrope_section": [24, 20, 20], "rope_type": "default"},
+        "rope_theta": 5000000,
+    },
+    "vision_config": {
+        "model_type": "qwen3_vl",
+        "deepstack_visual_indexes": [5, 11, 17],
+        "depth": 24,
+        "hidden_size": 1024,
+        "intermediate_size": 4096,
+        "num_heads": 16,
+        "out_hidden_size": 2560,
+    },
+}
+WITH_IMAGES = {"qwen3_vl_4b": {"config.json": QWEN3_VL_4B, "preprocessor_config.json": {"patch_size": 16}}}

@@ -5,6 +5,8 @@ import json
 
 import numpy as np
 from chat_templates import TEMPLATES, tokenizer_for
+from safetensors.torch import load_file, save_file
+from tiny_models import make_model
 
 from megarl.config import parse_config
 from megarl.data.prompts import load_prompts
@@ -87,3 +89,19 @@ def play(config, folder, policy):
 
 def results_of(response):
     return [message["content"] for message in response.messages if message["role"] == "tool"]
+
+
+def calling_model(folder, calls):
+    """A tiny model for real engines. Its likely tokens are the end of a turn, and each of these calls as a whole."""
+    tokenizer, texts = tokenizer_for(TEMPLATES["gpt_oss"]), [text.removesuffix("<|call|>") for text in calls]
+    tokenizer.add_tokens(texts)
+    end, *likely = tokenizer.convert_tokens_to_ids(["<|return|>", *texts])
+    keys = {"eos_token_id": end, "vocab_size": len(tokenizer), "num_hidden_layers": 2, "max_position_embeddings": 4096}
+    weights = make_model(folder, "llama", tie_word_embeddings=False, **keys) / "model.safetensors"
+    tokenizer.save_pretrained(folder)
+    tensors = load_file(weights)
+    head, width = tensors["lm_head.weight"], tensors["lm_head.weight"].size(1)
+    tensors["model.embed_tokens.weight"][:, 0], tensors["model.norm.weight"][0] = 100, width**-0.5
+    head[:, 0], head[likely, 0], head[end, 0] = 0, 12, 12 + np.log(len(likely))  # so this column is a bias
+    save_file(tensors, weights, {"format": "pt"})
+    return folder

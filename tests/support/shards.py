@@ -16,10 +16,11 @@ SHARDS = {
     "numerics": Shard(
         "algorithms/ ops/ learner/",
         "megarl/algorithms/ megarl/ops/ megarl/learner/ megarl/batch.py megarl/data/batching.py megarl/data/packing.py "
-        "megarl/data/prefix_tree.py",
+        "megarl/data/prefix_tree.py megarl/data/image_tokens.py",
     ),
     "families": Shard(
-        "models/ resharding/ e2e/test_families learner/test_round_trip learner/round_trip learner/test_wrappers "
+        "models/ resharding/ e2e/test_families e2e/test_vision learner/test_round_trip learner/round_trip "
+        "learner/test_wrappers "
         "learner/test_convert commands/test_convert commands/conversions commands/checkpoint_ranks "
         "rollout/weight_sync/test_resharding rollout/weight_sync/reshard_ranks",
         "megarl/models/ megarl/learner/ megarl/resharding/ megarl/rollout/weight_sync/ megarl/commands/convert",

@@ -18,8 +18,10 @@ from megarl.environments.messages import Turn
 from megarl.environments.slots import slot
 from megarl.environments.tools.factories import Factory, called
 from megarl.environments.tools.signatures import signature_of
-from megarl.environments.tools.tool import Offer, Schema, Tool, ToolFailed, ToolUnavailable
+from megarl.environments.tools.tool import Illustrated, Offer, Schema, Tool, ToolFailed, ToolUnavailable
+from megarl.plugins.images import has_image, hides_image, in_parts, marked, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
+from megarl.types import Image
 
 OPENINGS = ("<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")  # of a call; parsers leave a malformed one as text
 MALFORMED = "The tool call could not be parsed."
@@ -54,10 +56,12 @@ class ToolLoop:
             raise ValueError(f"the row's environment is {name!r}, but environment.factory has {[*self._factories]}")
         factory = self._factories[name]
         async with factory.instance() as (instance, thread):
-            *earlier, last = episode.conversation
-            observation = await called(thread, instance.reset, row)
-            content = last["content"] + ("" if observation is None else _text(observation))
-            episode.begin([*earlier, last | {"content": content}], self.schemas[name])
+            *earlier, last = episode.marked_conversation
+            observation = await called(thread, instance.reset, with_pixels(row) if episode.takes_images else row)
+            episode.begin(
+                [*earlier, _followed(last, "" if observation is None else _content(episode, observation))],
+                self.schemas[name],
+            )
             try:
                 await self._converse(episode, [*self._tools, *factory.tools_of(instance)], thread)
             except OutOfTokens:
@@ -101,7 +105,7 @@ class ToolLoop:
             episode.count_tool_error()
             result = {"error": str(error) or type(error).__name__}
         episode.keep_alive()  # the limit is for each call, and the turn's next one may have waited for this
-        return {"role": "tool", "name": _text(name), "tool_call_id": call["id"], "content": _text(result)}
+        return {"role": "tool", "name": _text(name), "tool_call_id": call["id"], "content": _content(episode, result)}
 
 
 async def load_tools(settings: dict[str, Any]) -> ToolLoop:
@@ -139,12 +143,32 @@ def _arguments(text: str) -> dict[str, Any]:
     return arguments
 
 
+def _content(episode: Episode, result: Any) -> Any:
+    """Return a result as a message's content: a list if it has images, else text."""
+    result, text = (result.parts, result.text) if isinstance(result, Illustrated) else (result, result)
+    if not has_image(result):
+        return _text(result)
+    if not episode.takes_images:
+        episode.note_unseen_image()
+        return _text(text)
+    parts = result if isinstance(result, list | tuple) else [result]
+    return [_text(part) if isinstance(part, str) else part for part in parts]
+
+
+def _followed(message: Turn, added: Any) -> Turn:
+    """Return a message with what `reset` has returned at its end."""
+    if isinstance(added, str):
+        return message | {"content": message["content"] + added}
+    message = in_parts(message, lambda file: Image(**file))
+    return marked(message | {"content": [*message["content"], *added]})
+
+
 def _text(result: Any) -> str:
     """Return a result, or a list of content blocks, as text that can be tokenised."""
     blocks = result if isinstance(result, list) else []
     kinds = [block.get("type") if isinstance(block, dict) else None for block in blocks]
-    if "image" in kinds:
-        raise TypeError("a tool has returned an image; return text")
+    if "image" in kinds or hides_image(result):
+        raise TypeError("a tool has returned an image; set data.images=true, and return it alone or in a list")
     if kinds and all(kind == "text" and "text" in block for kind, block in zip(kinds, blocks, strict=True)):
         result = "".join(block["text"] for block in blocks)
     return str(result).encode(errors="replace").decode()

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from string import Template
 from typing import Any
 
-from megarl.environments.tools.tool import Tool, ToolFailed, ToolUnavailable
+from megarl.environments.tools.tool import Illustrated, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.loader import Unusable, first_line
 
 START_SECONDS = 60.0
@@ -55,13 +55,13 @@ class Server:
         return [self._tool(tool) for tool in found if tool.name in wanted]
 
     def _tool(self, tool: Any) -> Tool:
-        async def call(**arguments: Any) -> str:
+        async def call(**arguments: Any) -> str | Illustrated:
             return await self._call(tool.name, arguments)
 
         function = {"name": tool.name, "description": tool.description or "", "parameters": tool.input_schema}
         return Tool(tool.name, call, {"type": "function", "function": function})
 
-    async def _call(self, name: str, arguments: dict[str, Any]) -> str:
+    async def _call(self, name: str, arguments: dict[str, Any]) -> str | Illustrated:
         from mcp import MCPError, types
 
         try:
@@ -73,8 +73,8 @@ class Server:
             client = await self._connected()
             result = await client.call_tool(name, arguments)
         except Exception as error:  # as in `tools`
-            if client and isinstance(error, MCPError) and not await _is_lost(client, error, types.CONNECTION_CLOSED):
-                raise ToolFailed(error.message) from None
+            if client and not await _is_lost(client, error, types.CONNECTION_CLOSED):  # also for an invalid result
+                raise ToolFailed(error.message if isinstance(error, MCPError) else _reason(error)) from None
             if client is self._client and self._holder:
                 self._client = None
                 self._holder.cancel()
@@ -84,6 +84,9 @@ class Server:
             text = json.dumps(result.structured_content, ensure_ascii=False)
         if result.is_error:
             raise ToolFailed(text)
+        if any(map(_image, result.content)):
+            parts = [part for block in result.content for part in ("\n", _image(block) or _text(block))]
+            return Illustrated(parts[1:], text)
         return text
 
     async def _connected(self) -> Any:
@@ -121,7 +124,7 @@ class Server:
 
 async def _is_lost(client: Any, error: Any, closed: int) -> bool:
     """Return whether an error is the connection's. Over HTTP those have the same codes as a tool's own."""
-    if error.code == closed:
+    if getattr(error, "code", None) == closed:
         return True
     try:
         await client.list_tools(cache_mode="bypass")
@@ -130,8 +133,16 @@ async def _is_lost(client: Any, error: Any, closed: int) -> bool:
     return False
 
 
+def _image(block: Any) -> dict[str, Any] | None:
+    """Return an image block, or a resource that is an image, as a message's part."""
+    resource = getattr(block, "resource", None)
+    is_picture = str(getattr(resource, "mime_type", "")).startswith("image/")
+    data = block.data if block.type == "image" else getattr(resource, "blob", None) if is_picture else None
+    return {"type": "image", "data": data} if data else None
+
+
 def _text(block: Any) -> str:
-    """Return a content block's text, or a resource's; the policy can read nothing else."""
+    """Return a content block's text, or a resource's; of other blocks, the type."""
     text = getattr(getattr(block, "resource", block), "text", None)
     return f"[{block.type}]" if text is None else text
 

@@ -21,6 +21,14 @@ class ToolUnavailable(Exception):
 
 
 @dataclass(frozen=True)
+class Illustrated:
+    """A result with images, and the text that stands for it in a run without data.images."""
+
+    parts: list[Any]
+    text: str
+
+
+@dataclass(frozen=True)
 class Tool:
     name: str
     function: Callable[..., Any]

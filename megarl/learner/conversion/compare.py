@@ -18,6 +18,8 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.modules.layers import PackedSequences
 from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.vision import whole_config
+from megarl.models.wrappers import wrapper_of
 from megarl.ops.linear import linear_logprob
 
 PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
@@ -51,12 +53,14 @@ def read_by_megarl(model: Stage, arch: Architecture, mesh: Mesh, tokens: Tensor)
 
 def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[Tensor]) -> list[Reading]:
     """Run the transformers model in `folder` on several sequences, on the CPU."""
-    from transformers import AutoModelForCausalLM
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM, AutoModelForImageTextToText
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()
+    is_causal = wrapper_of(folder) is None or type(whole_config(folder)) in MODEL_FOR_CAUSAL_LM_MAPPING
+    auto: Any = AutoModelForCausalLM if is_causal else AutoModelForImageTextToText
     with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
-        model = AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
+        model = auto.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
     builder, decoder = builder_of(architecture(read_hf_config(folder))), model.get_decoder()
     parts = {"embedding": decoder.embed_tokens}
     for i, layer in enumerate(decoder.layers):

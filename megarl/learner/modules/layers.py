@@ -121,13 +121,14 @@ class RotaryAttention(MegatronModule):
         self.inv_freq = upload(self.inv_freq, query.device)
         if packed_seq_params is None:  # never under context parallelism, which packs
             positions = torch.arange(query.size(0), device=query.device)
-            query, key = (_rotate(x, positions[:, None], self.inv_freq) for x in (query, key))
+            query, key = (_rotate(x, positions[:, None, None], self.inv_freq) for x in (query, key))
             query, key, value = (x.transpose(0, 1) for x in (query, key, value))
             seen = self._seen(positions[None], positions[None])
             return self._attend(query, key, value, seen, self.softmax_offset).transpose(0, 1).flatten(2)
         heads = ContextExchange(self.config, query.size(1), packed_seq_params)
         query, key, value = (heads.of_all_tokens(x) for x in (query, key, value))
-        query, key = (_rotate(x, packed_seq_params.positions, self.inv_freq) for x in (query, key))
+        rotary = packed_seq_params.positions[:, None] if packed_seq_params.mrope is None else packed_seq_params.mrope
+        query, key = (_rotate(x, rotary, self.inv_freq) for x in (query, key))
         places, sinks = packed_seq_params.positions, heads.of_own_heads(self.softmax_offset)
         outputs = []
         for r in packed_seq_params.rectangles:
@@ -188,8 +189,8 @@ def _with_sinks(
 
 def _rotate(x: Tensor, positions: Tensor, inv_freq: Tensor) -> Tensor:
     """Apply rotary embeddings (arXiv 2104.09864, halves rotated as in Llama) to x [..., heads, D]. With fewer than D/2
-    frequencies only the first dimensions are rotated."""
-    angle = positions[..., None].float() * inv_freq
+    frequencies only the first dimensions are rotated. `positions` is [..., 1], or has one for each frequency."""
+    angle = positions.float() * inv_freq
     cos, sin = (f(angle).to(x.dtype).unsqueeze(-2) for f in (torch.cos, torch.sin))
     half = len(inv_freq)
     first, second, rest = x.split([half, half, x.size(-1) - 2 * half], dim=-1)

@@ -31,7 +31,7 @@ from megarl.models.adapters import FUSED, adapted_rows, factor_rows, is_servable
 from megarl.models.family import Architecture
 from megarl.models.storage.export import exporting, save_tensors
 from megarl.models.weights import Layout, Weight, join, lora_target, split, weight_table
-from megarl.models.wrappers import IN_MEMORY, wrapper_of
+from megarl.models.wrappers import wrapper_of
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
 
@@ -186,7 +186,7 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
     if everyone is None:
         return
     rows = {weight.megatron.removesuffix(".weight"): weight for weight in weight_table(arch)}
-    tensors, targets, decoder = {}, set(), IN_MEMORY if (wrapper := wrapper_of(base)) else "model."
+    tensors, targets, decoder = {}, set(), wrapper.in_memory if (wrapper := wrapper_of(base)) else "model."
     for name in dict.fromkeys(name for shards in everyone for name in shards):
         a, b = zip(*(shards[name] for shards in everyone if name in shards), strict=True)  # in the order of the ranks
         of_rows = rows[name].layout is not Layout.ROW

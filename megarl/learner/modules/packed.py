@@ -23,6 +23,9 @@ class PackedSequences(PackedSeqParams):
     prefix: Tensor | None = None  # i64[segments] on the host, as in MicroBatch
     routes: Tensor | None = None  # i64[layers, T, experts a token], the experts to choose; -1: the router's own choice
     chosen: dict[int, Tensor] = field(default_factory=dict)  # layer of the stage -> i64[T, experts a token]
+    # i64[N], where this rank's hidden states are of images; [N, 1 + DeepStack layers, H], the embeddings for there
+    images: tuple[Tensor, Tensor] | None = None
+    mrope: Tensor | None = None  # i64[T, D/2], each token's position for each rotary frequency; None: `positions`
 
     @classmethod
     def of(cls, cu_seqlens: Tensor, prefix: Tensor | None, device: torch.device) -> PackedSequences:

@@ -18,7 +18,8 @@ EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
 NAMED_FILE = "transformers_weights"  # a key of config.json: the file or index to load instead of these
 OTHER_WEIGHTS = (".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".ot", ".onnx", ".onnx_data", ".npz", ".ckpt")
 ROWS = 8192  # compared at a time
-_DECODER = re.compile(r"(?:model\.){0,2}(?:language_model\.(?:model\.)?)?((?:embed_tokens|layers|norm|rotary_emb)\..+)")
+_TEXT_MODEL = r"(?:model\.){0,2}(?:language_model\.(?:model\.)?|text_model\.)?"
+_DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|rotary_emb)\..+)")
 _HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
 
 
@@ -65,7 +66,7 @@ def stored_tensors(folder: Path, files: Iterable[str] = ()) -> dict[str, Stored]
 
 def _with_prefix(name: str) -> str:
     """transformers adds or removes one "model.", so that it loads what a bare decoder or a wrapper has saved. A
-    multimodal model has its causal LM under "language_model."."""
+    multimodal model has its causal LM under "language_model." or "text_model."."""
     if found := _DECODER.fullmatch(name):
         return f"model.{found[1]}"
     return HEAD if _HEAD.fullmatch(name) else name

@@ -2,13 +2,22 @@
 
 const asText = (value) => (typeof value === "string" ? value : JSON.stringify(value ?? null));
 
+// Images, as thumbnails where the page has them.
+function pictures(files = []) {
+  const picture = ({ digest, path, width, height }) => {
+    const title = `${path}, ${width} × ${height}`, src = samples.thumbnails[digest];
+    return typeof src === "string" ? make("img", { src, title, alt: title }) : make("small", {}, `image: ${title}`);
+  };
+  return files.length ? [make("div", { className: "pictures" }, files.map(picture))] : [];
+}
+
 function chatMessage(said, facts = []) {
   const block = (className, text) => (text ? [make("pre", { className }, marked(asText(text)))] : []);
   const calls = [said.tool_calls ?? []].flat().map((call) => call?.function ?? call ?? {});
   const kind = ["assistant", "tool"].includes(said.role) ? said.role : "";
   return make("div", { className: `message ${kind}` },
     factLine([[said.role, said.name].filter(Boolean).map(asText).join(" "), ...facts]),
-    block("reasoning", said.reasoning_content), block("", said.content),
+    block("reasoning", said.reasoning_content), block("", said.content), pictures(said.image_files),
     calls.flatMap((call) => block("call", `${asText(call.name)}(${asText(call.arguments ?? "")})`)));
 }
 

@@ -110,7 +110,7 @@ function marked(text) {
 function showSample(row) {
   for (const button of $("list").children) button.ariaCurrent = String(button.value === String(row?.id));
   if (!row) return $("sample").replaceChildren(rows.length ? "No sample matches." : "No samples were recorded.");
-  const [id, prompt, answer] = samples.prompts[row.prompt];
+  const [id, prompt, answer, ...images] = samples.prompts[row.prompt];
   const versions = `weights of step ${[...new Set(row.weight_versions)].join(" to ")}`;
   const end = row.finish_reason === "length" ? "cut off" : "";
   const onlyThese = () => filter([["prompt", row.prompt], ["sample", row.id]]);
@@ -118,7 +118,7 @@ function showSample(row) {
     make("div", {}, status(row), " · ", place(row), `, sample ${row.sample}`),
     factLine([`reward ${row.reward}`, ...Object.entries(row.parts ?? {}).map((part) => part.join(" ")), `${count(row.tokens)} tokens`, end, versions, id]),
     ...(row.reason ? [make("h3", {}, "Why there is no verdict"), make("pre", {}, row.reason)] : []),
-    make("h3", {}, "Prompt"), make("pre", {}, marked(prompt)),
+    make("h3", {}, "Prompt"), ...pictures(images), make("pre", {}, marked(prompt)),
     ...(row.turns?.length ? conversation(row.turns) : []),
     ...(row.by_token ? shadedResponse(row) : [plainResponse(row)].flat()),
     make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),

@@ -7,6 +7,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.adapters import adapted_rows, adapter_rank, is_servable, with_adapters
 from megarl.models.family import Architecture
+from megarl.models.vision import with_encoder
 from megarl.models.weights import Manifest, manifest
 from megarl.runtime.terminal import note
 from megarl.types import UserError
@@ -24,7 +25,13 @@ def serves_adapters(config: Config) -> bool:
 def policy_manifest(config: Config, arch: Architecture) -> Manifest:
     """Return the tensors that a training run sends its engines."""
     lora = config.learner.lora
-    return with_adapters(arch, lora.rank, lora.targets) if lora and serves_adapters(config) else manifest(arch)
+    is_adapted = lora and serves_adapters(config)
+    return served(config, with_adapters(arch, lora.rank, lora.targets) if lora and is_adapted else manifest(arch))
+
+
+def served(config: Config, tensors: Manifest) -> Manifest:
+    """Return the text model's tensors and, in a run with images, the vision encoder's."""
+    return with_encoder(tensors, config.model.path) if config.data.images else tensors
 
 
 def adapter_options(tensors: Manifest) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import numpy as np
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.types import Sample
+from megarl.types import Image, Sample
 
 FIRST = -1  # the `due` of requests that start before those of any training step
 # The fields that a Response and a Sample have in common.
@@ -34,6 +34,7 @@ OF_SAMPLES = (
     "parents",
     "episode",
     "turn_rewards",
+    "images",
 )
 
 
@@ -58,6 +59,7 @@ class Request:
     seed: int
     due: int = FIRST
     routes_from: int = 0  # with routing replay: the first token of the prompt whose routes are wanted
+    images: tuple[Image, ...] = ()  # of the placeholders in `prompt_ids`
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,7 @@ class Response:
     parents: np.ndarray | None = None  # with these, there are `context_ids`
     episode: dict[str, Any] | None = None
     turn_rewards: np.ndarray | None = None
+    images: tuple[Image, ...] | None = None  # of an episode: see Sample.images
 
     def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
         shared = {name: getattr(self, name) for name in OF_SAMPLES}

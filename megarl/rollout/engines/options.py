@@ -67,6 +67,10 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     }
     changes = config_corrections(model) if (model / "config.json").is_file() else {}
     options |= latent_options(model, on_gpu)
+    if config.data.images:  # requests bring their tensors; vLLM's own processor only sizes the encoder's memory
+        options["mm_processor_kwargs"] = config.data.image_processor
+        options |= {"mm_processor_cache_gb": 0, "limit_mm_per_prompt": {"video": 0}}
+        options["mm_device_do_normalize"] = False  # it would normalise the pixels a second time
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
     if rollout.kv_cache_dtype != "auto":
@@ -98,7 +102,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
     if rollout.sampling_mask:
         given["max_logprobs"] = listed_tokens(rollout.top_k)
-    return options | {"hf_overrides": engine_overrides(model, changes)} | given | quantization_options(rollout)
+    overrides = changes if config.data.images else engine_overrides(model, changes)
+    return options | {"hf_overrides": overrides} | given | quantization_options(rollout, config.data.images)
 
 
 def cpu_cache_bytes(config: Config) -> int:

@@ -13,19 +13,20 @@ from megarl.models.weights import weight_table
 from megarl.types import UserError
 
 ROUTERS = ("*.mlp.gate", "*.mlp.router")  # in FP8 they would choose other experts than the learner's
+ENCODERS = ("*visual.*", "*vision_model.*", "*connector.*")  # the learner's runs in bf16
 FUSED = {"q_proj": "qkv_proj", "gate_proj": "gate_up_proj"}  # vLLM's layer, by the first of its tensors
 BLOCK = 128  # inputs that share a scale under fp8_per_block
 GEMM_MULTIPLE = 16  # of CUTLASS; vLLM's fallbacks for other sizes fail with scales per block or channel
 
 
-def quantization_options(rollout: RolloutConfig) -> dict[str, Any]:
+def quantization_options(rollout: RolloutConfig, images: bool = False) -> dict[str, Any]:
     """Return the arguments of vllm.LLM that quantize, with the user's own quantization_config merged in."""
     if rollout.quantization == "none":
         return {}
     given: Any = rollout.vllm.get("quantization_config") or {}
     options = {
         "quantization": rollout.quantization,
-        "quantization_config": given | {"ignore": [*given.get("ignore", []), *ROUTERS]},
+        "quantization_config": given | {"ignore": [*given.get("ignore", []), *ROUTERS, *ENCODERS * images]},
     }
     if rollout.quantization == "fp8_per_channel" and "moe_backend" not in rollout.vllm:
         # CUTLASS's MoE kernel keeps strides in tensors that CUDA graphs capture, and that a sync or a sleep frees.

@@ -19,6 +19,7 @@ from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
+from megarl.rollout.engines.vllm_images import ImageInputs
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
 from megarl.runtime.imports import hidden, importing
 from megarl.runtime.phases import phase
@@ -68,6 +69,7 @@ class Engine:
         self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
         # Every sync registers the adapter. If vLLM ever lost it, its loader would fail on this path.
         self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
+        self._images = ImageInputs(self.llm, options) if "mm_processor_kwargs" in options else None
         self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
@@ -161,6 +163,8 @@ class Engine:
         if fresh and not self._running and not self._waiting and self.version is not None:
             self.settle()
             self.llm.reset_prefix_cache()
+            if self._images:  # or a result's rounding would depend on the batch of an earlier step
+                self.llm.llm_engine.reset_encoder_cache()
         for number, request in requests:
             heappush(self._waiting, (request.due, number, request, sampling))
 
@@ -230,7 +234,8 @@ class Engine:
             routed_experts_prompt_start=request.routes_from,
             skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
         )
-        prompt = tokens_input(request.prompt_ids)
+        assert self._images or not request.images, "this engine has no vision encoder"
+        prompt = self._images(request) if self._images and request.images else tokens_input(request.prompt_ids)
         internal = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
         processor = self.llm.llm_engine.output_processor.request_states[internal].logprobs_processor
         self._logprobs[number] = _keep_bare_logprobs(processor, TokenLogprobs(ranked))

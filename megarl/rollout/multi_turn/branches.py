@@ -15,6 +15,7 @@ from megarl.environments.messages import Failed, Fork, Generate, Open, Over, Rew
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.multi_turn.dialogue import Dialogue
+from megarl.rollout.multi_turn.images import ImageReceiver
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.types import Prompt, UserError
 
@@ -40,6 +41,7 @@ class Branches:
         self.main = Dialogue(config, reader, prompt, request, sampling.max_tokens)
         self._unopened, self._latest = self.main.fork(), self.main  # the latter has the episode's last turn
         self._branches = {0: self.main}
+        self._images = ImageReceiver(config.data, prompt.images)
         self._before: dict[int, Dialogue] = {}  # turn -> its conversation as it was asked for
         self._after: dict[int, Dialogue] = {}
         self._running: dict[int, asyncio.Task[Said]] = {}  # branch -> its turn
@@ -63,7 +65,7 @@ class Branches:
         """
         if running := self._running.get(getattr(message, "branch", -1)):  # a turn that was given up stays in its branch
             await asyncio.wait([running])
-        match message:
+        match message := await self._images.received(message):
             case Open(_, conversation, tools, branch):
                 if branch not in self._branches:
                     self._branches[branch] = self._unopened.fork()

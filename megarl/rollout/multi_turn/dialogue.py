@@ -21,8 +21,10 @@ from megarl.data.templates import (
     render,
 )
 from megarl.environments.messages import Failed, Over, Turn
+from megarl.plugins.images import images_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
+from megarl.rollout.multi_turn.images import ImageCodes
 from megarl.rollout.multi_turn.parsing import Parsed, parse_harmony
 from megarl.rollout.multi_turn.tree import START, Call, Tip, Tree
 from megarl.types import Prompt, UserError
@@ -39,15 +41,15 @@ class Dialogue:
     ) -> None:
         """`tree`: the episode's, if it has other conversations."""
         self._config, self._reader, self._limit = config, reader, limit
-        self.tree = tree or Tree(request, max(limit, config.environment.max_tokens or 0))
+        self.tree = tree or Tree(request, max(limit, config.environment.max_tokens or 0), ImageCodes(reader.processor))
         self.conversation: Sequence[Turn] = chat_of(
-            config.data, prompt.text, prompt.turns, prompt.fields
+            config.data, prompt.text, prompt.turns, prompt.fields, prompt.images
         )  # of the prompt
         self.tools: Tools = prompt.tools
         self.last: Call | None = None  # the policy's last turn
         self.messages: list[Turn] = []  # of both sides, from the policy's first turn on
         self._tip = START  # of the context in the tree
-        self._pending = list(request.prompt_ids)  # the rest of it, which joins the tree when the policy reads it
+        self._pending = [*self.tree.asked]  # the rest of it, which joins the tree when the policy reads it
         self._prompt = len(self._pending)
         self._given: list[Turn] = []  # since the policy's last turn
         self._waiting: list[Turn] = []  # messages are rendered together, before whatever follows them
@@ -85,6 +87,7 @@ class Dialogue:
         if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
             raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
         token_ids = self._encoded(render(data, tokenizer, conversation, where, tools=tools))
+        token_ids = self.tree.codes.expanded(token_ids, images_of(conversation), where)
         if not token_ids or len(token_ids) > data.max_prompt_tokens and not self.tree.read:  # later ones use the budget
             raise Unwritable(
                 f"{where} has {len(token_ids)} tokens, but data.max_prompt_tokens={data.max_prompt_tokens}; increase it"
@@ -123,6 +126,7 @@ class Dialogue:
                     messages[i] = {"tool_call_id": call_id} | turn
             data, tokenizer = self._config.data, self._reader.tokenizer
             token_ids = messages_behind(data, tokenizer, messages, called=self._called(messages[0]))
+            token_ids = self.tree.codes.expanded(token_ids, images_of(messages), "the environment's reply")
             if token_ids and (self.has_ended or token_ids[0] == self._last_token):
                 # The template may end an earlier turn with another token than the policy did (gpt-oss: <|end|> for
                 # <|return|>). The policy reads the template's and is trained on its own.
@@ -137,7 +141,8 @@ class Dialogue:
         self._commit()
         self._number, self._routes_from, tree.requests = tree.requests, tree.routed(self._tip), tree.requests + 1
         seed = stable_hash(tree.request.seed, self._number)
-        return Request(tree.context(self._tip), seed, tree.request.due, self._routes_from)
+        context, codes = tree.context(self._tip), tree.codes
+        return Request(codes.tokens(context), seed, tree.request.due, self._routes_from, codes.images(context))
 
     def hear(self, turn: Response) -> None:
         message = {"role": "assistant", "content": self._reader.text_of(turn.token_ids)}
@@ -175,7 +180,7 @@ class Dialogue:
             self.tree.read
         ):  # what was said last stays, as far as it fits
             room = min(self._context_limit - self._tip.depth, self.tree.left + (0 if self._tip.depth else self._prompt))
-            self._pending = self._pending[:room]
+            self._pending = self.tree.codes.cut(self._pending, room)
             self._commit()
         return self.tree.response(version, end, is_cut or not end, self.messages, self._reader.tokenizer.eos_token_id)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import Unwritable
-from megarl.environments.messages import Begin, End, Failed, Over
+from megarl.environments.messages import Begin, End, Failed, Over, Unseen
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
@@ -48,6 +48,7 @@ class Episodes:
     ) -> None:
         self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
         self._say, self._has_said = say, False
+        self._warned: set[str] = set()
         self._files = snapshot(config)
         self._numbers = itertools.count()
         self._parser = Parser(config, reader, log_dir / "parser.log")
@@ -104,7 +105,10 @@ class Episodes:
             try:
                 async with self._process(attempt) as process:
                     over = await self._episode(process, branches, prompt)
-                    return branches.response(self.pool.version or 0, over)
+                    response = branches.response(self.pool.version or 0, over)
+                    if prompt.images and not response.images:
+                        self._warn("its own prompt has none of the row's images; build it from episode.conversation")
+                    return response
             except WorkerDied as lost:
                 reason = f"{lost}, {attempt + 1} times"
                 if not self._has_said:
@@ -122,7 +126,8 @@ class Episodes:
         process.episodes[number] = inbox = asyncio.Queue[Any]()  # of its messages, and of its finished turns
         row = prompt.text, prompt.answer, prompt.source, columns_of(prompt)
         kwargs, seconds = self.config.data.chat_template_kwargs, self.config.environment.seconds
-        process.stream.send(Begin(number, *row, branches.main.conversation, branches.main.tools, kwargs))
+        main = branches.main
+        process.stream.send(Begin(number, *row, main.conversation, main.tools, kwargs, self.config.data.images))
         try:
             while not branches.is_hopeless:
                 may_be_silent = branches.is_generating or not inbox.empty()
@@ -131,6 +136,8 @@ class Episodes:
                         raise message
                     case asyncio.Task():
                         process.stream.send(message.result())
+                    case Unseen():
+                        self._warn("a tool returns images, which the policy doesn't see; set data.images=true")
                     case _:
                         await branches.follow(message, inbox.put_nowait)
                         if isinstance(message, Over | Failed):
@@ -143,6 +150,11 @@ class Episodes:
             del process.episodes[number]
             if not process.is_lost:
                 process.stream.send(End(number))
+
+    def _warn(self, words: str) -> None:
+        if words not in self._warned:
+            self._warned.add(words)
+            self._say(f"warning: {self.config.environment.setting}: {words}")
 
     @asynccontextmanager
     async def _process(self, attempt: int) -> AsyncIterator[Process]:

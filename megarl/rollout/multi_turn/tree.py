@@ -1,6 +1,7 @@
 """The tokens of one episode as a tree, in the order in which they arrived. A context is a path from a root.
 
 A sampled token is stored once, behind exactly the context that the engine read. Other tokens reuse equal ones.
+Images are among them as codes (images.py); requests and the response have their real tokens.
 
 `Response.episode` is the record for metrics and the report: `tool_errors`, `tool_seconds`, and `turns`, each with
 `after` (the turn that it continues, or None), `given` (the messages since then), `message`, `start` and `tokens` (its
@@ -19,6 +20,7 @@ import numpy as np
 
 from megarl.environments.messages import Failed, Over, Turn
 from megarl.rollout.engines.messages import Request, Response
+from megarl.rollout.multi_turn.images import ImageCodes
 
 
 class Tip(NamedTuple):
@@ -47,8 +49,9 @@ class Call:
 class Tree:
     """At most `budget` tokens behind the first prompt. Places count from that prompt's first token."""
 
-    def __init__(self, request: Request, budget: int) -> None:
-        self.request, self._budget = request, budget
+    def __init__(self, request: Request, budget: int, codes: ImageCodes | None = None) -> None:
+        self.request, self._budget, self.codes = request, budget, codes or ImageCodes()
+        self.asked = self.codes.coded(request.prompt_ids, request.images)  # the row's prompt
         self.read: list[int] = []  # what the policy reads; a turn may end with another token than it has sampled
         self.calls: list[Call] = []
         self.requests = 0  # to the engines, so far
@@ -113,7 +116,8 @@ class Tree:
     ) -> Response:
         """Return the episode as a response. `version` and `eos` are for one without any sampled tokens."""
         calls, is_linear = self.calls, self.is_linear or not self.calls
-        token_ids = np.array(self.read[self._prompt :] if calls or self.is_linear else [], np.int32)
+        behind = self.read[self._prompt :] if calls or self.is_linear else []
+        token_ids = np.array(self.codes.tokens(behind), np.int32)
         token_ids = token_ids if len(token_ids) else np.array([eos], np.int32)
         count = len(token_ids)
         sampled, sizes = np.zeros(count, bool), np.zeros(count, np.int32)
@@ -127,7 +131,10 @@ class Tree:
             sizes[part] = 0 if turn.support_sizes is None else turn.support_sizes
             rewards[part.stop - 1] = call.reward or 0
         supports = [call.response.support_ids for call in calls if call.response.support_ids is not None]
-        is_usual = not calls or is_linear and self.read == [*self.request.prompt_ids, *token_ids.tolist()]
+        read = self.codes.tokens(self.read)
+        is_asked = self.read[: self._prompt] == self.asked
+        is_usual = not calls or is_linear and is_asked and read[self._prompt :] == token_ids.tolist()
+        images = self.codes.images([*self.asked, *behind] if is_usual else self.read)
         parents = (self._parents.get(place, place - 1) for place in range(self._prompt, len(self.read)))
         tools = {"tool_errors": self.tool_errors, "tool_seconds": self.tool_seconds}
         return Response(
@@ -139,7 +146,7 @@ class Tree:
             score=end.score if isinstance(end, Over) else None,
             failure=end.reason if isinstance(end, Failed) else None,
             routes=self._all_routes(),
-            context_ids=None if is_usual else np.array(self.read, np.int32),
+            context_ids=None if is_usual else np.array(read, np.int32),
             support_sizes=sizes if supports else None,
             support_ids=np.concatenate(supports) if supports else None,
             engine=calls[-1].response.engine if calls else 0,
@@ -147,6 +154,7 @@ class Tree:
             parents=None if is_linear else np.fromiter(parents, np.int32),
             episode={"turns": [*map(self._record, calls)], **tools},
             turn_rewards=rewards if rewards.any() else None,
+            images=images if self.codes.processor else None,
         )
 
     def _record(self, call: Call) -> dict[str, Any]:

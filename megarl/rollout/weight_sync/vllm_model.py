@@ -66,7 +66,9 @@ class EngineModel:
             staged = {name for name, layer in layers.items() if not _keeps_layout(layer, device)}
             staged |= {_layer_of(name) for name, param in loaded.items() if _form(param) != _form(live.get(name))}
             # vLLM's loaders skip a tied layer, but a staged one has a weight of its own.
-            self._tied = {name: of for name, of in manifest.tied.items() if name in loaded}
+            self._tied = {
+                name: of for name in loaded if (of := manifest.tied.get(name.removeprefix("language_model.")))
+            }
             shared = {
                 name
                 for name in self._tied
@@ -144,6 +146,8 @@ class EngineModel:
         with self.clock.during("repack"):
             for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
                 embedding.quant_method.process_weights_after_loading(embedding)
+        for features in deepstack_buffers(self.model):
+            features.zero_()
         for attention in filter(is_deferred_attention_layer, self.model.modules()):
             attention.process_weights_after_loading(self._dtype)  # type: ignore[operator]
 
@@ -159,7 +163,7 @@ class EngineModel:
     def _load(self, tensors: list[tuple[str, Tensor]]) -> None:
         """Run vLLM's loaders."""
         model: Any = self.model
-        model.load_weights(iter(tensors))
+        model.load_weights((self._manifest.name_in_engine(name), tensor) for name, tensor in tensors)
         for name, source in self._tied.items():
             if tensors[0][0] == source:
                 param = model.get_parameter(name)
@@ -228,6 +232,11 @@ class EngineModel:
                 layer = _layer_of(target.parameter)
                 if staged == (layer if layer in self.staged else None):
                     self.checksums.add(name, box, partial(_part, self._view(target, box).to(dtype), box), self.device)
+
+
+def deepstack_buffers(model: nn.Module) -> list[Tensor]:
+    """Qwen3-VL adds these to every token's hidden state. vLLM takes them to be zeros, but its sleep discards them."""
+    return getattr(model, "deepstack_input_embeds", [])
 
 
 def _part(values: Tensor, whole: Box, box: Box) -> Tensor:

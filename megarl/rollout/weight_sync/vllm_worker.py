@@ -14,7 +14,7 @@ from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
 from megarl.rollout.weight_sync.vllm_adapters import prepare_vllm
-from megarl.rollout.weight_sync.vllm_model import EngineModel
+from megarl.rollout.weight_sync.vllm_model import EngineModel, deepstack_buffers
 from megarl.runtime.distributed.rank import end_with_parent
 
 if engine := multiprocessing.parent_process():  # one of several: else it would wait for the others, and keep its GPU
@@ -80,7 +80,8 @@ class Extension:
     def discard_weights_on_cpu(self) -> None:
         """On a CPU vLLM's sleep does nothing. Lose the weights as a GPU does, so that a missing sync shows here too."""
         if self.device.type == "cpu":
-            for param in (*self.get_model().parameters(), *self._sync_model.adapters.buffers.values()):
+            model = self.get_model()
+            for param in (*model.parameters(), *self._sync_model.adapters.buffers.values(), *deepstack_buffers(model)):
                 if param.is_floating_point():
                     param.data.fill_(torch.nan)
 

@@ -1,0 +1,1 @@
+"""Its presence gives processes with torchvision fork servers of their own."""
