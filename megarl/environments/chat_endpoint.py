@@ -43,6 +43,7 @@ RETRIED = "x-stainless-retry-count"  # header in which OpenAI's clients count th
 MOST_CHOICES = 128  # as in OpenAI's API
 MAX_BYTES = 2**30  # of a conversation
 TOO_LONG = "maximum context length exceeded: rollout.max_response_tokens or environment.max_tokens is used up"
+LIMIT_CODE = "context_length_exceeded"  # as in OpenAI's API
 END_SECONDS = 0.1  # patience with requests in progress when the episode ends: their tokens may never come
 
 
@@ -113,7 +114,7 @@ class _Chat:
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             return _error(f"invalid chat completion request: {type(error).__name__}: {error}", 400)
         if (completion := await asyncio.shield(self._requests[body])) is None:
-            return _error(TOO_LONG, 400, "context_length_exceeded")
+            return _error(TOO_LONG, 400, LIMIT_CODE)
         if not asked.get("stream"):
             return web.json_response(completion)
         events = [*map(json.dumps, _chunks(completion, asked.get("stream_options"))), "[DONE]"]

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from megarl.environments.chat_endpoint import TOO_LONG
+from megarl.environments.chat_endpoint import LIMIT_CODE
 from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
 from megarl.environments.tools.loop import ToolLoop, load_tools
@@ -90,12 +90,14 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
 
 
 def failure_of(number: int, error: BaseException) -> Failed:
-    """A limit reaches an agent as OutOfTokens or as its client's error with the endpoint's text, maybe in a group."""
+    """A limit reaches an agent as OutOfTokens or as its client's error with the endpoint's code, maybe wrapped."""
 
     def is_limit(one: BaseException) -> bool:
         if isinstance(members := getattr(one, "exceptions", None), tuple):
             return all(map(is_limit, members))
-        return isinstance(one, OutOfTokens) or TOO_LONG in first_line(one)
+        if isinstance(one, OutOfTokens) or getattr(one, "code", None) == LIMIT_CODE:
+            return True
+        return one.__cause__ is not None and is_limit(one.__cause__)
 
     return Failed(number, f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR], is_limit(error))
 
