@@ -2,6 +2,7 @@
 
 import json
 import random
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -63,7 +64,7 @@ def with_chunked_mrope(model):
     ],
 )
 def test_what_cannot_take_images_is_refused(damage, setting, words, vision_model, tmp_path):
-    subprocess.run(["cp", "-r", vision_model("qwen3_vl"), tmp_path / "model"], check=True)
+    shutil.copytree(vision_model("qwen3_vl"), tmp_path / "model")
     damage(tmp_path / "model")
     with pytest.raises(UserError, match=words):
         check_model(load_config("quickstart", [f"model.path={tmp_path / 'model'}", *IMAGES, setting]), "sft")
