@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import tempfile
 from collections import Counter
@@ -26,6 +27,9 @@ from megarl.runtime.phases import phase
 from megarl.runtime.processes import SCRATCH
 
 FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
+# On a CPU, an encoder takes seconds for an image, and a step with a batch of them would pass for a hang. So a step takes
+# no further image once its own have this many tokens.
+CPU_IMAGE_TOKENS = 256
 Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
 
 
@@ -70,6 +74,7 @@ class Engine:
         # Every sync registers the adapter. If vLLM ever lost it, its loader would fail on this path.
         self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
         self._images = ImageInputs(self.llm, options) if "mm_processor_kwargs" in options else None
+        self._image_tokens = CPU_IMAGE_TOKENS if current_platform.is_cpu() else math.inf
         self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
@@ -178,8 +183,12 @@ class Engine:
 
     def begin(self) -> list[Refused]:
         """Pass waiting requests to vLLM as far as it has room; return those that it refuses."""
-        refused = []
+        refused, spent = [], 0
         while self._waiting and not self.update and len(self._running) < self.slots:
+            if new := self._new_image_tokens(self._waiting[0][2]):
+                if spent >= self._image_tokens:
+                    break
+                spent += new
             _, number, request, sampling = heappop(self._waiting)
             try:
                 self._add(number, request, sampling)
@@ -242,6 +251,13 @@ class Engine:
         self._scheduled[number] = self._core.scheduler.requests[internal], request
         assert self.version is not None
         self._running[number] = [(0, self.version)]
+
+    def _new_image_tokens(self, request: Request) -> int:
+        """Return the tokens of the request's images that no response in progress has."""
+        if not (self._images and request.images):
+            return 0
+        new = set(request.images).difference(*(other.images for _, other in self._scheduled.values()))
+        return sum(map(self._images.tokens, new))
 
     def _holds(self, number: int) -> bool:
         """Whether this response keeps an update waiting."""

@@ -21,6 +21,9 @@ class ImageInputs:
         self._dtype = llm.llm_engine.model_config.dtype
         self._items = WeakValueDictionary[Image, Any]()  # of the requests in progress
 
+    def tokens(self, image: Image) -> int:
+        return len(self._processor.tokens(image))
+
     def __call__(self, request: Request) -> Any:
         from vllm.inputs import mm_input
         from vllm.multimodal.inputs import MultiModalKwargsItems, PlaceholderRange
