@@ -29,6 +29,7 @@ SYNCS = {"_local_scalar_dense", "nonzero", "masked_select", "equal", "_unique2",
 INDEXED = {"index", "_index_put_impl_"}  # their indices may be on the CPU
 GEMMS = {"mm", "bmm", "addmm", "addmm_", "baddbmm", "_grouped_mm"}
 CUDA_ONLY = {"mm.dtype", "mm.dtype_out", "addmm.dtype", "addmm.dtype_out", "_grouped_mm"}
+CUDNN = {"convolution"}  # torch chooses among its own kernels for these by the device, and this build has none for CUDA
 HALF = (torch.bfloat16, torch.float16)
 _library = torch.library.Library("aten", "IMPL")
 _meta_results = {}  # (kernel, shapes of its arguments) -> what `_call` returns for meta tensors
@@ -171,7 +172,7 @@ def install():
             name, _, overload = full.partition(".")
             if space != "aten" or has_kernel(qualified, "CUDA"):
                 continue
-            if has_kernel(qualified, "CPU") or full in CUDA_ONLY or full in own:
+            if has_kernel(qualified, "CPU") or full in CUDA_ONLY | CUDNN or full in own:
                 op = getattr(getattr(aten, name), overload or "default")
                 generic = partial(op.redispatch, CPU_KEYS) if name in VIEWS else partial(kernel, op, name)
                 _library.impl(full, own.get(full, generic), "CUDA")

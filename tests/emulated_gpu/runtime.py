@@ -52,10 +52,10 @@ def _statistics(device=None):
     return {"allocated_bytes.all.peak": _peak(device), "allocated_bytes.all.current": _allocated(device)}
 
 
-def _attention(query, key, value, attn_mask=None, is_causal=False, scale=None, enable_gqa=False):
+def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None, enable_gqa=False):
     mask = None if attn_mask is None else torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype)
     flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
-    return flash(query, key, value, 0, is_causal, attn_mask=mask, scale=scale)[0]
+    return flash(query, key, value, dropout_p, is_causal, attn_mask=mask, scale=scale)[0]
 
 
 def _version(package, installed=metadata.version):
