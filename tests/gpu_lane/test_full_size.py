@@ -104,7 +104,8 @@ def test_the_planner_agrees_with_the_recorded_counts_and_the_config_fits(name, p
 @pytest.mark.processes
 def test_the_config_with_images_fits_as_planned(evaluated):
     counts, (config, of) = evaluated("run_case('qwen3_vl_4b')"), planned("qwen3_vl_4b", "bf16")
-    print(counts, of, free_gib(of, counts))
+    figures = f"peaks at {counts['peak']:.1f} GiB and {free_gib(of, counts):.1f} GiB stay free"
+    assert figures in (ROOT / "docs/images.md").read_text()
     assert of.learner + of.activations == close(counts["peak"])
     assert of.resting(config.learner.offload) == close(counts["resting"]) and free_gib(of, counts) >= 8
     assert of.engine_weights == pytest.approx(2 * 4.44e9 / 2**30, rel=5e-3), "by the model card, with the encoder"
