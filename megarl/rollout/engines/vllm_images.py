@@ -16,6 +16,8 @@ class ImageInputs:
     """Makes the inputs of an LLM with these options. Its prefix and encoder caches know an image by its digest."""
 
     def __init__(self, llm: Any, options: dict[str, Any]) -> None:
+        if not llm.llm_engine.vllm_config.use_v2_model_runner:
+            _keep_cached_images()
         self._processor = image_processor(options["model"], options["mm_processor_kwargs"])
         self._vllm = llm.llm_engine.renderer.get_mm_processor()
         self._dtype = llm.llm_engine.model_config.dtype
@@ -48,3 +50,11 @@ class ImageInputs:
             fields = self._vllm._get_mm_fields_config(inputs, {})  # only those that this model reads
             item = self._items[image] = MultiModalKwargsItems.from_hf_inputs(inputs, fields)["image"][0]
         return item
+
+
+def _keep_cached_images() -> None:
+    """vLLM sends a request to its workers without the pixels of a cached prefix. Its V1 model runner doesn't get them
+    later either, when a weight sync or a full cache has interrupted the request and that prefix is computed again."""
+    from vllm.v1.core.sched import output
+
+    output.strip_covered_mm_data = lambda features, *_, **__: features  # type: ignore[attr-defined, assignment]
