@@ -36,6 +36,7 @@ OWNED = {
     "use data.max_prompt_tokens and rollout.max_response_tokens": "max_model_len",
     "use model.precision": "dtype",
     "use rollout.vllm.speculative_config": "spec_*",
+    "use data.image_processor": "mm_processor_kwargs",
     "use run.seed": "seed",
     "use run.profile_steps": "profiler_config",
     "the model and its tokenizer come from model.path; remove it": """
@@ -43,7 +44,7 @@ OWNED = {
         convert *revision tokenizer tokenizer_mode skip_tokenizer_init trust_remote_code""",
     "the engine would sample from another distribution than the learner's; remove it": """
         logprobs_mode logits_processors *generation_config watermark_config disable_sliding_window
-        kv_sharing_fast_prefill diffusion_config""",
+        kv_sharing_fast_prefill diffusion_config mm_device_do_normalize""",
     "weight sync relies on megarl's value; remove it": """
         load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
         pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* cpu_offload_* offload_*

@@ -62,6 +62,8 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.max_num_seqs=4"], "rollout.vllm.max_num_seqs can't be set: use rollout.max_sequences"),
         (["rollout.vllm.data_parallel_size=2"], "use rollout.engines"),
         (["rollout.vllm.logprobs_mode=raw_logits"], "another distribution"),
+        (["rollout.vllm.mm_processor_kwargs={do_normalize: false}"], "use data.image_processor"),
+        (["rollout.vllm.mm_device_do_normalize=true"], "another distribution"),
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
         (["rollout.vllm.speculative_config={method: ngram, rejection_sample_method: synthetic}"], "at random"),
