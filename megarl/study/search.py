@@ -48,11 +48,11 @@ def with_rates(study: Study) -> Study:
 
 def check_validation(trial: Row, row: Row) -> None:
     """Raise UserError if a validation problem is also a test or a training problem."""
-    validation = {canonical(problem.text): problem.id for problem in _problems(trial, "eval")}
+    validation = {(canonical(problem.text), problem.images): problem.id for problem in _problems(trial, "eval")}
     splits: tuple[Split, ...] = ("eval", "train")
     for split in splits:
         for problem in _problems(row, split):
-            if (same := validation.get(canonical(problem.text))) is not None:
+            if (same := validation.get((canonical(problem.text), problem.images))) is not None:
                 raise UserError(
                     f"study.search.eval: {same} is also {problem.id} of data.{split}; choose learning rates on other "
                     "problems, such as those of megarl prepare-data --eval-fraction"

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from folders import CONFIG, finish, write_config
 from huggingface_hub import constants
+from pictures import png, write_rows
 
 from megarl.config import load_config
 from megarl.run.resume import held_by, run_folder
@@ -16,7 +17,7 @@ from megarl.study.records import Outcome, store
 from megarl.study.report import write_report
 from megarl.study.results import QUANTITIES, read_results
 from megarl.study.runner import run_study
-from megarl.study.search import with_rates
+from megarl.study.search import check_validation, with_rates
 from megarl.study.study import RowsFailed, study
 from megarl.types import UserError
 
@@ -104,6 +105,18 @@ def test_a_mistake_is_refused_before_anything_runs(tmp_path, made, override, wor
     with pytest.raises(UserError, match=words) as caught:
         study(write_config(tmp_path, model=MODEL), None, [*SEARCH, override], report_only=False)
     assert "\n" not in str(caught.value) and not made and not (tmp_path / "study").exists()
+
+
+def test_one_question_about_other_images_is_another_problem(tmp_path, made):
+    for number, name in enumerate(("train", "test", "validation")):
+        Path(f"{number}.png").write_bytes(png(number))
+        write_rows(Path(f"{name}.jsonl"), {"question": "How many?", "answer": "1", "image": f"{number}.png"})
+    data = ["data.train=train.jsonl", "data.eval=test.jsonl", "data.images=true", "data.chat_template=true"]
+    planned = load_study(write_config(tmp_path, model=MODEL), overrides=[*SEARCH, *data])
+    check_validation(planned.trials[0], planned.rows[0])
+    Path("2.png").write_bytes(png(0))
+    with pytest.raises(UserError, match="is also .* of data.train"):
+        check_validation(planned.trials[0], planned.rows[0])
 
 
 def test_a_study_continues_from_its_files_alone_and_reports_the_same(tmp_path, made):
