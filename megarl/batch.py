@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megarl.types import Image, Prompt, Sample, SampleGroup
+from megarl.types import IMAGE_FILES, Image, Prompt, Sample, SampleGroup
 
 
 @dataclass(frozen=True)
@@ -190,8 +190,8 @@ class Kept:
         trained = np.concatenate([np.zeros(asked, bool), _own(sample)])
         read = np.concatenate(_read(prompt, sample))
         if (images := _images(prompt, sample)) != prompt.images:  # equal placeholders may stand for other images
-            read = read.astype(np.int64)
-            read[asked if images[: len(prompt.images)] == prompt.images else 0 :] += hash(images) % 2**31 << 32
+            read, first = read.astype(np.int64), asked if _begins_with_own_images(prompt, sample) else 0
+            read[first:] += (hash(images) % 2**31 + np.arange(first, len(read))) % 2**31 << 32  # branches differ too
         return Contexts(read, parents, trained)
 
     def sample(self, sequence: int) -> Sample:
@@ -317,6 +317,13 @@ def _read(prompt: Prompt, sample: Sample) -> list[np.ndarray]:
 
 def _images(prompt: Prompt, sample: Sample) -> tuple[Image, ...]:
     return prompt.images if sample.images is None else sample.images
+
+
+def _begins_with_own_images(prompt: Prompt, sample: Sample) -> bool:
+    """Return whether every conversation of an episode has the row's images, and no others, before its first turn."""
+    openings = [turn["given"] for turn in (sample.episode or {}).get("turns", ()) if turn["after"] is None]
+    files = [[file for said in given for file in said.get(IMAGE_FILES, ())] for given in openings if given]
+    return all(tuple(Image(**file) for file in own) == prompt.images for own in files)
 
 
 def _own(sample: Sample) -> np.ndarray:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 Metrics = dict[str, float]  # metric -> value, of one step
 IMAGE_MARK = "<image>"  # in a text: where the next image goes
+IMAGE_FILES = "image_files"  # the key under which a message lists the images of its marks
 IMAGE_FORMATS = ("PNG", "JPEG", "WEBP")
 
 

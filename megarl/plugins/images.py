@@ -14,10 +14,10 @@ from functools import lru_cache
 from importlib.util import find_spec
 from typing import Any
 
+from megarl.types import IMAGE_FILES as IMAGE_FILES
 from megarl.types import IMAGE_FORMATS, IMAGE_MARK, Image, data_url
 
 Turn = dict[str, Any]
-IMAGE_FILES = "image_files"
 PARTS = ("image", "image_url", "input_image")  # the types of a message's parts
 HOLDERS = ("bytes", "image", "image_url", "url", "path", "base64", "data", "source")  # where a mapping has its image
 ENCODED = ("base64", "data")  # those that hold bare base64

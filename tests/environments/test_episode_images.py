@@ -5,9 +5,14 @@ import sys
 
 import numpy as np
 import pytest
+import torch
 from pictures import pixels, png, with_patches
 from scripted_episodes import ScriptedPool, answer, call, config_in, in_turns, results_of
 
+from megarl.batch import Credit, Kept
+from megarl.data.batching import Rules, make_plan
+from megarl.data.image_tokens import ImageTokens
+from megarl.data.packing import segments_of
 from megarl.data.prompts import load_prompts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
@@ -15,6 +20,7 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.journal import KeptResponses
 from megarl.rollout.multi_turn.episodes import Episodes
+from megarl.types import SampleGroup
 
 pytestmark = pytest.mark.processes
 
@@ -62,6 +68,10 @@ async def branching(episode):
     await asyncio.gather(*(fork.generate() for fork in forks))
     for number in (0, 3):
         await episode.branch([user(file(number), "1?")]).generate()
+
+async def screens(episode):
+    episode.say(file(episode.columns["screen"]), role="user")
+    await episode.generate()
 
 async def cut(episode):
     await episode.generate()
@@ -194,6 +204,15 @@ def test_contexts_that_differ_only_in_an_image_are_different_branches(here):
     assert played.requests[1].prompt_ids == played.requests[2].prompt_ids
     assert played.requests[0].prompt_ids == played.requests[5].prompt_ids
     assert numbers(played.responses[0].images) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("name", ["branching", "screens"])
+def test_a_plan_counts_the_tokens_of_images_that_have_equal_placeholders(here, name):
+    played = Played(here, {"name": f"kit:{name}"}, rows=[ROW | {"screen": number} for number in (1, 2)])
+    group = SampleGroup(played.prompts[0], [one.as_sample(i) for i, one in enumerate(played.responses)])
+    kept = Kept([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
+    batch = ImageTokens(played.reader.processor, kept.select(torch.arange(2)).batch(), [0, 1]).batch
+    assert make_plan(kept, Rules(1, 10**6, share_prompts=True)).tokens >= len(segments_of(batch, [0, 1], True).token)
 
 
 @pytest.mark.full
