@@ -79,6 +79,10 @@ async def cut(episode):
     with contextlib.suppress(OutOfTokens):
         await episode.generate()
 
+async def last(episode):
+    await episode.generate()
+    episode.say(file(1), role="user")
+
 async def blind(episode):
     episode.begin([{"role": "user", "content": episode.problem}])
     await episode.generate()
@@ -233,6 +237,17 @@ def test_the_limit_never_cuts_through_an_image(here):
     for tokens, expected in ((last, [0, 1]), (last + 1, [0, 1, 2])):
         (response,) = Played(here, {"name": "kit:cut"}, tokens=int(tokens)).responses
         assert numbers(response.images) == expected and response.truncated
+
+
+def test_an_image_never_takes_the_place_of_placeholders_that_the_policy_has_written(here, monkeypatch):
+    monkeypatch.setattr(Played, "_check", lambda *_: None)
+
+    def played(name, count):  # an image has six
+        return Played(here, {"name": f"kit:{name}"}, lambda _: answer("<|image_pad|>" * count)).responses[0]
+
+    assert (few := played("cut", 5)).failure is None and numbers(few.images) == [0, 1, 2]
+    assert "placeholders" in str(played("cut", 6).failure)
+    assert (unread := played("last", 6)).failure is None and numbers(unread.images) == [0]
 
 
 @pytest.mark.full

@@ -139,6 +139,8 @@ class Dialogue:
             raise Unwritable("the policy had ended its turn, and is asked again with nothing said to it")
         tree = self.tree
         self._commit()
+        if not tree.codes.are_found(tree.read):
+            raise Unwritable("an image follows a text that has its placeholders, and would be read in their place")
         self._number, self._routes_from, tree.requests = tree.requests, tree.routed(self._tip), tree.requests + 1
         seed = stable_hash(tree.request.seed, self._number)
         context, codes = tree.context(self._tip), tree.codes
@@ -181,7 +183,8 @@ class Dialogue:
         ):  # what was said last stays, as far as it fits
             room = min(self._context_limit - self._tip.depth, self.tree.left + (0 if self._tip.depth else self._prompt))
             self._pending = self.tree.codes.cut(self._pending, room)
-            self._commit()
+            if self.tree.codes.are_found(self.tree.read + self._pending):
+                self._commit()
         return self.tree.response(version, end, is_cut or not end, self.messages, self._reader.tokenizer.eos_token_id)
 
     @property

@@ -81,6 +81,13 @@ class ImageCodes:
     def images(self, coded: Sequence[int]) -> tuple[Image, ...]:
         return tuple(self._known[~token][0] for token in coded if token < 0) if self._known else ()
 
+    def are_found(self, coded: list[int]) -> bool:
+        """Return whether engines and learner, which search the tokens, find each image at its code. They wouldn't
+        behind a text that has all placeholders of an image."""
+        if not (self.processor and (images := self.images(coded))):
+            return True
+        return all(coded[start] < 0 for start in self.processor.starts(self.tokens(coded), images))
+
     def cut(self, coded: list[int], most: int) -> list[int]:
         """Return at most so many tokens, and no part of an image."""
         kept = coded[:most]
