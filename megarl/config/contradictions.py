@@ -9,6 +9,7 @@ from megarl.config.combined import Sections
 from megarl.config.rollout import START_SECONDS, USUAL_TOP_K
 from megarl.config.scores import score_contradictions
 from megarl.config.tasks import about
+from megarl.config.vllm_arguments import OF_PIXELS
 
 
 def contradictions(config: Sections) -> Iterator[str]:
@@ -276,3 +277,7 @@ def _images(config: Sections) -> Iterator[str]:
         yield "data.images=true needs the chat template, which places the images; set data.chat_template=true"
     if any(task.teacher for task in config.of_tasks.values()):
         yield "data.images=true: a served teacher wouldn't see the images; remove teacher"
+    for name in filter(config.rollout.vllm.__contains__, OF_PIXELS):
+        yield f"rollout.vllm.{name} would give engines other pixels than the learner; use data.image_processor"
+    for name in {config.data.image_key or "image", config.data.image_key or "images"} & set(config.data.columns):
+        yield f"data.columns has {name}, but rewards and environments get a row's images as `images`; remove it"

@@ -19,6 +19,7 @@ from megarl.types import UserError
 
 VllmArguments = dict[str, bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None]
 WITHOUT_DRAFT_MODEL = ("ngram", "ngram_gpu", "suffix")  # methods of speculative decoding
+OF_PIXELS = ("mm_processor_kwargs", "mm_device_do_normalize")  # owned with images, and without effect on text
 # What to do instead -> names of arguments, as shell patterns.
 OWNED = {
     "use rollout.tensor_parallel_size": "tensor_parallel_size",
@@ -36,7 +37,6 @@ OWNED = {
     "use data.max_prompt_tokens and rollout.max_response_tokens": "max_model_len",
     "use model.precision": "dtype",
     "use rollout.vllm.speculative_config": "spec_*",
-    "use data.image_processor": "mm_processor_kwargs",
     "use run.seed": "seed",
     "use run.profile_steps": "profiler_config",
     "the model and its tokenizer come from model.path; remove it": """
@@ -44,7 +44,7 @@ OWNED = {
         convert *revision tokenizer tokenizer_mode skip_tokenizer_init trust_remote_code""",
     "the engine would sample from another distribution than the learner's; remove it": """
         logprobs_mode logits_processors *generation_config watermark_config disable_sliding_window
-        kv_sharing_fast_prefill diffusion_config mm_device_do_normalize""",
+        kv_sharing_fast_prefill diffusion_config""",
     "weight sync relies on megarl's value; remove it": """
         load_format model_loader_extra_config weight_transfer_config worker_cls worker_extension_cls scheduler_cls
         pipeline_parallel_size *context_parallel_size *eplb* *elastic_ep* cpu_offload_* offload_*

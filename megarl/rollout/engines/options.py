@@ -10,7 +10,7 @@ import torch
 
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.config.vllm_arguments import check_known
+from megarl.config.vllm_arguments import OF_PIXELS, check_known
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
@@ -99,7 +99,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["kv_cache_memory_bytes"] = cpu_cache_bytes(config)
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
-    given = {name: value for name, value in rollout.vllm.items() if on_gpu or name not in WRONG_ON_CPUS}
+    ignored = OF_PIXELS if on_gpu else OF_PIXELS + WRONG_ON_CPUS
+    given = {name: value for name, value in rollout.vllm.items() if name not in ignored}
     if rollout.sampling_mask:
         given["max_logprobs"] = listed_tokens(rollout.top_k)
     overrides = changes if config.data.images else engine_overrides(model, changes)

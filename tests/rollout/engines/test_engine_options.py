@@ -27,6 +27,7 @@ from megarl.rollout.sampler import evaluation_sampling, training_sampling
 from megarl.types import UserError
 
 CORRECTED = "recipe.mismatch=token_tis"
+IMAGES = ("data.images=true", "data.chat_template=true")
 IN_FLIGHT = ("schedule.max_staleness=1", "recipe.old_policy=rollout", "rollout.weight_update=in_flight")
 
 
@@ -34,6 +35,10 @@ def config_of(*overrides):
     values = {"model": {"path": "model"}, "data": {"train": "arithmetic"}, "recipe": "grpo"}
     apply_overrides(values, overrides)
     return parse_config(values)
+
+
+def test_without_images_arguments_for_pixels_are_accepted_and_load_no_processor():
+    assert engine_options(config_of("rollout.vllm.mm_processor_kwargs={size: 1}")) == engine_options(config_of())
 
 
 def test_arguments_reach_vllm_with_their_types_and_replace_defaults():
@@ -62,8 +67,9 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.max_num_seqs=4"], "rollout.vllm.max_num_seqs can't be set: use rollout.max_sequences"),
         (["rollout.vllm.data_parallel_size=2"], "use rollout.engines"),
         (["rollout.vllm.logprobs_mode=raw_logits"], "another distribution"),
-        (["rollout.vllm.mm_processor_kwargs={do_normalize: false}"], "use data.image_processor"),
-        (["rollout.vllm.mm_device_do_normalize=true"], "another distribution"),
+        (["rollout.vllm.mm_processor_kwargs={do_normalize: false}", *IMAGES], "use data.image_processor"),
+        (["rollout.vllm.mm_device_do_normalize=true", *IMAGES], "other pixels than the learner"),
+        (["data.columns=[image]", *IMAGES], "get a row's images as `images`"),
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),
         (["rollout.vllm.speculative_config={method: ngram, rejection_sample_method: synthetic}"], "at random"),
