@@ -27,8 +27,8 @@ from megarl.runtime.phases import phase
 from megarl.runtime.processes import SCRATCH
 
 FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
-# On a CPU, an encoder takes seconds for an image, and a step with a batch of them would pass for a hang. So a step takes
-# no further image once its own have this many tokens.
+# On a CPU, an encoder takes seconds for an image, and a step with a batch of them would pass for a hang. So a step
+# takes no further image once its own have this many tokens.
 CPU_IMAGE_TOKENS = 256
 Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
 
