@@ -1,6 +1,6 @@
 """Measure how reading and checking rows with images grows with the rows, and with the images' bytes.
 
-    python tools/bench/images.py MODEL [--rows 10000 100000] [--sides 16 1024] [--large-rows 200 400]
+    python tools/bench/images.py MODEL [--rows 10000 100000] [--sides 16 1024] [--large-rows 400 800 1600]
 
 MODEL is a folder with a tokenizer and an image processor. A pass does what a run does before its first step: it reads
 the rows, decodes and hashes every image, checks the prompts and counts their tokens. The rows are in Parquet, and all
@@ -106,7 +106,7 @@ def main() -> None:
     parser.add_argument("model")
     parser.add_argument("--rows", type=int, nargs=2, default=[10_000, 100_000])
     parser.add_argument("--sides", type=int, nargs=2, default=[16, 1024], help="in pixels, of small and large images")
-    parser.add_argument("--large-rows", type=int, nargs="+", default=[200, 400], help="of sets with large images")
+    parser.add_argument("--large-rows", type=int, nargs="+", default=[400, 800, 1600], help="of the large images")
     parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.measure:
