@@ -70,6 +70,9 @@ def install():
     torch.compile = lambda function=None, **_: function or (lambda found: found)
     F.scaled_dot_product_attention = _attention
     torch.backends.cudnn.version = lambda: 91900
+    # Without CUPTI, the profiler would try to record a CUDA event around each op, and take 20 ms to log its failure.
+    activity = torch.profiler.ProfilerActivity
+    torch.autograd.profiler._supported_activities = lambda: {activity.CPU, activity.CUDA}
     torch.autograd.set_multithreading_enabled(False)
 
     cuda, accelerator = torch.cuda, torch.accelerator
