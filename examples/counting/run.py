@@ -46,7 +46,7 @@ def write_data(folder: Path) -> None:
 
 
 def megarl(*arguments: object) -> None:
-    if code := subprocess.run([sys.executable, "-m", "megarl", *map(str, arguments), "--resume"]).returncode:
+    if code := subprocess.run([sys.executable, "-m", "megarl", *map(str, arguments)]).returncode:
         sys.exit(code)
 
 
@@ -75,7 +75,7 @@ def main() -> None:
     os.chdir(Path(__file__).resolve().parents[2])
     if not (FOLDER / "shuffled.jsonl").exists():  # it is written last
         write_data(FOLDER)
-    megarl("train", CONFIG)
+    megarl("train", CONFIG, "--resume")
     shuffled = [f"run.dir={FOLDER}/shuffled", f"data.eval={FOLDER}/shuffled.jsonl"]
     megarl("eval", CONFIG, f"model.path={FOLDER}/run/hf", *shuffled)
     steps = {"before": 0, "after": load_config(CONFIG).run.steps}
