@@ -1,4 +1,4 @@
-"""FlashAttention 3, Triton attention, the writes to the KV cache, and FlashInfer's prefill of gated delta nets."""
+"""FlashAttention 3 and its RoPE, Triton attention, KV cache writes, and FlashInfer's prefill of gated delta nets."""
 
 import itertools
 from types import SimpleNamespace
@@ -71,6 +71,13 @@ def flash_attention_3(*args):
     return out, None, None, None
 
 
+def apply_rotary_emb(x, cos, sin, interleaved):
+    """FlashAttention's RoPE, which vision encoders use, in fp32. x: [batch, tokens, heads, features]."""
+    assert not interleaved, "it has no stand-in"
+    (first, second), cos, sin = x.float().chunk(2, -1), cos[:, None].float(), sin[:, None].float()
+    return torch.cat([first * cos - second * sin, second * cos + first * sin], -1).to(x.dtype)
+
+
 def triton_attention(q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax_scale, causal, window_size, **rest):
     """What vLLM uses in fp32; Triton's interpreter would take a second for each token."""
     assert not rest["softcap"] and rest["alibi_slopes"] is None and k.dtype == q.dtype, "these have no stand-in"
@@ -107,3 +114,4 @@ def install():
     ops._vllm_fa3_C.fwd = flash_attention_3
     ops._vllm_fa3_C.get_scheduler_metadata = lambda *_: torch.zeros(1, dtype=torch.int32, device="cuda")
     module("flashinfer.gdn_prefill", chunk_gated_delta_rule=chunk_gated_delta_rule)
+    module("vllm.vllm_flash_attn.layers.rotary", apply_rotary_emb=apply_rotary_emb)
