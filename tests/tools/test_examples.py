@@ -117,3 +117,15 @@ def test_the_tool_example_continues_after_a_kill_and_only_one_arm_has_the_tool(t
     example.main()
     models = json.loads((example.FOLDER / "results.json").read_text())["models"]
     assert models["SFT + RL, tool"][0]["calls"] > 0 == models["SFT + RL, no tool"][0]["calls"]
+
+
+def test_the_counting_examples_pictures_are_held_out_and_its_page_has_the_stored_results(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "pictures", script("counting/pictures.py"))
+    (example := script("counting/run.py")).write_data(tmp_path)
+    pictures = {file.read_bytes() for file in (tmp_path / "pictures").iterdir()}
+    test, shuffled = (example.rows_of(tmp_path / f"{name}.jsonl") for name in ("test", "shuffled"))
+    assert len(pictures) == sum(example.SIZES.values())
+    assert test != shuffled and sorted(row["image"] for row in test) == sorted(row["image"] for row in shuffled)
+    stored = json.loads((ROOT / "docs/results/counting.json").read_text())
+    assert stored["answers"] == [int(row["answer"]) for row in test]
+    assert example.table(stored) in (ROOT / "docs/results/counting.md").read_text()
