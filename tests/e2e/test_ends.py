@@ -44,7 +44,8 @@ def test_a_rank_that_dies_during_a_weight_sync_ends_the_run_before_any_sample(qw
 
 
 @pytest.mark.fresh
-@pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("sent", [signal.SIGKILL, signal.SIGTERM])
 def test_nothing_outlives_the_command_that_started_it(qwen2, tmp_path, sent):
     config = write_config(tmp_path, qwen2, 10_000, learner={"world_size": 2}, rollout={"max_response_tokens": 24})
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as under nohup

@@ -158,6 +158,7 @@ def test_sigterm_in_a_profiled_rollout_is_an_ordinary_stop(tmp_path):
     assert (tmp_path / "profile/rank_0.json.gz").exists()
 
 
+@pytest.mark.full
 def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends(tmp_path):
     tmp_path.mkdir(exist_ok=True)
     (tmp_path / "STOP").touch()
@@ -226,6 +227,7 @@ def test_steps_that_the_recipe_filters_away_entirely_move_nothing_and_are_logged
     assert all(torch.equal(trained[name], start[name]) for name in start)
 
 
+@pytest.mark.full
 def test_distillation_moves_the_policy_towards_a_teacher_of_another_architecture(qwen3, tmp_path):
     settings = ["recipe=on_policy_distillation", f"model.reference={qwen3}", "optim.lr=1e-3", "data.eval=null"]
     run(tmp_path, "run.steps=5", "run.export=false", *settings, *ONE_RANK)

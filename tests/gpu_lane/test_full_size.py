@@ -86,6 +86,7 @@ def assert_planned(evaluated, case, layers):
 
 
 @pytest.mark.processes
+@pytest.mark.full
 def test_a_shortened_moe_in_fp8_takes_what_is_planned(evaluated):
     assert_planned(evaluated, f"{MOE} model.precision=fp8", layers=8)
 

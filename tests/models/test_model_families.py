@@ -1,7 +1,7 @@
 """The tests' table of families is the package's."""
 
 import pytest
-from model_families import FAMILIES
+from model_families import FAMILIES, WITH_IMAGES
 
 from megarl.models import family
 from megarl.models.wrappers import WRAPPERS, wrapper_of
@@ -9,7 +9,7 @@ from megarl.models.wrappers import WRAPPERS, wrapper_of
 
 def test_every_family_and_wrapper_has_a_row():
     supported = {*family.FAMILIES, *(name for name, one in WRAPPERS.items() if one.text_type in family.FAMILIES)}
-    rows = {row.model_type or name for name, row in FAMILIES.items()}
+    rows = {row.model_type or name for name, row in FAMILIES.items()} | {*WITH_IMAGES.values()}
     assert rows == supported, "add a row to tests/support/model_families.py"
 
 

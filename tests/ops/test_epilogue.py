@@ -88,6 +88,7 @@ PLAIN = {
 
 
 @pytest.mark.parametrize("rule", PLAIN.values(), ids=PLAIN)
+@pytest.mark.full
 def test_the_derivatives_are_those_of_the_value(on_cpu, rule):
     logprob, log_ratio, advantage, weight, correction, entropy, ref = make_tokens(torch.float64)
     near = log_ratio.abs() < 5  # where finite differences say something, and away from the edges

@@ -70,11 +70,11 @@ def norms(run):
     return [row["optim/grad_norm"] for row in metrics_of(Path(run))]
 
 
-@pytest.mark.parametrize("steps", [2, pytest.param(30, marks=pytest.mark.full)])
-def test_two_tasks_have_their_shares_improve_and_resume_bit_for_bit(job, steps):
+@pytest.mark.full
+def test_two_tasks_have_their_shares_improve_and_resume_bit_for_bit(job):
     Path("two.yaml").write_text(TWO_TASKS)
     Path("near.py").write_text(NEAR)
-    settings = [f"run.steps={steps}", "run.keep_best=eval/near/score", *["data.eval_limit=4"] * (steps < 10)]
+    settings = [f"run.steps={(steps := 30)}", "run.keep_best=eval/near/score"]
     done = train("two.yaml", "whole", *settings)
     first, *rows = metrics_of(Path("whole"))
     print(done.stdout[-1500:])
@@ -83,7 +83,7 @@ def test_two_tasks_have_their_shares_improve_and_resume_bit_for_bit(job, steps):
         samples = rows_of(Path(f"whole/samples/step_{step:06d}.jsonl"))
         assert Counter(row["task"] for row in samples) == {"exact": 24 * 8, "near": 8 * 8}
     assert min(row["reward"] for row in samples) < 0
-    assert steps < 10 or all(rows[-1][name] > first[name] + 0.05 for name in ("eval/exact/avg@4", "eval/near/score"))
+    assert all(rows[-1][name] > first[name] + 0.05 for name in ("eval/exact/avg@4", "eval/near/score"))
     assert (
         megarl("train", "two.yaml", "resumed", *settings, failpoint=f"rank 0 update {steps // 2 + 1}").returncode == 1
     )

@@ -57,6 +57,7 @@ def test_there_are_at_least_100_adversarial_answers():
     assert len(ADVERSARIAL) >= 100
 
 
+@pytest.mark.full
 def test_each_is_graded_within_two_cpu_seconds(outcome):
     rows, *_ = outcome
     slowest = sorted(rows, key=lambda name: -rows[name][1])
@@ -65,6 +66,7 @@ def test_each_is_graded_within_two_cpu_seconds(outcome):
     assert rows[slowest[0]][1] <= BUDGET, slowest[:3]
 
 
+@pytest.mark.full
 def test_none_is_accepted_and_nearly_all_get_a_verdict(outcome):
     rows, *_ = outcome
     accepted = [name for name, (verdict, _) in rows.items() if verdict.status is RewardStatus.CORRECT]
@@ -73,11 +75,13 @@ def test_none_is_accepted_and_nearly_all_get_a_verdict(outcome):
     assert len(failed) <= 0.05 * len(rows), failed
 
 
+@pytest.mark.full
 def test_no_file_is_touched(outcome):
     *_, files = outcome
     assert files == {"canary": "alive"}
 
 
+@pytest.mark.full
 def test_the_parent_lives_keeps_its_memory_and_grades_on(outcome):
     _, after, grown, _ = outcome
     assert [verdict.status for verdict in after] == ["correct", "correct"]

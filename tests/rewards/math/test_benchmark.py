@@ -30,6 +30,7 @@ def table(verdicts):
     return rows, "\n".join(lines)
 
 
+@pytest.mark.full
 def test_at_least_97_percent_of_the_benchmark_are_graded_right_and_no_near_miss_is_accepted(verdicts):
     rows, text = table(verdicts)
     mistakes = [
@@ -43,6 +44,7 @@ def test_at_least_97_percent_of_the_benchmark_are_graded_right_and_no_near_miss_
     assert rows["all"]["false_accepts"] == 0, report
 
 
+@pytest.mark.full
 def test_every_verdict_of_the_benchmark_is_one(verdicts):
     assert all(verdict.status.is_verdict for verdict in verdicts)
 
