@@ -43,7 +43,7 @@ def try_case(case, cache, reduces):
         failure = describe(*(reduced(trial, violation) if reduces else (trial, violation)))
     except Exception as error:  # a hang, or a fault of the trial's own
         failure = describe(trial, "".join(traceback.format_exception(error)))
-    record = {"case": str(case), "failure": failure, "covered": trial.settings.covered}
+    record = {"case": str(case), "failure": failure, "changed": [*case.levels.keys() - trial.settings.covered]}
     return record | {
         "refusals": trial.settings.refusals,
         "unchecked": trial.unchecked,
@@ -68,6 +68,12 @@ def try_all(cases, options):
                 yield record
 
 
+def covered_by(record):
+    """Its pairs, without the factors that following advice has changed. A factor added since then was plain."""
+    levels = Case.parse(record["case"]).levels
+    return pairs_of({factor: level for factor, level in levels.items() if factor not in record["changed"]})
+
+
 def tree():
     """A digest of the code that decides a case's result."""
     folders = ("megarl", "tests/generated", "tests/oracle", "tests/support")
@@ -81,7 +87,7 @@ def pairs(options):
     valid, records = valid_pairs(), [record for record in stored if not record["failure"]]
 
     def not_passed():
-        return valid.difference(*(pairs_of(record["covered"]) for record in records if not record["failure"]))
+        return valid.difference(*(covered_by(record) for record in records if not record["failure"]))
 
     for turn in range(1, TURNS + 1):
         if not (missing := not_passed()) or any(record["failure"] for record in records):
