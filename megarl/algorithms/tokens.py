@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -33,9 +34,13 @@ class Tokens:
     sampled_logprobs: Tensor | None = None  # by the engine, for off_policy_limit; None: old_logprobs
     top_k_kl: Tensor | None = None  # of `distillation.top_k_kl`, differentiable; needed by kl_top_k
 
+    @cached_property
+    def _counts(self) -> Tensor:
+        return self.mask > 0
+
     def on_mask(self, values: Tensor) -> Tensor:
         """Return the values on response tokens, and 0 elsewhere, so that arbitrary values there can't become NaN."""
-        return torch.where(self.mask > 0, values, 0.0)
+        return torch.where(self._counts, values, 0.0)
 
 
 def token_advantages(

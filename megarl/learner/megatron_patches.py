@@ -29,9 +29,9 @@ from megarl.ops import delta_rule
 @cache
 def apply() -> None:
     """Apply the patches that hold for the whole process."""
-    # Transformer Engine's router GEMM reads a 16-bit bias as 32-bit and rounds float32 to TF32; Megatron's own computes
-    # in float32. Megatron looks this name up even where Transformer Engine isn't installed.
-    moe_utils.te_general_gemm = None
+    # Transformer Engine's router GEMM reads a 16-bit bias as 32-bit and rounds float32 to TF32. With None, Megatron
+    # computes in float32. It looks this name up even where Transformer Engine isn't installed.
+    moe_utils.te_general_gemm = _router_gemm if torch.cuda.is_available() else None
     # Threads write checkpoints: Megatron's writer processes would outlive a killed rank, and hold its run folder.
     filesystem_async._results_queue = queue.Queue()
     filesystem_async.mp = SimpleNamespace(get_context=lambda _: dummy, Queue=queue.Queue)
@@ -42,6 +42,17 @@ def apply() -> None:
         logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
         for name in ("dist_all_gather_func", "dist_reduce_scatter_func"):
             setattr(param_and_grad_buffer, name, partial(_unless_alone, getattr(param_and_grad_buffer, name)))
+
+
+def _router_gemm(
+    a: Tensor, b: Tensor, dtype: torch.dtype, layout: str, bias: Tensor | None = None, grad: bool = False
+) -> tuple[Tensor]:
+    """A router's GEMMs, in Transformer Engine's convention. Products of bf16 numbers are exact in float32, so the
+    forward one runs on tensor cores, without a float32 copy of the activations."""
+    left, right = b.t() if layout[1] == "T" else b, a.t() if layout[0] == "T" else a
+    is_narrow = left.is_cuda and left.dtype == right.dtype != dtype
+    product = torch.mm(left, right, out_dtype=dtype) if is_narrow else torch.mm(left.to(dtype), right.to(dtype))
+    return (product if bias is None else product + bias.to(dtype),)
 
 
 def _unless_alone(collective: Callable[..., Any], output: Tensor, source: Tensor, *, group: Any, **more: Any) -> Any:

@@ -140,14 +140,14 @@ class _LinearLogprob(torch.autograd.Function):
         find = listed and listed.of_tiles(height, width, hidden.device)
         above = stats.new_zeros(len(hidden), count)
         for cut in _cuts(len(chosen), height):
-            part, wanted = _padded(chosen[cut], height), _padded(ids[cut], height)
-            for i, column in enumerate(columns):
+            part, wanted, found = _padded(chosen[cut], height), _padded(ids[cut], height), []
+            for column in columns:
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
-                found = ops.logit_stats(logits, wanted, slice_.start + column.start, inv_temperature)
-                stats[i, cut] = found[: cut.stop - cut.start]
+                found.append(ops.logit_stats(logits, wanted, slice_.start + column.start, inv_temperature))
                 if find:
                     index, numbers = find(cut.start, column.start)
                     above.view(-1)[numbers] = logits[index].to(exact)
+            stats[:, cut] = torch.stack(found)[:, : cut.stop - cut.start]
         merged = slice_.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
         logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
         if find:  # a log-prob is (logit - the largest) / temperature - log_s

@@ -20,7 +20,7 @@ KERNELS: dict[str, dict[str, dict[str, int]]] = {
 # same shape and a token's log-prob does not depend on its neighbours. A backward tile has as many rows as there are
 # tokens, up to this limit: more rows mean fewer passes over the gradient of the weight.
 TILES: dict[str, dict[str, tuple[int, int]]] = {
-    "NVIDIA H100": {"forward": (1024, 32768), "backward": (8192, 8192)},
+    "NVIDIA H100": {"forward": (2048, 32768), "backward": (8192, 8192)},
     "cpu": {"forward": (256, 4096), "backward": (512, 4096)},
 }
 
