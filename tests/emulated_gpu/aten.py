@@ -10,6 +10,7 @@ from emulated_gpu.device import (
     call_site,
     caller,
     capturable,
+    count_bytes,
     count_sync,
     device_of,
     host,
@@ -28,6 +29,9 @@ VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "set_", "is_set_to", 
 SYNCS = {"_local_scalar_dense", "nonzero", "masked_select", "equal", "_unique2", "unique_dim", "bincount"}
 INDEXED = {"index", "_index_put_impl_"}  # their indices may be on the CPU
 GEMMS = {"mm", "bmm", "addmm", "addmm_", "baddbmm", "_grouped_mm"}
+FILLS = {"fill_", "zero_", "normal_", "uniform_"}
+GATHERS = {"index", "index_select", "gather"}  # read of their first argument only what they return
+SCATTERS = {"_index_put_impl_", "index_copy_", "index_add_", "scatter_", "scatter_add_"}  # in place: likewise
 CUDA_ONLY = {"mm.dtype", "mm.dtype_out", "addmm.dtype", "addmm.dtype_out", "_grouped_mm"}
 CUDNN = {"convolution"}  # torch chooses among its own kernels for these by the device, and this build has none for CUDA
 HALF = (torch.bfloat16, torch.float16)
@@ -44,11 +48,26 @@ def kernel(op, name, *args, **kwargs):
     results = _compute(op, name, args, kwargs, given, index, waits)
     written = tensors([results, *(args[i] if i < len(args) else kwargs.get(key) for i, key in _mutated(op))])
     access(name, index, [t for t in given if t.is_cuda], written)
+    if not state.values:
+        count_bytes(name, *_traffic(name, args, kwargs, written))
     if written and written[0].dtype in HALF and (name in GEMMS or any(t.dtype is torch.float32 for t in given)):
         _note_rounding()
     if waits:
         sync(name, index)
     return results
+
+
+def _traffic(name, args, kwargs, written):
+    """Return tensors of the sizes that a kernel reads, and of those that it writes."""
+    written = [*{id(t): t for t in written}.values()]
+    inputs = tensors([args, *(value for key, value in kwargs.items() if key not in ("out", "grad_input"))])
+    if name in FILLS:
+        return [], written
+    if name in GATHERS:
+        return [*inputs[1:], *written], written
+    if name in SCATTERS and inputs[0] is written[0]:
+        return inputs[1:], inputs[-1:]
+    return inputs, written
 
 
 @cache
@@ -150,6 +169,7 @@ def _copy(to, source, non_blocking=False):
     else:
         source.expand(to.shape)  # raises if the shapes don't fit
     access("copy_", index, [source], [to])
+    count_bytes("copy_", [source], [to])
     if to.is_cpu and non_blocking and call_site().startswith("vllm"):  # a TP worker drops outputs that nobody reads
         source.record_stream(torch._C._accelerator_getStream(index))
     if to.dtype in HALF and source.dtype is torch.float32:

@@ -6,6 +6,7 @@ Integers (positions, routes, split sizes) are computed, unless `state.integers` 
 
 import ctypes
 import hashlib
+import math
 import os
 import subprocess
 import sys
@@ -38,11 +39,16 @@ class State:
     error: str | None = None  # found where nothing could be raised; as in CUDA, all later launches fail
     flop: int = 0  # of GEMMs and attention
     kernels: Counter = field(default_factory=Counter)  # name -> launches
+    read: Counter = field(
+        default_factory=Counter
+    )  # shapes only: name -> bytes of the operands, as if nothing were cached
+    written: Counter = field(default_factory=Counter)
     syncs: Counter = field(default_factory=Counter)  # "module:line reason" -> times that the host waited for the device
     roundings: set = field(default_factory=set)  # "module:function" whose casts or GEMMs have rounded to 16 bits
 
     def reset(self):
         self.flop, self.kernels, self.syncs = 0, Counter(), Counter()
+        self.read, self.written = Counter(), Counter()
         native.reset_peaks()
 
 
@@ -134,13 +140,26 @@ def access(name, index, reads, writes):
             native.launch(f"{name} at {call_site()}", index, reads, writes)
 
 
-def launch(name, reads, writes=()):
+def footprint(t):
+    """Return the bytes of a tensor's distinct elements."""
+    return math.prod(size for size, stride in zip(t.shape, t.stride(), strict=True) if stride or not size) * t.itemsize
+
+
+def count_bytes(name, reads, writes):
+    if not state.values:
+        state.read[name] += sum(footprint(t) for t in reads if t.is_cuda)
+        state.written[name] += sum(footprint(t) for t in writes if t.is_cuda)
+
+
+def launch(name, reads, writes=(), counted=True):
     """Check a kernel from outside of ATen, which runs on the current device wherever its tensors are."""
     reads, writes = tensors(reads), tensors(writes)
     index = device_of(name, reads + writes)
     if index != (current := torch._C._accelerator_getDeviceIndex()):
         raise RuntimeError(f"{name}: illegal memory access, launched on cuda:{current} for tensors on cuda:{index}")
     access(name, index, reads, writes)
+    if counted:
+        count_bytes(name, reads, writes)
 
 
 def capture(kernel, args, kwargs, results=None):

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import torch
 
-from emulated_gpu.device import access, host, launch, mapped, state, tensors
+from emulated_gpu.device import access, count_bytes, host, launch, mapped, state, tensors
 
 NAMES = ("logit_stats", "merge_stats", "logit_grad", "policy_epilogue")
 
@@ -27,7 +27,7 @@ class Kernel:
         return partial(self._launch, grid)
 
     def _launch(self, grid, *args, **kwargs):
-        launch(self.name, args)
+        launch(self.name, args, counted=False)  # `_filled` can tell inputs from results
         if self.interpreted:
             self.jitted[grid](*host(args), **kwargs)
 
@@ -45,6 +45,8 @@ def interpreted():
 def _filled(launcher, reference, *args):
     results = launcher(*args)
     access(launcher.__name__, torch.cuda.current_device(), [], tensors(results))
+    outputs = tensors(results)
+    count_bytes(launcher.__name__, [t for t in tensors(args) if all(t is not out for out in outputs)], outputs)
     if state.values and not Kernel.interpreted:
         computed = reference(*(mapped(host, x) if tensors(x) else x for x in args))
         for out, value in zip(tensors(results), tensors(computed), strict=True):

@@ -178,7 +178,7 @@ def _step(config):
     with phase("build"):
         learner = Learner(config, config.recipe, read_hf_config(config.model.path), Mesh(config.learner))
     with phase("score"):
-        share = learner.updates(learner.annotate(scatter(learner, _full_batch(config, learner))))[0]
+        share = learner.updates(learner.annotate(scatter(learner, full_batch(config, learner))))[0]
     with phase("update"):
         learner.update(share, 0)
     counts.gemm_flop, counts.micro_batches = state.flop, len(share.micro_batches)
@@ -237,14 +237,14 @@ def _count_syncs_of_micro_batches(syncs):
     schedules.forward_step, schedules.backward_step = counted(schedules.forward_step), counted(schedules.backward_step)
 
 
-def _full_batch(config, learner):
-    """Return one mini-batch whose sequences fill every micro-batch, enough of them to fill the pipeline."""
+def full_batch(config, learner, prompt=None, micro_batches=None):
+    """Return one mini-batch whose sequences fill every micro-batch; by default, enough of them to fill the pipeline."""
     mesh, tokens, multiple = learner.mesh, config.learner.micro_batch_tokens, learner.token_multiple
     each = -(-tokens // config.max_sequence_tokens)
     length = tokens // each // multiple * multiple + 1  # the last token is no input
-    prompt = min(config.data.max_prompt_tokens, length // 2)
+    prompt = prompt or min(config.data.max_prompt_tokens, length // 2)
     # The peak comes in the first forward pass after a backward pass; virtual stages take multiples of pp_size.
-    micro_batches = mesh.pp_size + 1 if len(learner.policy.chunks) == 1 else 2 * mesh.pp_size
+    micro_batches = micro_batches or (mesh.pp_size + 1 if len(learner.policy.chunks) == 1 else 2 * mesh.pp_size)
     count = each * mesh.dp_size * micro_batches
     asked, images = _with_images(config, prompt, count) if config.data.images else ([0] * prompt, None)
     batch = build_demonstration_batch([(asked, [0] * (length - prompt))] * count, images)

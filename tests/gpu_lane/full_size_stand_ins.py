@@ -7,6 +7,7 @@ import torch
 from emulated_gpu.device import launch
 from megatron.core.fusions import fused_bias_swiglu
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
+from megatron.core.ssm.gated_delta_net import GatedDeltaNet
 from megatron.core.transformer.attention import Attention
 
 from megarl.learner import learner, scatter
@@ -23,16 +24,20 @@ def without_weight_files():
     }
 
 
+def _fused(name, inputs, results):
+    launch(name, inputs, results)
+    return results
+
+
 def with_fused_swiglu():
     """Megatron fuses SwiGLU with torch.compile, which is off here: allocate only what the fused kernels return."""
 
     def forward(y, *_):
-        launch("swiglu", [y])
-        return y.new_empty(*y.shape[:-1], y.size(-1) // 2)
+        return _fused("swiglu", [y], y.new_empty(*y.shape[:-1], y.size(-1) // 2))
 
     def backward(grad, y, *probs):
-        launch("swiglu", [grad, y])
-        return (torch.empty_like(y), torch.empty_like(*probs)) if probs else torch.empty_like(y)
+        results = (torch.empty_like(y), torch.empty_like(*probs)) if probs else torch.empty_like(y)
+        return _fused("swiglu", [grad, y], results)
 
     fused_bias_swiglu.swiglu = fused_bias_swiglu.weighted_swiglu = forward
     fused_bias_swiglu.swiglu_back = fused_bias_swiglu.weighted_swiglu_back = backward
@@ -61,13 +66,14 @@ def with_fused_gates():
         @staticmethod
         def forward(ctx, *inputs):
             ctx.save_for_backward(*inputs)
-            return torch.empty_like(inputs[0])
+            return _fused("gate", inputs, torch.empty_like(inputs[0]))
 
         @staticmethod
         def backward(ctx, grad):
-            return tuple(map(torch.empty_like, ctx.saved_tensors))
+            return _fused("gate", [grad, ctx.saved_tensors], tuple(map(torch.empty_like, ctx.saved_tensors)))
 
     delta_net.gated_rms_norm = lambda x, gate, weight, eps: Gated.apply(x, gate, weight)
+    GatedDeltaNet._apply_gated_norm = lambda net, x, gate: Gated.apply(x, gate, net.out_norm.weight)
     Attention._apply_output_gate = lambda _, x, gate: Gated.apply(x, gate)
 
 

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import work_table
 from full_size import published_config
 from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, table
 from published_models import MODELS
@@ -35,7 +36,7 @@ def close(gib):
 
 SERVER = """
 from full_size import *
-import full_size_table
+import full_size_table, work_table
 answers = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
 install()
@@ -146,3 +147,32 @@ def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(evaluated):
     parts = json.loads((ROOT / "docs/results/gpu/checks.json").read_text())["parts"]
     measured = {row["name"]: row.get("value") for rows in parts.values() for row in rows}
     assert peaks == pytest.approx([measured[f"{size} {of}: peak memory"] for size, of in runs], rel=0.02)
+
+
+WORK = json.loads(work_table.RECORD.read_text())
+MOST_WORK = {"flop": 1.05, "bytes": 1.0, "launches": 1.1, "collective bytes": 1.0}  # times stock Megatron's
+
+
+def assert_adds_little(sides):
+    ratios = {kind: work_table.ratio(sides, kind) for kind in MOST_WORK}
+    assert all(0.9 < ratios[kind] <= most for kind, most in MOST_WORK.items()), ratios
+
+
+def test_the_page_shows_the_recorded_work_which_is_within_its_limits():
+    assert work_table.table(WORK) in work_table.PAGE.read_text()
+    for name in work_table.CONFIGS:
+        for precision in PRECISIONS:
+            assert_adds_little(WORK[name][precision])
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("precision", PRECISIONS)
+@pytest.mark.parametrize("name", work_table.CONFIGS)
+def test_an_update_does_little_more_work_than_stock_megatrons(name, precision, evaluated):
+    """After a change to the learner's kernels, record the counts again with work_table.py."""
+    sides = evaluated(f"work_table.totals('{name} model.precision={precision}', te_loss=False)")
+    assert_adds_little(sides)
+    assert sides["megarl"]["syncs"] <= WORK[name][precision]["megarl"]["syncs"]
+    for side, counts in sides.items():
+        assert counts == pytest.approx(WORK[name][precision][side], rel=0.002)

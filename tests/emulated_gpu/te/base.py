@@ -56,6 +56,7 @@ def run(name, inputs, outputs, compute):
 def spans(cu_seqlens):
     """Return (start, end) of each packed sequence."""
     launch("cu_seqlens", [cu_seqlens])
+    state.kernels["cu_seqlens"] -= 1  # the kernel that takes them is the launch
     check(cu_seqlens.dtype is torch.int32, f"cu_seqlens must be int32, not {cu_seqlens.dtype}")
     check(cu_seqlens.dim() == 1 and len(cu_seqlens) >= 2, "cu_seqlens must be a vector of two or more offsets")
     return list(itertools.pairwise(host(cu_seqlens).tolist()))
