@@ -29,7 +29,8 @@ def boxed_answer(text: str) -> str | None:
     """
     open_braces: list[tuple[int, int] | None] = []  # where a box and its content start; None for any other brace
     boxes: list[tuple[int, int, int, int]] = []  # start of the content, its end, start and end of the box
-    for token in _BRACE_OR_BOX.finditer(text):
+    first = min((place for name in (r"\boxed", r"\fbox") if (place := text.find(name)) >= 0), default=len(text))
+    for token in _BRACE_OR_BOX.finditer(text, len(text[:first].rstrip("\\"))):  # earlier braces can't close a box
         symbol = token.group()
         if symbol == "{":
             open_braces.append(None)
