@@ -58,6 +58,13 @@ class RolloutConfig(Section):
         description="mixture of experts: the learner routes each token to the experts that the engine chose (R3; GPU "
         "only)",
     )
+    speculative_tokens: Changeable[int] = Field(
+        0,
+        ge=0,
+        le=8,
+        description="tokens that the checkpoint's frozen MTP head drafts per decode step; samples keep the policy's "
+        "distribution; 0: off (GPU only)",
+    )
     temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
     )
@@ -133,6 +140,11 @@ class RolloutConfig(Section):
             )
         if "quantization_config" in self.vllm and self.quantization == "none":
             raise UserError("rollout.vllm.quantization_config refines rollout.quantization, which is none; set that")
+        if self.speculative_tokens and self.vllm.get("speculative_config"):
+            raise UserError(
+                "rollout.vllm.speculative_config and rollout.speculative_tokens both choose the drafts; use "
+                "rollout.speculative_tokens=0"
+            )
         if self.routing_replay and self.vllm.get("enable_prefix_caching") is False:
             raise UserError(
                 "rollout.routing_replay=true: vLLM keeps routes in its prefix cache; remove "

@@ -37,7 +37,7 @@ class Architecture:
     qk_norm: bool
     tied_embeddings: bool
     experts: Experts | None = None
-    draft_layers: int = 0  # extra layers at the end that guess further tokens: only carried into exports
+    draft_layers: int = 0  # MTP layers at the end, which are not trained
     sinks: bool = False  # only selects a subclass, see __new__
     window: int | None = None  # tokens that the `windowed` layers see
     windowed: tuple[bool, ...] = ()  # for each layer; empty: all layers see every token

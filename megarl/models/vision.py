@@ -75,7 +75,7 @@ def with_encoder(tensors: Manifest, folder: str | Path) -> Manifest:
         tensors,
         shapes=tensors.shapes | shapes,
         encoder=tuple(shapes),
-        encoder_folder=str(folder),
+        folder=str(folder),
         decoder=_wrapper(folder).decoder,
     )
 

@@ -73,10 +73,11 @@ class Manifest:
     sections: dict[str, tuple[int, ...]] = field(default_factory=dict)  # as in `Layout`, of the tensors that have them
     adapted: tuple[str, ...] = ()  # the weights whose LoRA adapters are among the tensors, not merged into them
     is_frozen: bool = False  # whether only those adapters change, so that a transfer may bring them alone
-    # For engines that take images, and so run the whole multimodal model:
-    encoder: tuple[str, ...] = ()  # the vision encoder's tensors among `shapes`, which no source of weights holds
-    encoder_folder: str = ""  # where a sync reads them
-    decoder: str = "model."  # what stands for this in the other names
+    # The tensors among `shapes` that no source of weights holds: a sync reads them from `folder`.
+    encoder: tuple[str, ...] = ()  # the vision encoder's, for engines that take images
+    mtp: tuple[str, ...] = ()  # the MTP head's, for engines that draft with it
+    folder: str = ""
+    decoder: str = "model."  # what stands for this in the other names, if engines run the whole multimodal model
 
     def name_in_engine(self, name: str) -> str:
         is_decoder = name.startswith("model.") and name not in self.encoder

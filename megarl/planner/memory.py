@@ -13,6 +13,7 @@ from functools import cache
 from megarl.config import Config
 from megarl.models.adapters import adapted_rows
 from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.mtp import head_parameters
 from megarl.models.vision import encoder_parameters
 from megarl.models.weights import hf_names, hf_shape
 from megarl.planner.activations import TILE as TILE
@@ -137,6 +138,7 @@ def _stage_budgets(
     nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # the weight sync's all-to-all
     tile = min(TILE, learner.micro_batch_tokens * arch.vocab_size // tp)  # less only for a tiny vocabulary
     encoder = encoder_parameters(config.model.path) if config.data.images else 0  # the learner's is on the host
+    head = head_parameters(config.model.path) if rollout.speculative_tokens else 0
     bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
     def of_rank(of_ranks: Parameters) -> float:
@@ -154,7 +156,7 @@ def _stage_budgets(
             gradients=4 * of_rank(own) * trained,
             moments=shard * _optimizer_bytes(config) * (not learner.optimizer_cpu_offload),
             engine=config.engine_share * total,
-            engine_weights=(count.all + encoder) * width / rollout.tensor_parallel_size / GIB,
+            engine_weights=(count.all + encoder + head) * width / rollout.tensor_parallel_size / GIB,
             engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
             longest=cached_per_sequence(config, arch, config.max_sequence_tokens) / GIB,
             activations=activations(config, arch, tile, own_layers, stage) / GIB,

@@ -13,6 +13,7 @@ from megarl.config.attention import missing_here
 from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
 from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
+from megarl.models.mtp import check_head
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
 from megarl.preflight.vision import check_same_images, check_vision
@@ -42,6 +43,8 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         if command == "train":
             check_adapters(config, arch, on_gpu)
         check_shapes(config.rollout, arch)
+        if config.rollout.speculative_tokens:
+            check_head(path, weights)
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")
     if too_long := _too_long(config, arch):

@@ -404,7 +404,8 @@ FACTORS = {
                         "prompt_lookup_max": 2,
                     }
                 }
-            )
+            ),
+            rollout(speculative_tokens=2) | {"+policy": ("mtp",)},
         ],
         "smallest": [
             schedule(prompts_per_step=1, minibatch_prompts=None),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import yaml
 from model_families import FAMILIES, WITH_IMAGES
+from mtp_heads import WITH_HEAD, add_head
 from tiny_models import VOCABULARY, make_model
 from transformers import AutoTokenizer
 from vision_models import make_vision_model, with_pictures
@@ -139,7 +140,8 @@ def model(cache, traits, seed):
     if has_images := "images" in traits and (family in WITH_IMAGES or family in WITH_IMAGES.values()):
         family = WITH_IMAGES.get(family, family)
         changes["vocab_size"] = {32: 42}.get(size := changes.get("vocab_size", VOCABULARY), size)  # with image tokens
-    folder = cache / f"{family}-{seed}-{zlib.crc32(repr(changes).encode()):x}"
+    has_head = "mtp" in traits and (FAMILIES[family].wraps or family if family in FAMILIES else "") in WITH_HEAD
+    folder = cache / f"{family}-{seed}-{zlib.crc32(repr(changes).encode()):x}{'-mtp' * has_head}"
     if not folder.exists():
         made = Path(f"{folder}.{threading.get_native_id()}")
         if family == "built-in":
@@ -153,6 +155,8 @@ def model(cache, traits, seed):
             tokenizer.add_tokens([arithmetic.VOCABULARY[end] for end in ENDS], special_tokens=True)
             tokenizer.save_pretrained(made)
             (made / "generation_config.json").write_text(json.dumps({"eos_token_id": ENDS}))
+        if has_head:
+            add_head(made)
         if not has_images:
             (made / "chat_template.jinja").write_text(CHAT)
         with contextlib.suppress(OSError):  # another worker was first

@@ -29,6 +29,7 @@ LORA, MASKED = (
     "rollout.sampling_mask=true rollout.top_p=0.9 rollout.top_k=8 reward.grade_truncated=true",
 )
 IMAGES = "data.images=true data.chat_template=true data.max_prompt_tokens=32"
+DRAFTS, FEW = "rollout.speculative_tokens=2", "schedule.prompts_per_step=2 reward.grade_truncated=true"
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
 UNHEALTHY = "alarm|warning|Traceback|damaged|starting another|repeat|pinned host memory"
@@ -82,6 +83,16 @@ FULL = {
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
     "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "glm4_moe drafts": Job("glm4_moe mtp", 2, f"{NO_DYNAMO} {DRAFTS} {EP} {REPLAY} rollout.stop=['7','+']"),
+    "deepseek_v3 drafts": Job("deepseek_v3 published_heads mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FP8}channel {REPLAY}"),
+    "glm4_moe_lite drafts": Job(
+        "glm4_moe_lite published_heads all_experts mtp", 2, f"{NO_DYNAMO} {DRAFTS} {APART} {LORA} {MASKED} {FEW}"
+    ),
+    "glm4_moe drafts in flight": Job(
+        "glm4_moe all_experts mtp", 1, f"{DRAFTS} {STALE} {FEW} rollout.weight_update=in_flight"
+    ),
+    "qwen3_5 drafts": Job("qwen3_5 few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW}", undecided="dt_bias|A_log"),
+    "qwen3_5_moe drafts": Job("qwen3_5_moe images few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW} {IMAGES} {REPLAY}"),
     "idefics3 images": Job("llama images", 1, f"{NO_DYNAMO} {IMAGES} learner.share_prompts=true"),
     "qwen3_vl images": Job("qwen3 images", 2, f"{NO_DYNAMO} {IMAGES} {TP} learner.context_parallel_size=2"),
     "qwen3_5_moe images": Job("qwen3_5_moe images few_states", 1, f"{NO_DYNAMO} {IMAGES} {REPLAY}"),
@@ -115,6 +126,8 @@ def faults_of(job, folder, cache, **variables):
     last = rows_of(folder / "run/metrics.jsonl")[-1]
     if LORA in job.settings and not last["mismatch/mean"] < 0.2 * last["policy/kl_k3"] ** 0.5:  # about the change
         yield f"the engines don't serve the adapters: {last}"
+    if DRAFTS in job.settings and not last.get("engines/acceptance_length", 0) > 1.2:
+        yield f"too few drafts were accepted: {last}"
     if FP8_WEIGHTS.keys() <= variables.keys():
         yield from wrongly_scaled(sorted(folder.glob("node/fp8*.pt")), folder / "models/policy")
     with contextlib.chdir(folder):

@@ -25,6 +25,7 @@ from megarl.models.storage.weight_files import (
     NAMED_FILE,
     OTHER_WEIGHTS,
     SINGLE,
+    Stored,
     has_own_head,
     listed,
     stored_tensors,
@@ -43,7 +44,46 @@ _IGNORED = re.compile(r"rotary_emb\.inv_freq$")  # a buffer in old exports; mega
 _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
 
 
-class HuggingFaceFiles:
+class StoredTensors:
+    """Tensors in files, read one at a time under the weight table's names."""
+
+    def __init__(self, stored: dict[str, Stored]) -> None:
+        self._stored = stored
+
+    def unlike(self, shapes: dict[str, tuple[int, ...]]) -> list[str]:
+        """Return those of these tensors that are missing, have another shape or aren't stored as numbers."""
+
+        def fits(name: str, shape: tuple[int, ...]) -> bool:
+            stored, expert, part = self._fused(name) or (name, None, "")
+            if stored not in self._stored or (view := self._stored[stored].view).get_dtype() not in _DTYPES:
+                return False
+            found = tuple(view.get_shape())
+            if expert is None:
+                return found == shape
+            return expert < found[0] and found[1:] == (shape[0] * (1 if part == "down" else 2), shape[1])
+
+        return [name for name, shape in shapes.items() if not fits(name, shape)]
+
+    def _fused(self, name: str) -> tuple[str, int, str] | None:
+        """If an expert's matrix is stored in one tensor for all experts, return it, the expert, and which matrix."""
+        if found := _EXPERT.fullmatch(name):
+            fused = f"{found[1]}.{'down' if found[3] == 'down' else 'gate_up'}_proj"
+            if fused in self._stored:
+                return fused, int(found[2]), found[3]
+        return None
+
+    def __getitem__(self, name: str) -> Tensor:
+        if fused := self._fused(name):
+            stored, expert, part = fused
+            matrix = self._stored[stored].view[expert]
+            return matrix if part == "down" else matrix.chunk(2)[part == "up"]
+        if name == EMBEDDING and name not in self._stored:  # of tied tensors, either may be the one that is stored
+            name = HEAD
+        stored, place = stored_as(name)
+        return self._stored[stored].read() if place is None else self._stored[stored].view[place]
+
+
+class HuggingFaceFiles(StoredTensors):
     """The tensors that transformers would load from a folder, read one at a time under the weight table's names.
 
     `unread` names the folder's other safetensors files, and tensors beside the language model, such as a value head.
@@ -52,7 +92,7 @@ class HuggingFaceFiles:
 
     def __init__(self, folder: str | Path) -> None:
         stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
-        self._stored = {name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))}
+        super().__init__({name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))})
         index, files = weight_files(Path(folder))
         present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
         beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
@@ -97,24 +137,6 @@ class HuggingFaceFiles:
         if arch.tied_embeddings and HEAD in self._stored:
             shapes[HEAD] = shapes[EMBEDDING] if EMBEDDING in self._stored else shapes.pop(EMBEDDING)
         return shapes
-
-    def _fused(self, name: str) -> tuple[str, int, str] | None:
-        """If an expert's matrix is stored in one tensor for all experts, return it, the expert, and which matrix."""
-        if found := _EXPERT.fullmatch(name):
-            fused = f"{found[1]}.{'down' if found[3] == 'down' else 'gate_up'}_proj"
-            if fused in self._stored:
-                return fused, int(found[2]), found[3]
-        return None
-
-    def __getitem__(self, name: str) -> Tensor:
-        if fused := self._fused(name):
-            stored, expert, part = fused
-            matrix = self._stored[stored].view[expert]
-            return matrix if part == "down" else matrix.chunk(2)[part == "up"]
-        if name == EMBEDDING and name not in self._stored:  # of tied tensors, either may be the one that is stored
-            name = HEAD
-        stored, place = stored_as(name)
-        return self._stored[stored].read() if place is None else self._stored[stored].view[place]
 
     def tensors(self, arch: Architecture) -> Iterator[tuple[str, Tensor]]:
         """Yield (name, tensor) for all that a model of this architecture needs."""

@@ -7,6 +7,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.adapters import adapted_rows, adapter_rank, is_servable, with_adapters
 from megarl.models.family import Architecture
+from megarl.models.mtp import with_head
 from megarl.models.vision import with_encoder
 from megarl.models.weights import Manifest, manifest
 from megarl.runtime.terminal import note
@@ -30,7 +31,8 @@ def policy_manifest(config: Config, arch: Architecture) -> Manifest:
 
 
 def served(config: Config, tensors: Manifest) -> Manifest:
-    """Return the text model's tensors and, in a run with images, the vision encoder's."""
+    """Return the text model's tensors and, where engines use them, the MTP head's and the vision encoder's."""
+    tensors = with_head(tensors, config.model.path) if config.rollout.speculative_tokens else tensors
     return with_encoder(tensors, config.model.path) if config.data.images else tensors
 
 

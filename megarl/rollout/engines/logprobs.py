@@ -34,10 +34,10 @@ class TokenLogprobs:
             total = np.logaddexp.reduce(values[is_kept].astype(np.float64)) if values[-1] > -np.inf else 0.0
             self._logprobs.append(float(values[0] - total))
 
-    def arrays(self) -> dict[str, Any]:
-        """Return fields of a Response."""
-        arrays = {"logprobs": np.array(self._logprobs, np.float32)}
+    def arrays(self, tokens: int | None = None) -> dict[str, Any]:
+        """Return fields of a Response of so many tokens. Drafts that were accepted after a stop string aren't kept."""
+        arrays, supports = {"logprobs": np.array(self._logprobs[:tokens], np.float32)}, self._supports[:tokens]
         if self._listed:
-            arrays["support_sizes"] = np.array([len(ids) for ids in self._supports], np.int32)
-            arrays["support_ids"] = np.concatenate(self._supports)
+            arrays["support_sizes"] = np.array([len(ids) for ids in supports], np.int32)
+            arrays["support_ids"] = np.concatenate(supports)
         return arrays

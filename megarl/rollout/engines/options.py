@@ -18,6 +18,7 @@ from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.latent_attention import latent_options
 from megarl.rollout.engines.logprobs import listed_tokens
 from megarl.rollout.engines.quantization import quantization_options
+from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
@@ -104,7 +105,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     if rollout.sampling_mask:
         given["max_logprobs"] = listed_tokens(rollout.top_k)
     overrides = changes if config.data.images else engine_overrides(model, changes)
-    return options | {"hf_overrides": overrides} | given | quantization_options(rollout, config.data.images)
+    options |= {"hf_overrides": overrides} | given | quantization_options(rollout, config.data.images)
+    return options | speculation_options(rollout, options)
 
 
 def cpu_cache_bytes(config: Config) -> int:
@@ -143,6 +145,8 @@ def check_engine_options(config: Config, on_gpu: bool) -> None:
         warn(f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
     if setting := rollout.fp8_setting:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
+    if drafts := rollout.speculative_tokens:
+        raise UserError(f"rollout.speculative_tokens={drafts}: on CPUs vLLM would sample wrongly with drafts; use 0")
     if rollout.expert_parallel:  # they ignore which experts are local, and read beyond their weights
         raise UserError("rollout.expert_parallel=true: vLLM's MoE kernels for CPUs don't support it; use false")
     if rollout.routing_replay and os.environ.get("VLLM_USE_V2_MODEL_RUNNER") != "1":

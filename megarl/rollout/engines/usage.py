@@ -18,6 +18,8 @@ class Usage:
     preemptions: int = 0  # of finished responses, for lack of cache
     prompt_tokens: int = 0  # of finished responses
     cached_tokens: int = 0  # those that the prefix cache had
+    drafts: int = 0  # of finished responses: the decode steps that verified drafted tokens
+    accepted: int = 0  # the drafted tokens that they accepted
     is_full: bool = False  # whether requests wait for room in the cache
     cache_bytes: int = 0  # of each worker's cache; 0: not reported yet
 
@@ -28,6 +30,8 @@ class Usage:
         self.preemptions += later.preemptions
         self.prompt_tokens += later.prompt_tokens
         self.cached_tokens += later.cached_tokens
+        self.drafts += later.drafts
+        self.accepted += later.accepted
         self.is_full, self.cache_bytes = later.is_full, later.cache_bytes
 
     def continued(self) -> Usage:
@@ -41,7 +45,8 @@ def usage_metrics(engines: Sequence[Usage]) -> Metrics:
     for usage in engines:
         total.add(usage)
     longest = max(usage.seconds for usage in engines)
-    return {
+    speculation = {"engines/acceptance_length": 1 + total.accepted / total.drafts} if total.drafts else {}
+    return speculation | {
         "engines/preemptions": total.preemptions,
         "engines/kv_cache_mean": total.filled_seconds / total.seconds if total.seconds else 0.0,
         "engines/kv_cache_max": total.peak,

@@ -281,9 +281,12 @@ class Engine:
         self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
         self._usage.prompt_tokens += len(request.prompt_ids)
         self._usage.cached_tokens += output.num_cached_tokens or 0
+        for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
+            self._usage.drafts += steps
+            self._usage.accepted += steps * accepted
         return Response(
             token_ids=np.array(completion.token_ids, dtype=np.int32),
-            **self._logprobs.pop(int(output.request_id)).arrays(),
+            **self._logprobs.pop(int(output.request_id)).arrays(count),
             finish_reason=completion.finish_reason,
             weight_versions=versions,
             routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,

@@ -26,7 +26,7 @@ from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncG
 from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
-from megarl.rollout.weight_sync.sources import Alone, WithEncoder, encoder_share
+from megarl.rollout.weight_sync.sources import Alone, FrozenShare, WithFrozen
 from megarl.rollout.weight_sync.transfer import CudaIpcError, Place, Receipt, WeightTransferError, WorkerLayout, listed
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.runtime.phases import get_on
@@ -96,7 +96,8 @@ class WeightSync:
 
     def __init__(self, ranks: Mesh | Alone, manifest: Manifest, clock: Clock) -> None:
         self._ranks, self._tensors, self._clock = ranks, whole_boxes(manifest), clock
-        self._manifest, self._encoder = manifest, dict[str, torch.Tensor]()
+        self._manifest = manifest
+        self._frozen: FrozenShare | None = None
         self.plan: ReshardPlan | None = None  # of the last sync, on rank 0
         self._connected: object = None  # on rank 0: what the plan was made for
         self._ipc = True
@@ -112,9 +113,9 @@ class WeightSync:
         Raises WeightTransferError on all ranks unless every engine that is still alive has exactly these weights. An
         attempt that fails because an engine died, or for lack of CUDA IPC, is repeated.
         """
-        if self._manifest.encoder:
-            self._encoder = self._encoder or encoder_share(self._manifest, self._ranks.rank, self._ranks.world_size)
-            source = WithEncoder(source, self._encoder)
+        if self._manifest.folder:
+            self._frozen = self._frozen or FrozenShare(self._manifest, self._ranks.rank, self._ranks.world_size)
+            source = WithFrozen(source, self._frozen)
         while True:
             before = update.processes if update else []
             try:

@@ -1,4 +1,4 @@
-"""Sources of weights other than a learner: those that one process holds whole, and a frozen vision encoder."""
+"""Sources of weights other than a learner: those that one process holds whole, and the frozen parts of a model."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from megarl.models.mtp import head_tensors
 from megarl.models.vision import encoder_tensors
 from megarl.models.weights import Manifest
-from megarl.resharding.boxes import Box, Source, as_matrix, read_box, unstacked, whole_boxes
+from megarl.resharding.boxes import Box, Shards, Source, as_matrix, read_box, unstacked, whole_boxes
 from megarl.rollout.weight_sync.transfer import WeightTransferError, listed
 
 Tensors = Iterable[tuple[str, Tensor]]
@@ -22,7 +23,8 @@ class WholeTensors:
     Raises WeightTransferError unless they are the manifest's."""
 
     def __init__(self, tensors: Tensors, manifest: Manifest) -> None:
-        manifest = replace(manifest, shapes={n: s for n, s in manifest.shapes.items() if n not in manifest.encoder})
+        frozen = {*manifest.encoder, *manifest.mtp}
+        manifest = replace(manifest, shapes={n: s for n, s in manifest.shapes.items() if n not in frozen})
         self.boxes, self._tensors = whole_boxes(manifest), dict[str, Tensor]()
         for name, tensor in tensors:
             if name not in manifest.shapes:
@@ -41,23 +43,30 @@ class WholeTensors:
         return read_box(matrices, Box(box.experts, *map(range, matrices[0].shape)), box)
 
 
-class WithEncoder:
-    """A source, and some whole tensors of the vision encoder."""
+class FrozenShare:
+    """What one rank sends of the vision encoder and the MTP head, in host memory: a part of the experts, and every
+    `ranks`th of the other tensors."""
 
-    def __init__(self, source: Source, tensors: dict[str, Tensor]) -> None:
-        self._source, self._tensors, self.device = source, tensors, source.device
-        self.boxes = source.boxes | {name: Box(range(1), *map(range, one.shape)) for name, one in tensors.items()}
+    def __init__(self, manifest: Manifest, rank: int, ranks: int) -> None:
+        shapes = {name: manifest.shapes[name] for name in (*manifest.encoder, *manifest.mtp)}
+        encoder, head = encoder_tensors(manifest.folder) if manifest.encoder else {}, head_tensors(manifest.folder)
+        self.boxes, self.matrices = Shards(), dict[str, list[Tensor]]()
+        for number, (name, whole) in enumerate(whole_boxes(replace(manifest, shapes=shapes)).items()):
+            if (box := whole.part(0, (rank + number) % ranks, ranks)).numel:
+                names = (unstacked(name, expert) for expert in box.experts)
+                tensors = (encoder[one].read() if one in encoder else head[one] for one in names)
+                self.boxes[name], self.matrices[name] = box, [as_matrix(tensor.clone()) for tensor in tensors]
+
+
+class WithFrozen:
+    def __init__(self, source: Source, frozen: FrozenShare) -> None:
+        self._source, self._frozen, self.device = source, frozen, source.device
+        self.boxes = source.boxes | frozen.boxes
 
     def read(self, name: str, box: Box) -> Tensor:
-        if name not in self._tensors:
+        if name not in self._frozen.boxes:
             return self._source.read(name, box)
-        return read_box([self._tensors[name]], self.boxes[name], box).to(self.device)
-
-
-def encoder_share(manifest: Manifest, rank: int, ranks: int) -> dict[str, Tensor]:
-    """Read the tensors of the vision encoder that this rank sends."""
-    stored = encoder_tensors(manifest.encoder_folder) if manifest.encoder else {}
-    return {name: as_matrix(stored[name].read().clone()) for name in manifest.encoder[rank::ranks]}
+        return read_box(self._frozen.matrices[name], self.boxes[name], box).to(self.device)
 
 
 class Alone:

@@ -21,6 +21,7 @@ from vllm.model_executor.layers.fused_moe.unquantized_fused_moe_method import Un
 from vllm.model_executor.layers.linear import UnquantizedLinearMethod
 from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
 from vllm.model_executor.layers.vocab_parallel_embedding import UnquantizedEmbeddingMethod
+from vllm.model_executor.model_loader.mtp_validation import disable_mtp_completeness_check
 from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import materialize_layer, restore_layer_on_meta
 from vllm.model_executor.model_loader.reload.utils import get_layer_params_buffers
@@ -29,6 +30,7 @@ from megarl.models.adapters import is_factor
 from megarl.models.weights import Manifest
 from megarl.resharding.boxes import Box, unstacked, whole_boxes
 from megarl.resharding.checksum import Checksums
+from megarl.rollout.engines.speculation import HEAD
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.recycling import RecycledMemory
 from megarl.rollout.weight_sync.tracing import Route, Target, storage_key, trace
@@ -163,6 +165,10 @@ class EngineModel:
     def _load(self, tensors: list[tuple[str, Tensor]]) -> None:
         """Run vLLM's loaders."""
         model: Any = self.model
+        if tensors[0][0] in self._manifest.mtp:
+            with disable_mtp_completeness_check():
+                getattr(model, HEAD).load_weights(tensors)
+            return
         model.load_weights((self._manifest.name_in_engine(name), tensor) for name, tensor in tensors)
         for name, source in self._tied.items():
             if tensors[0][0] == source:

@@ -10,6 +10,7 @@ from vllm.config import set_current_vllm_config
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
+from megarl.rollout.engines.speculation import with_head
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
@@ -35,11 +36,13 @@ class Extension:
     device: torch.device
     vllm_config: Any
     get_model: Any
+    get_draft_model: Any
     _sync_receiver: Receiver | None = None
 
     def prepare_sync(self, manifest: dict[str, Any]) -> None:
         """Trace the model's loaders."""
-        model, dtype = self.get_model(), self.vllm_config.model_config.dtype
+        model = with_head(self.get_model(), self.get_draft_model() if manifest["mtp"] else None)
+        dtype = self.vllm_config.model_config.dtype
         with set_current_vllm_config(self.vllm_config):
             self._sync_model = EngineModel(model, Manifest(**manifest), dtype, self.device)
         self._sync_verifier = WeightVerifier(model, dtype, self.device, self._sync_model.adapters.buffers)
