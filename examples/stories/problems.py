@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import operator
 import random
 import re
+from collections import Counter
+from itertools import permutations
+from typing import Any
 
 NAMES = ("Anna", "Ben", "Carla", "David", "Emma", "Frank", "Grace", "Henry", "Julia", "Leo", "Maria", "Noah")
 THINGS = ("apples", "books", "cards", "coins", "cookies", "eggs", "marbles", "pencils", "shells", "stamps", "toys")
@@ -42,27 +46,35 @@ STORIES = {
     ),
 }
 UNSEEN = 2
-SIZES = {"train": 4096, "validation": 128, "test": 384, "unseen": 256}
+SIZES = {"train": 4095, "validation": 60, "test": 240, "unseen": 240}
+NUMBERS = range(2, 13)  # of every operation, so that they don't give it away
 ASIDES = ("{name} is {c} years old.", "{name} lives in house number {c}.", "{name} has {c} cousins.")
+APPLY = {"+": operator.add, "-": operator.sub, "*": operator.mul}
+PLACES = ("first", "second", "third")
+Problem = dict[str, Any]  # question, answer, operation, and the two numbers that matter
 
 
-def problems(split: str, count: int) -> list[dict[str, str]]:
+def problems(split: str, count: int) -> list[Problem]:
     """Return problems of the split train, validation or test, or with new wordings: unseen.
 
-    A story with the same two numbers is in one split, whatever its names and things, and in a held-out one only once.
+    The operations take turns, and the aside stands before any sentence. A story with the same two numbers is in one
+    split, whatever its names and things, and in a held-out one only once.
     """
-    rng, found = random.Random(split), dict[str, dict[str, str]]()
+    rng, found = random.Random(split), dict[str, Problem]()
     while len(found) < count:
-        operation = rng.choice(list(STORIES))
+        operation = [*STORIES][len(found) % len(STORIES)]
         stories = STORIES[operation]
         story = rng.choice(stories[-UNSEEN:] if split == "unseen" else stories[:-UNSEEN])
-        a, b = (rng.randint(2, 9 if operation == "*" else 20) for _ in range(2))
-        answer, core = {"+": a + b, "-": a - b, "*": a * b}[operation], f"{story} {sorted((a, b))}"
-        home = {0: "test", 1: "test", 2: "validation"}.get(hashlib.sha256(core.encode()).digest()[0] % 10, "train")
-        if answer > 0 and split in (home, "unseen"):
-            (name, other), things, c = rng.sample(NAMES, 2), rng.choice(THINGS), rng.randint(2, 20)
-            text = f"{rng.choice(ASIDES)} {story}".format(a=a, b=b, c=c, name=name, other=other, things=things)
-            found[text if split == "train" else core] = {"question": text, "answer": str(answer)}
+        *pair, c = rng.sample(NUMBERS, 3)
+        b, a = sorted(pair)
+        core = f"{story} {a} {b}"
+        tenth = hashlib.sha256(core.encode()).digest()[0] % 10
+        if split in ("test" if tenth < 3 else "validation" if tenth == 3 else "train", "unseen"):
+            (name, other), things, sentences = rng.sample(NAMES, 2), rng.choice(THINGS), re.split(r"(?<=\.) ", story)
+            sentences.insert(rng.randrange(len(sentences)), rng.choice(ASIDES))
+            text = " ".join(sentences).format(a=a, b=b, c=c, name=name, other=other, things=things)
+            row = {"question": text, "answer": str(APPLY[operation](a, b)), "operation": operation, "numbers": [a, b]}
+            found.setdefault(text if split == "train" else core, row)
     return list(found.values())
 
 
@@ -76,13 +88,28 @@ def reward(response: str, answer: str) -> bool:
     return final_number(response) == answer
 
 
+def fixed_rules(rows: list[Problem]) -> dict[str, list[bool]]:
+    """Return which problems each rule solves that reads no word: a constant, one operation on the numbers at two
+    places, or one on the two numbers that matter, as if it were told which."""
+    ((constant, _),) = Counter(row["answer"] for row in rows).most_common(1)
+    answers = {f"always {constant}": [int(constant)] * len(rows)}
+    written = [[*map(int, re.findall(r"\d+", row["question"]))] for row in rows]
+    for sign, apply in APPLY.items():
+        answers[f"a {sign} b"] = [apply(*row["numbers"]) for row in rows]
+        for i, j in permutations(range(len(PLACES)), 2):
+            answers[f"{PLACES[i]} {sign} {PLACES[j]}"] = [abs(apply(numbers[i], numbers[j])) for numbers in written]
+    return {
+        name: [str(x) == row["answer"] for x, row in zip(said, rows, strict=True)] for name, said in answers.items()
+    }
+
+
 def always_adding(split: str) -> float:
-    """Return the accuracy of adding a story's last two numbers without reading it: the baseline to beat."""
-    rows = problems(split, SIZES[split])
-    sums = [sum(map(int, re.findall(r"\d+", row["question"])[-2:])) for row in rows]
-    return sum(reward(str(total), row["answer"]) for total, row in zip(sums, rows, strict=True)) / len(rows)
+    """Return the accuracy of adding a story's two numbers without reading it."""
+    return sum(fixed_rules(problems(split, SIZES[split]))["a + b"]) / SIZES[split]
 
 
 if __name__ == "__main__":
     for held_out in ("test", "unseen"):
-        print(f"always adding scores {always_adding(held_out):.3f} on {held_out}")
+        rules = fixed_rules(problems(held_out, SIZES[held_out]))
+        best = max(rules, key=lambda name: sum(rules[name]))
+        print(f"the best fixed rule, {best}, scores {sum(rules[best]) / SIZES[held_out]:.3f} on {held_out}")

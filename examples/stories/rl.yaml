@@ -12,7 +12,7 @@ data:
   train: data/stories/train.jsonl
   eval: {test: data/stories/test.jsonl, unseen: data/stories/unseen.jsonl}
   prompt_template: "Question: {problem}\nEquation:"
-  max_prompt_tokens: 56
+  max_prompt_tokens: 60
 recipe: grpo
 reward:
   name: examples.stories.problems:reward
@@ -28,7 +28,7 @@ learner:
 rollout:
   temperature: 0.7
   stop: ["\n"]
-  max_response_tokens: 24
+  max_response_tokens: 20
   max_sequences: 128
   vllm: {block_size: 32} # so that a group shares most of its short prompt in the prefix cache
 eval: {temperature: 0, samples_per_prompt: 1}
