@@ -38,7 +38,9 @@ def contradictions(config: Sections) -> Iterator[str]:
         yield (
             f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: recipe.kl_in="
             f"{recipe.kl_in} compares the reference with what the sampler has renormalised, which penalises every "
-            f"token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}, or recipe.kl_in=loss"
+            f"token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}"
+            + ", or recipe.kl_in=loss"
+            * bool(recipe.reward_coef)  # without rewards, that would leave nothing to learn
         )
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
     if recipe.overlong == "soft" and cache is not None and cache > max(limit, *config.response_limits.values()):

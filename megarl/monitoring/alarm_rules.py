@@ -19,6 +19,7 @@ from megarl.types import Metrics
 WINDOW = 10  # steps that are averaged, at the beginning and at the end
 GRAD_NORM = "optim/grad_norm_max"
 FAILED_VERDICTS = 0.01  # share of a step's verdicts that may be timeout or error
+OFF_POLICY = 0.05  # nats per token between engine and learner
 
 
 class Run(Protocol):
@@ -99,13 +100,21 @@ class Jump:
     least: float
     try_this: str
     witness: str | None = None  # a less noisy estimate of the same quantity, which must be above `least` too
+    least_with_experts: float = (
+        0.0  # rounding changes routes, and one in a prompt moves all of its responses' log-probs
+    )
 
 
 ALARMS = (
     Jump("optim/loss", 0.01, "inspect the step's samples, and lower optim.lr if it persists"),
     Jump(GRAD_NORM, 0.01, "lower optim.lr if it persists; run.on_spike=skip skips such updates"),
     Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef", witness="policy/kl_k3"),
-    Jump("mismatch/mean", 1e-4, "locate the mismatch with megarl diff, or correct it with recipe.mismatch"),
+    Jump(
+        "mismatch/mean",
+        1e-4,
+        "locate the mismatch with megarl diff, or correct it with recipe.mismatch",
+        least_with_experts=OFF_POLICY,
+    ),
     Rule(
         "updates/refused",
         total,
@@ -182,7 +191,7 @@ ALARMS = (
         "Training is off-policy: the samples come from another policy than the one that is updated.",
         "Correct for it with recipe.mismatch=token_tis (seq_tis under ratio=sequence); lower schedule.max_staleness; "
         "compare them with megarl diff.",
-        above=0.05,
+        above=OFF_POLICY,
     ),
     Rule(
         r"eval/avg@\d+",

@@ -71,12 +71,12 @@ class Alarms:
         self._leaking: set[str] = set()  # machines whose leak has been reported
         self.max_norm: float = ranks.broadcast(self._max_norm())
 
-    def look(self, metrics: Metrics, updates: list[Update]) -> Metrics:
+    def look(self, metrics: Metrics, updates: list[Update], has_experts: bool = False) -> Metrics:
         """Return alarms/spikes, how many metrics jumped in this step. Collective. Raises Spike if that ends the run."""
         reports = self._ranks.collect(_report(self._ranks.dp_rank, updates))
         found = None
         if reports is not None:
-            jumps = list(spikes(metrics, self._past))
+            jumps = list(spikes(metrics, self._past, has_experts))
             self._past.append(metrics)
             for line in [*jumps, *self._slow_ranks(reports), *self._leaks(reports)]:
                 self._log.say(f"alarm: {line}")
@@ -157,11 +157,11 @@ def _memory(period: int) -> tuple[float, float]:
     return resident(), memory_left() / GIB
 
 
-def spikes(metrics: Metrics, past: Iterable[Metrics]) -> Iterable[str]:
+def spikes(metrics: Metrics, past: Iterable[Metrics], has_experts: bool = False) -> Iterable[str]:
     """Yield a line for each watched metric that is far from its values in the steps before."""
     for name, jump in JUMPS.items():
         before = _values(name, past)
-        expected = usual(before, jump.least)
+        expected = usual(before, max(jump.least, jump.least_with_experts * has_experts))
         is_noise = jump.witness in metrics and metrics[jump.witness] < jump.least
         if expected and name in metrics and not expected[0] < metrics[name] < expected[1] and not is_noise:
             tenths = quantiles(before, n=10)

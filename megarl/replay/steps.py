@@ -55,7 +55,8 @@ def replayed(config: Config, steps: Steps, mesh: Mesh) -> Iterator[Replayed]:
     for number in steps.numbers:
         result = Replayed(number, next((row for row in rows if row["step"] == number), {}))
         past = [row for row in rows if row["step"] < number][-WINDOW:]
-        result.spikes = {line.split()[0]: line for line in spikes(result.recorded, past) if GRAD_NORM not in line}
+        lines = spikes(result.recorded, past, bool(learner.arch.experts))
+        result.spikes = {line.split()[0]: line for line in lines if GRAD_NORM not in line}
         StepReplay(learner, result, past).run(_read(steps, number, mesh), steps.incident.on_spike == "skip")
         learner.end_step(number, result.metrics)
         yield result

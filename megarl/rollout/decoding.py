@@ -66,6 +66,8 @@ class Reader:
             asked = response.removeprefix(self.opened.strip()) if self.opened.strip() else response
             read = self.read([self.tokenizer(asked, add_special_tokens=False)["input_ids"]])[0]
             answer = reward.extract_answer(read)
+            if answer and reward.fast_verdict(answer, reference) is None:  # only the bare example is decided at once
+                answer = reward.extract_answer(read.removeprefix(self.opened))
             if answer and reward.fast_verdict(answer, reference):
                 return
         raise UserError(

@@ -19,7 +19,7 @@ from megarl.runtime.cgroups import cores
 from megarl.types import SampleGroup
 from megarl.workers.process import Node
 
-FIRST_RESPONSES = 8  # that a reward alarm needs; a task with a small share may have one in a step
+FIRST_RESPONSES = 8  # distinct ones, that a reward alarm needs; a task with a small share may have one in a step
 
 
 class Task:
@@ -39,6 +39,7 @@ class Task:
         self._has_sampled = self._has_warned = not config.learns_from_rewards
         self._verdicts: list[Verdict] = []  # of the first responses
         self._texts: list[str] = []
+        self._distinct = 0  # of them: at a low temperature, a group repeats one response
 
     def look(self, groups: list[SampleGroup], verdicts: Sequence[Verdict], texts: Sequence[str]) -> None:
         """Say once if the recipe can't learn what the user may expect from these training samples."""
@@ -46,7 +47,8 @@ class Task:
         if not self._has_sampled:
             self._verdicts += verdicts
             self._texts += texts
-            self._has_sampled = len(self._verdicts) >= FIRST_RESPONSES
+            self._distinct += max(len(groups), len({*texts}))
+            self._has_sampled = self._distinct >= FIRST_RESPONSES
             counts = self.config.recipe.correctness_fields and not reward.correct_term
             alarm = nothing_to_reward(reward.name, self._verdicts, self._texts, reward.correct_at if counts else None)
             if alarm and self._has_sampled:

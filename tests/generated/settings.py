@@ -57,6 +57,7 @@ class Settings:
         reset = {key for factor in without for key in KEYS_OF[factor]} - self.variants["boundary"].keys()
         advised = {key: value for key, value in self.advised.items() if key not in reset}
         first = self._merged(advised, [*without, "retention", "monitoring"]) | changes
+        first |= {key: advised[key] for key in last["+first"].keys() & advised.keys()}
         if "recipe" in without:
             first = {key: value for key, value in first.items() if not key.startswith(("recipe.", "run.track_kl"))}
             first |= {"recipe.old_policy": "rollout"} if first.get("schedule.max_staleness") else {}

@@ -123,7 +123,8 @@ class Trial:
             program = f"PYTHONPATH={HOOKS.parents[1]} python -m emulated_gpu --gpus {node['EMULATED_GPUS']} megarl"
         line = f"{program} {shlex.join([command, 'base.yaml', f'run.dir={name}', *arguments])}"
         self.commands.append(f"MEGARL_FAILPOINT='{failpoint}' " * bool(failpoint) + line)
-        where = {"folder": self.folder, "variables": variables, "seconds": 1500 if "+gpus" in settings else 300}
+        hung = 1500 if "+gpus" in settings else max(300, 30 * settings.get("run.steps", 0))
+        where = {"folder": self.folder, "variables": variables, "seconds": hung}
         return megarl(command, "base.yaml", name, *arguments, failpoint=failpoint, **where)
 
     def _record(self, name, config, settings, *attempts):

@@ -36,6 +36,12 @@ def test_noise_of_the_kl_estimate_is_no_spike():
     assert len(list(spikes({"policy/kl_k1": 0.0114, "policy/kl_k3": 0.012}, past))) == 1
 
 
+def test_a_route_that_rounding_has_changed_is_no_spike():
+    past = [{"mismatch/mean": 0.005 + 1e-4 * step} for step in range(20)]
+    counts = [len([*spikes({"mismatch/mean": x}, past, has_experts)]) for has_experts in (0, 1) for x in (0.025, 0.1)]
+    assert counts == [1, 1, 0, 1]
+
+
 def test_steps_without_a_gradient_are_no_past_to_compare_with():
     past = [{"step": 0}, *[{GRAD_NORM: 0.0}] * 20, *[{GRAD_NORM: 1.0}] * (ENOUGH - 1)]
     assert list(spikes({GRAD_NORM: 100.0}, past)) == []

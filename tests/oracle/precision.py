@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -42,4 +42,6 @@ class Precision:
         return {name: weight if name.endswith(FLOAT32) else weight.to(self.dtype) for name, weight in weights.items()}
 
     def frozen(self, weights: Weights) -> Weights:
-        return self.computing(self.masters(weights))
+        """With experts it rounds otherwise than an equal policy: Megatron sums them sorted only if it has gradients."""
+        has_experts = any(".experts." in name for name in weights)
+        return replace(self, seed=self.seed * (1 + 100 * has_experts)).computing(self.masters(weights))

@@ -59,6 +59,19 @@ def test_a_prompt_template_that_opens_a_box_leaves_the_rest_to_the_response(tmp_
     Reader(opening, byte_level()).check(opening)
 
 
+@pytest.mark.parametrize("reward", ["math", "math_verify", "countdown"])
+def test_a_template_that_opens_the_thinking_leaves_rewards_winnable(tmp_path, reward):
+    thinking = config(tmp_path, reward, chat_template=True)
+    reader = Reader(thinking, byte_level(THINKING))
+    reader.check(thinking)
+    assert reader.opened
+
+
+def test_a_long_response_reads_as_its_parts_do(tmp_path):
+    part = "<think>é , 5 .</think><pad> "
+    assert read(config(tmp_path), byte_level(), 40 * part) == 40 * read(config(tmp_path), byte_level(), part)
+
+
 @pytest.mark.parametrize("reward", ["math", "countdown"])
 def test_the_built_in_tokenizer_can_write_an_answer_to_reward(tmp_path, reward):
     Reader(config(tmp_path, reward), arithmetic.tokenizer()).check(config(tmp_path, reward))

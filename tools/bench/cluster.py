@@ -199,8 +199,8 @@ def simulate(mode: str, options: argparse.Namespace) -> dict[str, float]:
 
 def table(results: dict[str, dict[str, float]]) -> str:
     lines = [
-        "| Rollout | Step | Tokens a second | Engines busy | Prefilling | Learner waits for Python | Rank 0's CPU: main "
-        "thread, others | Peak memory |",
+        "| Rollout | Step | Tokens a second | Engines busy | Prefilling | Learner waits for Python | "
+        "Rank 0's CPU: main thread, others | Peak memory |",
         "|---|" + "--:|" * 7,
     ]
     row = (
