@@ -30,7 +30,7 @@ help:
 	@echo "make lint         run ruff and mypy"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
-	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about 20 minutes)"
+	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
 
@@ -138,7 +138,8 @@ study-chains: env
 	@$(VENV)/bin/megarl study examples/chains/study.yaml $(ARGS)
 
 bench: env trl
-	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m --out build/bench.json $(ARGS)
+	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m,long_prompts,episodes \
+		--precisions auto --out build/bench.json $(ARGS)
 
 docs: env
 	@$(VENV)/bin/python -m megarl.algorithms.listing > docs/recipes.md

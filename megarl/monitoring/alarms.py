@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 WINDOW = 30  # earlier steps that a metric is compared with
 ENOUGH = 15  # of them that must have the metric before anything counts as a jump
 FAR = 15.0  # median absolute deviations: ten standard deviations of a normal distribution
+FAR_FACTORS = 10  # median absolute deviations of a norm's logarithm
 TIMES = 2.0  # times the median: a metric that hardly varies must change by this much to count as a jump
 
 SLOW = 1.5  # times as long as the other replicas: this makes a straggler
@@ -161,7 +162,7 @@ def spikes(metrics: Metrics, past: Iterable[Metrics], has_experts: bool = False)
     """Yield a line for each watched metric that is far from its values in the steps before."""
     for name, jump in JUMPS.items():
         before = _values(name, past)
-        expected = usual(before, max(jump.least, jump.least_with_experts * has_experts))
+        expected = usual(before, max(jump.least, jump.least_with_experts * has_experts), name == GRAD_NORM)
         is_noise = jump.witness in metrics and metrics[jump.witness] < jump.least
         if expected and name in metrics and not expected[0] < metrics[name] < expected[1] and not is_noise:
             tenths = quantiles(before, n=10)
@@ -170,17 +171,21 @@ def spikes(metrics: Metrics, past: Iterable[Metrics], has_experts: bool = False)
 
 def spiking_norm(past: Iterable[Metrics]) -> float:
     """Return the gradient norm from which on the step after these has a spike; infinite if they are too few."""
-    expected = usual(_values(GRAD_NORM, past), JUMPS[GRAD_NORM].least)
+    expected = usual(_values(GRAD_NORM, past), JUMPS[GRAD_NORM].least, is_norm=True)
     return expected[1] if expected else math.inf
 
 
-def usual(past: Sequence[float], least: float) -> tuple[float, float] | None:
-    """Return the range of normal values: the median +- the largest of `least`, TIMES the median, FAR deviations."""
+def usual(past: Sequence[float], least: float, is_norm: bool = False) -> tuple[float, float] | None:
+    """Return the range of normal values: the median +- the largest of `least`, TIMES the median, FAR deviations.
+
+    A norm varies by factors, so in small batches it has a long tail, which FAR_FACTORS allows for.
+    """
     if len(past) < ENOUGH:
         return None
     middle = median(past)
     deviation = median(abs(value - middle) for value in past)
-    reach = max(least, TIMES * abs(middle), FAR * deviation)
+    factor = median(max(value / middle, middle / value) for value in past) if is_norm else 1.0
+    reach = max(least, TIMES * abs(middle), FAR * deviation, middle * (min(factor, 10) ** FAR_FACTORS - 1))
     return middle - reach, middle + reach
 
 

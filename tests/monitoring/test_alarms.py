@@ -42,6 +42,11 @@ def test_a_route_that_rounding_has_changed_is_no_spike():
     assert counts == [1, 1, 0, 1]
 
 
+def test_the_long_tail_of_a_small_batchs_gradient_norm_is_no_spike():
+    norms = [8.1, 7.1, 7.4, 6.4, 4.7, 4.7, 5.3, 14.4, 7.2, 5.8, 6.8, 5.3, 4.3, 7.7, 7.2, 5.8, 15.1, 11.4, 9.0, 6.0]
+    assert [len([*spikes({GRAD_NORM: x}, [{GRAD_NORM: norm} for norm in norms])]) for x in (31, 310)] == [0, 1]
+
+
 def test_steps_without_a_gradient_are_no_past_to_compare_with():
     past = [{"step": 0}, *[{GRAD_NORM: 0.0}] * 20, *[{GRAD_NORM: 1.0}] * (ENOUGH - 1)]
     assert list(spikes({GRAD_NORM: 100.0}, past)) == []

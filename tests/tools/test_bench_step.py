@@ -2,7 +2,10 @@
 
 import importlib
 import json
+import subprocess
 import sys
+from argparse import Namespace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,7 +17,7 @@ FOLDER = Path(__file__).resolve().parents[2] / "tools/bench"
 def step(monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)
     yield importlib.import_module("step")
-    for name in ("step", "blocks", "roofline"):
+    for name in ("step", "blocks", "roofline", "workloads", "trl_step"):
         del sys.modules[name]
 
 
@@ -37,3 +40,45 @@ def test_generation_is_bound_by_the_slower_of_gemm_and_memory(step):
     machine = step.Machine(gemm_flops=100.0, memory_bytes=10.0)
     assert machine.rooflines(600.0, 5, response_length=2) == {"generation": 2.0, "update": 6.0, "weight_sync": 1.0}
     assert machine.rooflines(600.0, 5, response_length=8)["generation"] == 4.0
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(step, request, monkeypatch, tmp_path):
+    from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
+
+    if not (trl := Path(sys.prefix, "trl")).exists():
+        (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs TRL: make trl")
+    work = step.WORKLOADS["episodes"]
+    tokenizer = AutoTokenizer.from_pretrained(step.model_folder(work.model))
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 1, "num_hidden_layers": 1}
+    AutoModelForCausalLM.from_config(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(tmp_path / "tiny")
+    tokenizer.save_pretrained(tmp_path / "tiny")
+    work = replace(work, model=str(tmp_path / "tiny"), micro_batches=(8,))
+    monkeypatch.setattr(step, "GENERATIONS", ["vllm"])
+    result = step.compare(work, tmp_path, Namespace(block=None, overrides=[], trl_env=trl, repeats=1))
+    ours, theirs = result["megarl"], result["trl"]
+    assert result["unequal"] == [] and ours["tokens"] == pytest.approx(32 * 3 * 16, rel=0.02)
+    assert isinstance(theirs["pilot"]["vllm, micro-batch 8"], float) and min(ours["blocks"]) > 0
+    row = json.loads((tmp_path / "prompts.jsonl").read_text().partition("\n")[0])
+    templated = AutoTokenizer.from_pretrained(tmp_path / "model").apply_chat_template
+    prompt = len(templated(row["prompt"], row["tools"], add_generation_prompt=True)["input_ids"])
+    assert theirs["computed"] - ours["computed"] == pytest.approx(28 * prompt, rel=0.05)
+
+
+def test_the_page_has_the_stored_tables(step):
+    results = FOLDER.parents[1] / "docs/results"
+    table = step.table(json.loads((results / "trl_speed.json").read_text())).partition("\n\n")[2]
+    assert table in (results / "performance.md").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_small_simulated_cluster_trains_with_and_without_staleness(tmp_path):
+    small = "rollout.engines=4 rollout.max_sequences=24 rollout.max_response_tokens=2000 schedule.prompts_per_step=32"
+    flags = f"--modes synchronous,in_flight --speed 10 --ranks 2 --out {tmp_path / 'out.json'}"
+    command = [sys.executable, FOLDER / "cluster.py", *flags.split(), *small.split(), "schedule.minibatch_prompts=8"]
+    subprocess.run(command, check=True, capture_output=True)
+    synchronous, in_flight = json.loads((tmp_path / "out.json").read_text()).values()
+    assert synchronous["staleness/mean"] == 0 < in_flight["staleness/mean"] <= 2
+    assert 0 < synchronous["engines_busy"] <= 1 and 0 < in_flight["engines_busy"] <= 1

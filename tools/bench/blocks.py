@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import signal
 import statistics
 import subprocess
@@ -57,14 +58,22 @@ class Megarl:
         self._signal(signal.SIGSTOP)
 
     def block(self, steps: int) -> list[Row]:
-        """Run `steps` whole steps and return their metrics, without the step that the last stop cut in two."""
+        """Run `steps` whole steps and return their metrics.
+
+        The last stop came just after a step began. That step counts if the pause was longer than it: its times that
+        are as long as the pause then contain it, which is taken off. Otherwise it is left out.
+        """
+        start, paused = len(self._rows()), time.monotonic() - self._stopped
         self._signal(signal.SIGCONT)
         self.peak.active.set()
-        start = len(self._rows()) + 1
+        self._wait_for(start + 1)
+        is_whole = time.monotonic() - self._stopped < 2 * paused
+        start, paused = (start, paused) if is_whole else (start + 1, math.inf)
         self._wait_for(start + steps)
         self.peak.active.clear()
         self._signal(signal.SIGSTOP)
-        return self._rows()[start : start + steps]
+        first, *others = self._rows()[start : start + steps]
+        return [first | {k: v - paused for k, v in first.items() if k.startswith("time/") and v >= paused}, *others]
 
     def write_samples(self, row: Row) -> None:
         """Run on until a step's samples, which are written in the background, are in their file."""
@@ -90,6 +99,8 @@ class Megarl:
     def _signal(self, number: signal.Signals) -> None:
         for member in tree(self.process.pid):
             member.send_signal(number)
+        if number == signal.SIGSTOP:
+            self._stopped = time.monotonic()
 
 
 def median(rows: list[Row], key: str) -> float:

@@ -52,6 +52,15 @@ MODES = {  # settings, and the steps before those that are measured
     "partial": ([*STALE, "schedule.partial_rollouts=2048"], 3),
     "in_flight": ([*STALE, "rollout.weight_update=in_flight"], 3),
 }
+RECORDED = [
+    "response/length",
+    "staleness/mean",
+    "time/rollout",
+    "time/scatter",
+    "time/annotate",
+    "time/update",
+    "time/weight_sync",
+]
 WORDS = "so the sum of is and we get then wait let me check that x y = + - \\frac{1}{2} therefore since .\n\n"
 
 
@@ -63,6 +72,7 @@ class Gpus:
     speed: float
     timeline: Any
     excused: float = 0.0  # seconds of passes, transfers and generation
+    starved: float = 0.0  # seconds within passes in which their queue was empty
     marks: list[dict[str, float]] = field(default_factory=list)  # running totals, at the end of each step
 
     def run_pass(
@@ -71,7 +81,8 @@ class Gpus:
         """Launch kernels. Each launch needs the GIL, so rank 0's other threads can let the queue run empty."""
         launches = int(LAUNCHES_PER_TOKEN * sum(micro.inputs.numel() for micro in micros))
         each = 1 / (LAUNCHES_PER_TOKEN * TRAINING_RATE * self.speed * (1 if more.get("loss") else 3))
-        free, tiny = time.monotonic(), torch.zeros(1)
+        free = began = time.monotonic()
+        tiny = torch.zeros(1)
         for _ in range(launches):
             tiny.add_(1)
             free = max(free, now := time.monotonic()) + each
@@ -79,6 +90,7 @@ class Gpus:
                 time.sleep(free - now - 0.9 * QUEUED_LAUNCHES * each)
         time.sleep(max(free - time.monotonic(), 0))
         self.excused += launches * each
+        self.starved += time.monotonic() - began - launches * each
         return batch.rollout_logprobs.repeat(width, 1), 0.0
 
     def sync(self, *_: Any) -> None:
@@ -94,7 +106,7 @@ class Gpus:
     def mark(self) -> None:
         totals = {name: getattr(self.timeline, name) for name in ("decoding", "prefilling", "tokens")}
         times = {"seconds": time.monotonic(), "cpu": time.process_time(), "main_thread": time.thread_time()}
-        self.marks.append(totals | times | {"excused": self.excused})
+        self.marks.append(totals | times | {"excused": self.excused, "starved": self.starved})
 
 
 def scripted_trainer(gpus: Gpus) -> type[train.Trainer]:
@@ -191,10 +203,11 @@ def simulate(mode: str, options: argparse.Namespace) -> dict[str, float]:
         "engines_busy": (mean["decoding"] + mean["prefilling"]) / engine_seconds,
         "engines_prefilling": mean["prefilling"] / engine_seconds,
         "python_seconds": mean["seconds"] - mean["excused"],
+        "python_seconds_in_passes": mean["starved"],
         "main_thread_seconds": mean["main_thread"],
         "other_threads_seconds": mean["cpu"] - mean["main_thread"],
         "peak_gib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20,
-    } | {name: statistics.mean(row[name] for row in rows) for name in ("response/length", "staleness/mean")}
+    } | {name: statistics.mean(row[name] for row in rows) for name in RECORDED}
 
 
 def table(results: dict[str, dict[str, float]]) -> str:

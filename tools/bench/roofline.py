@@ -1,10 +1,11 @@
-"""What this machine can do at best in fp32, and the least time that each phase of a step then takes."""
+"""What this machine can do at best, and the least time that each phase of a step then takes."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 
@@ -17,9 +18,9 @@ class Machine:
     memory_bytes: float  # read and written per second
 
     @classmethod
-    def measure(cls, threads: int) -> Machine:
+    def measure(cls, threads: int, dtype: str = "float32") -> Machine:
         torch.set_num_threads(threads)
-        left, right, product = torch.randn(3, 2048, 2048)
+        left, right, product = torch.randn(3, 2048, 2048, dtype=getattr(torch, dtype))
         source, copy = torch.ones(2, 2**27)  # 512 MiB each: beyond any cache
         return cls(
             2 * 2048**3 / _fastest(lambda: torch.mm(left, right, out=product)),
@@ -35,6 +36,12 @@ class Machine:
             "update": update_flop / self.gemm_flops,
             "weight_sync": 2 * weight_bytes / self.memory_bytes,
         }
+
+
+def has_bf16() -> bool:
+    """Whether the processor multiplies in bf16; on others, torch converts, which is slower than fp32."""
+    flags = Path("/proc/cpuinfo").read_text().split()
+    return any(flag in flags for flag in ("avx512_bf16", "amx_bf16", "bf16"))
 
 
 def _fastest(work: Callable[[], object]) -> float:

@@ -2,10 +2,10 @@
 
     python tools/bench/step.py --trl-env FOLDER [--workloads quickstart,135m] [--out FILE] [key=value ...]
 
-Both train the same model on the same prompts in fp32 on two cores, under a random reward that gives every sample a
+Both train the same model on the same prompts on two cores, under a random reward that gives every sample a
 gradient. TRL first runs a pilot of each of its settings, and the fastest competes. All stay loaded; while one runs a
 block of steps, the others wait. megarl is the real `megarl train`, read through its metrics.jsonl; TRL is trl_step.py.
-A third run shows what megarl saves under the task's own reward, by skipping the samples without an advantage.
+With short prompts, a third run shows what megarl saves under the task's own reward, by skipping zero advantages.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ import sys
 import tempfile
 from collections import defaultdict
 from contextlib import ExitStack, closing
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, astuple
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 from blocks import ROOT, Megarl, Peak, Row, median
-from roofline import Machine
+from roofline import Machine, has_bf16
+from workloads import WORKLOADS, Workload, response_tokens, with_tool_template, write_prompts
 
 from megarl.config import load_config
-from megarl.config.shipped import BUILT_IN_MODEL
-from megarl.data import arithmetic
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
 from megarl.planner.memory import parameters
@@ -39,32 +39,16 @@ from megarl.runtime.processes import kill_tree
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
-CORES, SAMPLES, PROMPT_TOKENS = 2, 8, 32
+CORES, SAMPLES = 2, 8
 LR = 1e-8  # the policy stays where it is, so both sides keep sampling from the same distribution
 MOST_APART = 0.1  # of the two sides' tokens per step
 PHASES = ("generation", "update", "weight_sync")
 DENSE = ["reward.name=tools.bench.trl_step:dense", "reward.grade_truncated=true"]
-STEP_BY_STEP = "Problem: {}\nLet us think step by step."
+EPISODES = ["environment.name=tools.bench.forced_turns:play", "data.chat_template=true"]
+COUNTS = ("tokens", "computed")  # per step: sampled, and passed through the model by the update
+GENERATIONS = ("generate", "continuous", "vllm")  # TRL's
+PRECISIONS = {"fp32": "float32", "bf16": "bfloat16"}
 Result = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Workload:
-    model: str
-    template: str
-    prompts: int  # per step
-    tokens: int  # of a response, at most
-    block: int  # steps
-    warmup: int  # steps
-    micro_batches: tuple[int, ...]  # samples per backward pass that TRL's pilot tries
-    processes: int  # megarl's ranks, and its engines; they divide the cores as threads
-    micro_batch_tokens: int  # megarl's
-
-
-WORKLOADS = {
-    "quickstart": Workload(str(BUILT_IN_MODEL), "{}", 64, 24, 10, 3, (512, 128), 2, 16384),
-    "135m": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", STEP_BY_STEP, 4, 64, 1, 1, (32, 8), 1, 1280),
-}
 
 
 class DoesNotRun(RuntimeError):
@@ -109,13 +93,20 @@ def main() -> None:
     parser.add_argument(
         "--workloads", type=lambda text: text.split(","), default=["quickstart"], help=",".join(WORKLOADS)
     )
-    parser.add_argument("--repeats", type=int, default=3, help="interleaved blocks of each")
+    parser.add_argument("--repeats", type=int, default=5, help="interleaved blocks of each")
+    parser.add_argument(
+        "--precisions", type=lambda text: text.split(","), default=["fp32"], help="fp32,bf16; auto: what the CPU has"
+    )
     parser.add_argument("--block", type=int, help="steps per block; default: the workload's")
     parser.add_argument("--out", type=Path, help="write the numbers as JSON")
+    parser.add_argument("--add", action="store_true", help="keep the other workloads that --out has")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value", help="for megarl")
     options = parser.parse_args()
     if unknown := [name for name in options.workloads if name not in WORKLOADS]:
         parser.error(f"--workloads: {unknown[0]} is not one of {', '.join(WORKLOADS)}")
+    precisions = [*PRECISIONS][: 1 + has_bf16()] if options.precisions == ["auto"] else options.precisions
+    if set(precisions) - PRECISIONS.keys():
+        parser.error("--precisions takes fp32, bf16 or auto")
     if options.repeats < 1 or (options.block is not None and options.block < 1):
         parser.error("--repeats and --block must be at least 1")
     if not options.trl_env.is_dir():
@@ -128,9 +119,12 @@ def main() -> None:
     load = os.getloadavg()[0]
     about = {"processor": processor(), "load_before": load, "versions": package_versions()}
     document: Result = {"machine": about, "workloads": {}}
-    for name in options.workloads:
+    if options.add and options.out and options.out.exists():
+        document["workloads"] = json.loads(options.out.read_text())["workloads"]
+    for precision, name in product(precisions, options.workloads):
         with tempfile.TemporaryDirectory() as folder:
-            document["workloads"][name] = compare(WORKLOADS[name], Path(folder), options)
+            result = compare(WORKLOADS[name], Path(folder), options, precision)
+        document["workloads"][name + ", bf16" * (precision == "bf16")] = result
         if options.out:
             options.out.write_text(json.dumps(document, indent=2) + "\n")
     print(table(document))
@@ -138,38 +132,37 @@ def main() -> None:
         sys.exit("the work was not equal, so these figures don't count:\n" + "\n".join(faults))
 
 
-def compare(work: Workload, folder: Path, options: argparse.Namespace) -> Result:
+def compare(work: Workload, folder: Path, options: argparse.Namespace, precision: str = "fp32") -> Result:
     model, prompts, steps = Path(model_folder(work.model)), folder / "prompts.jsonl", options.block or work.block
-    problems = arithmetic.problems(0, 20_000, "train")
-    rows = [{"prompt": work.template.format(problem.question), "answer": problem.answer} for problem in problems]
-    prompts.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    overrides = [*megarl_settings(work, model, prompts), *options.overrides]
+    model = with_tool_template(model, folder / "model") if work.turns > 1 else model
+    write_prompts(work, prompts)
+    overrides = [*megarl_settings(work, model, prompts), f"model.precision={precision}", *options.overrides]
     if (updates := load_config("quickstart", overrides).updates_per_step) != 1:
         raise UserError(f"these overrides make {updates} updates per step, but TRL makes one; remove them")
+    runs = {"megarl": DENSE} | ({"megarl_skipping": []} if work.turns == 1 and not work.notes else {})
+    blocks, rates = defaultdict(list), []
     with ExitStack() as running:
-        theirs, setting, pilot = fastest_trl(work, model, prompts, options.trl_env.resolve(), steps)
+        theirs, setting, pilot = fastest_trl(work, model, prompts, options.trl_env.resolve(), steps, precision)
         running.callback(theirs.close)
         theirs.peak.mib = 0.0  # like megarl's, without loading and warm-up
-        ours, skipping = (
-            running.enter_context(closing(Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup)))
-            for name, more in (("dense", DENSE), ("skipping", []))
-        )
-        turns, rates = [], []
+        ours = {
+            name: running.enter_context(closing(Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup)))
+            for name, more in runs.items()
+        }
         for repeat in range(options.repeats):
-            rates.append(Machine.measure(CORES))  # beside each block: a virtual machine's speed drifts
-            turns.append((ours.block(steps), theirs.block(steps), skipping.block(steps)))
+            rates.append(Machine.measure(CORES, PRECISIONS[precision]))  # a virtual machine's speed drifts
+            for name, side in {"trl": theirs, **ours}.items():
+                blocks[name].append(side.block(steps))
             print(f"repeat {repeat + 1}/{options.repeats} done", file=sys.stderr)
-        ours.write_samples(turns[-1][0][-1])
-        skipping.write_samples(turns[-1][2][-1])
-    dense, trl, skipped = zip(*turns, strict=True)
+        for name, run in ours.items():
+            run.write_samples(blocks[name][-1][-1])
     result = {
         "workload": asdict(work) | {"model": Path(work.model).name},
-        "megarl": summarise_ours(dense, ours.peak.mib, folder / "dense", work.processes),
-        "trl": summarise_theirs(trl, theirs.peak.mib) | {"setting": setting, "pilot": pilot},
-        "megarl_skipping": summarise_ours(skipped, skipping.peak.mib, folder / "skipping", work.processes),
+        "trl": summarise_theirs(blocks["trl"], theirs.peak.mib) | {"setting": setting, "pilot": pilot},
+        **{name: summarise_ours(blocks[name], ours[name].peak.mib, folder / name, work.processes) for name in ours},
     }
     own, machine = result["megarl"], Machine(*map(statistics.median, zip(*map(astuple, rates), strict=True)))
-    weight_bytes = 4 * int(parameters(architecture(read_hf_config(model))).all)
+    weight_bytes = (4 if precision == "fp32" else 2) * int(parameters(architecture(read_hf_config(model))).all)
     return result | {
         "machine": asdict(machine),
         "rooflines": machine.rooflines(own["update_flop"], weight_bytes, own["tokens"] / own["samples"]),
@@ -182,20 +175,24 @@ def megarl_settings(work: Workload, model: Path, prompts: Path) -> list[str]:
     return [
         *(f"model.path={model}", "recipe=grpo", f"optim.lr={LR}", "run.export=false"),
         *(f"data.train={prompts}", "data.eval=null", "data.prompt_key=prompt", "data.answer_key=answer"),
-        f"data.max_prompt_tokens={PROMPT_TOKENS}",
+        f"data.max_prompt_tokens={work.prompt_tokens}",
+        *(EPISODES if work.turns > 1 else ()),
         *(f"schedule.prompts_per_step={work.prompts}", f"schedule.samples_per_prompt={SAMPLES}"),
         *(f"learner.world_size={work.processes}", "learner.tensor_model_parallel_size=1"),
         *(f"{section}.cpu_threads={CORES // work.processes}" for section in ("learner", "rollout")),
         *(f"learner.micro_batch_tokens={work.micro_batch_tokens}", f"rollout.engines={work.processes}"),
-        *(f"rollout.max_response_tokens={work.tokens}", f"rollout.max_sequences={work.prompts * SAMPLES}"),
+        *(f"rollout.max_response_tokens={response_tokens(work)}", f"rollout.max_sequences={work.prompts * SAMPLES}"),
     ]
 
 
-def fastest_trl(work: Workload, model: Path, prompts: Path, env: Path, steps: int) -> tuple[Trl, str, Result]:
+def fastest_trl(
+    work: Workload, model: Path, prompts: Path, env: Path, steps: int, precision: str = "fp32"
+) -> tuple[Trl, str, Result]:
     """Try each way to generate, then each micro-batch size with the best. Return the fastest, still loaded, its name,
     and each setting's seconds per step or its error."""
     common = {"model": model, "prompts": prompts, "prompts-per-step": work.prompts, "samples": SAMPLES, "lr": LR}
-    common |= {"max-new-tokens": work.tokens, "max-prompt-tokens": PROMPT_TOKENS, "threads": CORES}
+    common |= {"max-new-tokens": work.tokens, "max-prompt-tokens": work.prompt_tokens, "threads": CORES}
+    common |= {"turns": work.turns, "dtype": PRECISIONS[precision]}
     pilot: Result = {}
     best: list[tuple[float, Trl, str, str]] = []
 
@@ -214,7 +211,7 @@ def fastest_trl(work: Workload, model: Path, prompts: Path, env: Path, steps: in
         while len(best) > 1:
             best.pop()[1].close()
 
-    for generation in ("generate", "continuous", "vllm"):
+    for generation in GENERATIONS:
         attempt(generation, work.micro_batches[0])
     if not best:
         raise UserError(f"TRL doesn't run from {env}: {next(iter(pilot.values()))}")
@@ -223,7 +220,7 @@ def fastest_trl(work: Workload, model: Path, prompts: Path, env: Path, steps: in
     return best[0][1], best[0][2], pilot
 
 
-def summarise_ours(blocks: tuple[list[Row], ...], peak: float, run: Path, ranks: int) -> Result:
+def summarise_ours(blocks: list[list[Row]], peak: float, run: Path, ranks: int) -> Result:
     rows = [row for block in blocks for row in block]
     phases = {"generation": "time/rollout", "update": "time/update", "weight_sync": "time/weight_sync"}
     flop = [row.get("speed/tflops", 0) * 1e12 * row["time/update"] * ranks for row in rows]
@@ -234,6 +231,7 @@ def summarise_ours(blocks: tuple[list[Row], ...], peak: float, run: Path, ranks:
         "samples": statistics.mean(row["samples/generated"] for row in rows),
         "trained": statistics.mean(min(row["samples/kept"], with_advantage(run, int(row["step"]))) for row in rows),
         "tokens": statistics.mean(row["tokens/generated"] for row in rows),
+        "computed": statistics.mean(row["tokens/pass"] for row in rows),
         "update_flop": statistics.mean(flop),
         "peak_mib": peak,
     }
@@ -248,7 +246,7 @@ def with_advantage(run: Path, step: int) -> int:
     return sum(reward != statistics.mean(rewards) for rewards in groups.values() for reward in rewards)
 
 
-def summarise_theirs(blocks: tuple[Result, ...], peak: float) -> Result:
+def summarise_theirs(blocks: list[Result], peak: float) -> Result:
     def every(key: str) -> list[float]:
         return [value for block in blocks for value in block[key]]
 
@@ -261,6 +259,7 @@ def summarise_theirs(blocks: tuple[Result, ...], peak: float) -> Result:
         "samples": statistics.mean(every("samples_per_step")),
         "trained": statistics.mean(every("samples_per_step")),  # trl_step.py ends unless one update covers them all
         "tokens": statistics.mean(every("generated_tokens")),
+        "computed": statistics.mean(every("computed_tokens")),
         "peak_mib": peak,
         "versions": blocks[0]["versions"],
     }
@@ -285,24 +284,25 @@ def table(document: Result) -> str:
     machine = document["machine"]
     lines = [
         f"{machine['processor']}, {CORES} cores; load {machine['load_before']:.1f} before the start\n",
-        "| Workload | Program | Trained | Tokens | Step | Generation | Update | Weight sync | Memory | Speed-up |",
-        "|---|---|--:|--:|--:|--:|--:|--:|--:|--:|",
+        "| Workload | Program | Trained | Sampled | Computed | Step | Generation | Update | Weight sync | Memory | "
+        "Speed-up |",
+        "|---|---|" + "--:|" * 9,
     ]
     for name, result in document["workloads"].items():
         bounds, ratios = result["rooflines"], result["step_ratio"]
-        skipping = result["trl"]["step_seconds"] / result["megarl_skipping"]["step_seconds"]
+        skipping = result["trl"]["step_seconds"] / result.get("megarl_skipping", result["megarl"])["step_seconds"]
         rates = "{:.0f} GFLOP/s, {:.0f} GB/s".format(*(rate / 1e9 for rate in result["machine"].values()))
-        rows = [[f"roofline ({rates})", "", "", "", *(f"{bounds[phase]:.3g} s" for phase in PHASES), "", ""]]
+        rows = [[f"roofline ({rates})", "", "", "", "", *(f"{bounds[phase]:.3g} s" for phase in PHASES), "", ""]]
         for program, key, speed_up in (
             (f"TRL ({result['trl']['setting']})", "trl", "1"),
             ("megarl", "megarl", f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"),
             ("megarl, skipping zero advantages", "megarl_skipping", f"{skipping:.2f}, less work"),
-        ):
+        )[: 2 + ("megarl_skipping" in result)]:
             side, phases = result[key], []
             for phase, seconds in side["phase_seconds"].items():
                 share = f" ({bounds[phase] / seconds:.0%})" if seconds and key != "megarl_skipping" else ""
                 phases.append(f"{seconds:.2f} s{share}" if seconds else "")
-            work = [f"{side['trained']:.0f} of {side['samples']:.0f}", f"{side['tokens']:.0f}"]
+            work = [f"{side['trained']:.0f} of {side['samples']:.0f}", *(f"{side[k]:,.0f}" for k in COUNTS)]
             memory = f"{side['peak_mib'] / 1024:.1f} GiB"
             rows.append([program, *work, f"{side['step_seconds']:.2f} s", *phases, memory, speed_up])
         lines += ["| " + " | ".join([name, *row]) + " |" for row in rows]

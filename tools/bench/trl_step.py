@@ -35,6 +35,7 @@ TORCH = "torch==2.13.0+cpu"  # the local version keeps pip from choosing a CUDA 
 REQUIREMENTS = ["trl==1.16.0", "transformers==5.19.0", "datasets==5.2.0", "accelerate==1.15.0"]
 PYTORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 GENERATION = ("transformers.generate", "transformers.generate_batch", "vLLM.generate")  # names in TRL's profiler
+TOOL_TOKENS = 48  # of a tool's message, at most
 
 
 def set_up(env: Path) -> None:
@@ -72,6 +73,7 @@ class Step:
     samples: int = 0
     correct: int = 0
     tokens: int = 0
+    computed: int = 0  # tokens that the update passes through the model, prompts and padding included
     updates: int = 0
     phases: dict[str, float] = field(default_factory=dict)  # seconds by the names of TRL's own profiler
 
@@ -82,6 +84,15 @@ def dense(completions: list[str], **_: Any) -> list[float]:
     megarl uses it with reward.name=tools.bench.trl_step:dense reward.grade_truncated=true.
     """
     return [random.random() for _ in completions]
+
+
+def look_up(query: str) -> str:
+    """Search the notes.
+
+    Args:
+        query: What to search for.
+    """
+    return f"Note {random.randint(100, 999)} says that the {query} is {random.randint(100, 999)}."
 
 
 class Clock:
@@ -120,14 +131,14 @@ class Clock:
         self.start()
         return True
 
-    def score(self, completions: list[str], completion_ids: list[Any], answer: list[str], **_: Any) -> list[float]:
-        """TRL's reward function: exact match of the boxed answer, or `dense`. Also counts samples and tokens."""
-        rewards = [float(boxed(text) == wanted) for text, wanted in zip(completions, answer, strict=True)]
+    def score(self, completions: list[str], answer: list[str], **_: Any) -> list[float]:
+        """TRL's reward function: exact match of the boxed answer, or `dense`. Also counts samples."""
         if self.dense:
             rewards = dense(completions)
+        else:
+            rewards = [float(boxed(text) == wanted) for text, wanted in zip(completions, answer, strict=True)]
         self.current.samples += len(rewards)
         self.current.correct += int(sum(rewards))
-        self.current.tokens += sum(map(len, completion_ids))
         return rewards
 
     def add_phase(self, name: str, seconds: float) -> None:
@@ -154,6 +165,7 @@ def summary(steps: list[Step], threads: int) -> dict[str, Any]:
         "samples_per_second": round(samples / seconds, 2) if steps else 0.0,
         "samples_per_step": [step.samples for step in steps],
         "generated_tokens": [step.tokens for step in steps],
+        "computed_tokens": [step.computed for step in steps],
         "reward_mean": round(sum(step.correct for step in steps) / samples, 4) if samples else 0.0,
         "phase_seconds": {  # mean per step
             "generation": mean([sum(phase(step, name) for name in GENERATION) for step in steps]),
@@ -184,6 +196,7 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer, TrainerCallback
     from trl import GRPOConfig, GRPOTrainer
     from trl.extras.profiling import ProfilingContext
+    from trl.trainer import grpo_trainer
 
     class ClockCallback(TrainerCallback):
         def on_train_begin(self, *_: Any, **__: Any) -> None:
@@ -194,6 +207,12 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
 
         def on_step_end(self, _args: Any, _state: Any, control: Any, **_: Any) -> None:
             control.should_training_stop = not clock.end_step()
+
+    class Counting(GRPOTrainer):
+        def _compute_loss(self, model: Any, inputs: dict[str, Any]) -> Any:
+            clock.current.computed += inputs["prompt_ids"].numel() + inputs["completion_ids"].numel()
+            clock.current.tokens += int((inputs["completion_mask"] * inputs.get("tool_mask", 1)).sum())
+            return super()._compute_loss(model, inputs)
 
     # TRL times its phases and sends them to loggers; here the clock is the logger.
     def record(context: ProfilingContext, seconds: float) -> None:
@@ -209,8 +228,17 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         _custom_ops._supports_onednn = False  # vLLM would repack and drop the weights that TRL's sync writes to
         # TRL passes neither: vLLM would generate in bf16, and compile the model.
         vllm_generation.LLM = partial(
-            vllm_generation.LLM, dtype=args.dtype, enforce_eager=True, kv_cache_memory_bytes=2**28
+            vllm_generation.LLM,
+            dtype=args.dtype,
+            enforce_eager=True,
+            kv_cache_memory_bytes=2**28 * (1 + (args.max_prompt_tokens > 64)),
         )
+    tokenizer = AutoTokenizer.from_pretrained(args.model)
+    response_tokens = args.turns * args.max_new_tokens + (args.turns - 1) * TOOL_TOKENS
+    if args.turns > 1:  # every turn reads as a call, and TRL's own loop answers it
+        call = {"type": "function", "function": {"name": "look_up", "arguments": {"query": "sum"}}}
+        grpo_trainer.parse_response = lambda *_, **__: {"role": "assistant", "content": "", "tool_calls": [call]}
+        tokenizer.response_template = {}
     config = GRPOConfig(
         output_dir=output_dir,
         use_cpu=True,
@@ -221,7 +249,9 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         num_generations=args.samples,
         per_device_train_batch_size=args.micro_batch or samples_per_step,
         gradient_accumulation_steps=samples_per_step // (args.micro_batch or samples_per_step),
-        max_completion_length=args.max_new_tokens,
+        max_completion_length=response_tokens,
+        generation_kwargs={"max_tokens" if args.generation == "vllm" else "max_new_tokens": args.max_new_tokens},
+        max_tool_calling_iterations=args.turns - 1 or None,
         temperature=1.0,
         top_p=1.0,
         top_k=0,
@@ -229,7 +259,7 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         lr_scheduler_type="constant",
         beta=0.0,
         use_vllm=args.generation == "vllm",
-        vllm_max_model_length=args.max_prompt_tokens + args.max_new_tokens,
+        vllm_max_model_length=args.max_prompt_tokens + response_tokens,
         vllm_importance_sampling_correction=False,  # a further pass over all samples
         use_transformers_continuous_batching=args.generation == "continuous",
         report_to="none",
@@ -238,9 +268,10 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         disable_tqdm=True,
         dataloader_pin_memory=False,
     )
-    GRPOTrainer(
+    Counting(
         model=AutoModelForCausalLM.from_pretrained(args.model, dtype=getattr(torch, args.dtype)),
-        processing_class=AutoTokenizer.from_pretrained(args.model),
+        processing_class=tokenizer,
+        tools=[look_up] if args.turns > 1 else None,
         args=config,
         train_dataset=Dataset.from_list(read_prompts(args.prompts, args.prompts_per_step)),
         reward_funcs=clock.score,
@@ -271,6 +302,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--prompts-per-step", type=int, default=64)
     parser.add_argument("--samples", type=int, default=8, help="completions per prompt")
     parser.add_argument("--max-new-tokens", type=int, default=24)
+    parser.add_argument("--turns", type=int, default=1, help="of --max-new-tokens each, with a tool's answer between")
     parser.add_argument("--max-prompt-tokens", type=int, default=512, help="for vLLM")
     parser.add_argument("--generation", choices=("generate", "continuous", "vllm"), default="generate")
     parser.add_argument("--micro-batch", type=int, help="completions per backward pass; default: all of a step's")
@@ -287,6 +319,8 @@ def parse_arguments() -> argparse.Namespace:
             parser.error(f"{path} doesn't exist")
     if args.warmup < 0 or args.steps < 1:
         parser.error("--warmup must be at least 0, and --steps at least 1")
+    if args.turns < 1 or args.turns > 1 and not args.dense:
+        parser.error("--turns must be at least 1, and more need --dense")
     if args.micro_batch and (args.prompts_per_step * args.samples) % args.micro_batch:
         parser.error("--micro-batch must divide the completions of a step")
     return args
