@@ -29,8 +29,9 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     right, scores = pass_rates(groups), score_metrics(groups)
     statuses = Counter(sample.status for sample in samples)
     greedy = [group.greedy for group in groups if group.greedy]
-    staleness = step - np.concatenate([sample.weight_versions for sample in rollout.samples])
-    logprobs = np.concatenate([sample.rollout_logprobs for sample in samples])
+    versions = [sample.weight_versions for sample in rollout.samples]  # not concatenated: the GPUs wait for this
+    tokens = sum(map(len, versions))
+    logprob = sum(float(sample.rollout_logprobs.sum()) for sample in samples)
     own_tokens = sum(sample.own_tokens for sample in samples)
     sources = sorted({group.prompt.source for group in groups if group.has_correctness})
     names = [set_name(source) for source in sources]
@@ -65,12 +66,13 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "response/turns": float(np.mean([sample.turns for sample in samples])),
         **episode_metrics(samples),
         # Estimated from the sampling policy's own log-probs; those of an environment's tokens are 0.
-        "response/entropy": float(-logprobs.sum() / max(own_tokens, 1)),
+        "response/entropy": -logprob / max(own_tokens, 1),
         "response/truncated": float(np.mean([sample.truncated for sample in samples])),
         **{f"reward/{status}": statuses[status] / len(samples) for status in RewardStatus},
         "reward/alarm": float(is_alarming(statuses)),
-        "staleness/mean": float(staleness.mean()),  # weight versions that a token's sampler was behind
-        "staleness/max": int(staleness.max()),
+        # Weight versions that a token's sampler was behind.
+        "staleness/mean": (step * tokens - sum(int(own.sum()) for own in versions)) / tokens,
+        "staleness/max": step - min(int(own.min()) for own in versions if len(own)),
         "engines/restarts": rollout.restarts,
         **rollout.engines,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},

@@ -44,7 +44,7 @@ def test_generation_is_bound_by_the_slower_of_gemm_and_memory(step):
 
 @pytest.mark.full
 @pytest.mark.processes
-def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(step, request, monkeypatch, tmp_path):
+def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(step, request, tmp_path):
     from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
     if not (trl := Path(sys.prefix, "trl")).exists():
@@ -55,7 +55,6 @@ def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(st
     AutoModelForCausalLM.from_config(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(tmp_path / "tiny")
     tokenizer.save_pretrained(tmp_path / "tiny")
     work = replace(work, model=str(tmp_path / "tiny"), micro_batches=(8,))
-    monkeypatch.setattr(step, "GENERATIONS", ["vllm"])
     result = step.compare(work, tmp_path, Namespace(block=None, overrides=[], trl_env=trl, repeats=1))
     ours, theirs = result["megarl"], result["trl"]
     assert result["unequal"] == [] and ours["tokens"] == pytest.approx(32 * 3 * 16, rel=0.02)
@@ -76,9 +75,9 @@ def test_the_page_has_the_stored_tables(step):
 @pytest.mark.processes
 def test_a_small_simulated_cluster_trains_with_and_without_staleness(tmp_path):
     small = "rollout.engines=4 rollout.max_sequences=24 rollout.max_response_tokens=2000 schedule.prompts_per_step=32"
-    flags = f"--modes synchronous,in_flight --speed 10 --ranks 2 --out {tmp_path / 'out.json'}"
+    flags = f"--modes synchronous,in_flight --steps 1 --speed 20 --ranks 2 --out {tmp_path / 'out.json'}"
     command = [sys.executable, FOLDER / "cluster.py", *flags.split(), *small.split(), "schedule.minibatch_prompts=8"]
     subprocess.run(command, check=True, capture_output=True)
     synchronous, in_flight = json.loads((tmp_path / "out.json").read_text()).values()
-    assert synchronous["staleness/mean"] == 0 < in_flight["staleness/mean"] <= 2
+    assert synchronous["staleness/mean"] == 0 < in_flight["staleness/mean"] <= 4
     assert 0 < synchronous["engines_busy"] <= 1 and 0 < in_flight["engines_busy"] <= 1

@@ -46,11 +46,11 @@ from megarl.workers.ipc import Stream
 TRAINING_RATE = 5762  # tokens a second on a GPU, forward and backward
 LAUNCHES_PER_TOKEN, QUEUED_LAUNCHES = 0.18, 1024  # kernels of the former; how far the host may run ahead of them
 SYNC_SECONDS, NETWORK_RATE = 3.5, 2e9  # the latter: bytes a second over gloo
-STALE = ["schedule.max_staleness=2", "recipe.old_policy=rollout"]
-MODES = {  # settings, and the steps before those that are measured
-    "synchronous": ([], 0),
-    "partial": ([*STALE, "schedule.partial_rollouts=2048"], 3),
-    "in_flight": ([*STALE, "rollout.weight_update=in_flight"], 3),
+STALE = ["schedule.max_staleness=4", "recipe.old_policy=rollout"]  # the longest responses take about five steps
+MODES = {  # settings, steps to warm up, and steps that are measured
+    "synchronous": ([], 0, 1),
+    "partial": ([*STALE, "schedule.partial_rollouts=2048"], 2, 3),
+    "in_flight": ([*STALE, "rollout.weight_update=in_flight"], 5, 5),
 }
 RECORDED = [
     "response/length",
@@ -162,14 +162,14 @@ def config_of(folder: Path, overrides: list[str]) -> Config:
 
 def simulate(mode: str, options: argparse.Namespace) -> dict[str, float]:
     """Return means over the measured steps. This process becomes rank 0, and is of no other use afterwards."""
-    settings, warmup = MODES[mode]
-    ahead = 2 * bool(warmup)  # the last steps of a run have no later ones to fill the engines
+    settings, warmup, measured = MODES[mode]
+    ahead = 4 * bool(warmup)  # the last steps of a run have no later ones to fill the engines
     tokenizer = AutoTokenizer.from_pretrained(model_folder(options.tokenizer))
-    steps = (options.steps if warmup else 1) + warmup
+    steps = (options.steps or measured) + warmup
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         config = config_of(folder, [*settings, f"run.steps={steps + ahead + 1}", *options.overrides])
-        write_inputs(folder, tokenizer, 4 * config.schedule.prompts_per_step)
+        write_inputs(folder, tokenizer, 8 * config.schedule.prompts_per_step)
 
         def tokens(text: str, *end: int) -> np.ndarray:
             return np.array([*tokenizer(text, add_special_tokens=False)["input_ids"], *end], np.int32)
@@ -229,20 +229,21 @@ def table(results: dict[str, dict[str, float]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--modes", type=lambda text: text.split(","), default=[*MODES])
-    parser.add_argument("--steps", type=int, default=3, help="that are measured with staleness; without, one is")
+    parser.add_argument("--steps", type=int, help="that are measured; default: the mode's")
     parser.add_argument("--ranks", type=int, default=64, help="data-parallel, of one GPU each")
     parser.add_argument("--speed", type=float, default=1.0, help="of the GPUs, over an H100's")
     parser.add_argument("--tokenizer", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--out", type=Path, help="add the numbers to this JSON file")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value")
     options = parser.parse_args()
-    if set(options.modes) - MODES.keys() or min(options.steps, options.ranks, options.speed) <= 0:
+    if set(options.modes) - MODES.keys() or min(options.steps or 1, options.ranks, options.speed) <= 0:
         parser.error(f"--modes takes {', '.join(MODES)}; --steps, --ranks and --speed must be positive")
-    results = json.loads(options.out.read_text()) if options.out and options.out.exists() else {}
+    results = {}
     for mode in options.modes:
         with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
             results[mode] = child.submit(simulate, mode, options).result()
         if options.out:
+            results = (json.loads(options.out.read_text()) if options.out.exists() else {}) | {mode: results[mode]}
             options.out.write_text(json.dumps(results, indent=2) + "\n")
     print(f"Simulated:\n\n{table(results)}")
 

@@ -27,6 +27,7 @@ from typing import Any
 
 from blocks import ROOT, Megarl, Peak, Row, median
 from roofline import Machine, has_bf16
+from trl_step import BLOCK_SIZE
 from workloads import WORKLOADS, Workload, response_tokens, with_tool_template, write_prompts
 
 from megarl.config import load_config
@@ -46,7 +47,6 @@ PHASES = ("generation", "update", "weight_sync")
 DENSE = ["reward.name=tools.bench.trl_step:dense", "reward.grade_truncated=true"]
 EPISODES = ["environment.name=tools.bench.forced_turns:play", "data.chat_template=true"]
 COUNTS = ("tokens", "computed")  # per step: sampled, and passed through the model by the update
-GENERATIONS = ("generate", "continuous", "vllm")  # TRL's
 PRECISIONS = {"fp32": "float32", "bf16": "bfloat16"}
 Result = dict[str, Any]
 
@@ -176,6 +176,7 @@ def megarl_settings(work: Workload, model: Path, prompts: Path) -> list[str]:
         *(f"model.path={model}", "recipe=grpo", f"optim.lr={LR}", "run.export=false"),
         *(f"data.train={prompts}", "data.eval=null", "data.prompt_key=prompt", "data.answer_key=answer"),
         f"data.max_prompt_tokens={work.prompt_tokens}",
+        f"rollout.vllm.block_size={BLOCK_SIZE}",
         *(EPISODES if work.turns > 1 else ()),
         *(f"schedule.prompts_per_step={work.prompts}", f"schedule.samples_per_prompt={SAMPLES}"),
         *(f"learner.world_size={work.processes}", "learner.tensor_model_parallel_size=1"),
@@ -211,7 +212,7 @@ def fastest_trl(
         while len(best) > 1:
             best.pop()[1].close()
 
-    for generation in GENERATIONS:
+    for generation in work.generations:
         attempt(generation, work.micro_batches[0])
     if not best:
         raise UserError(f"TRL doesn't run from {env}: {next(iter(pilot.values()))}")

@@ -35,6 +35,7 @@ TORCH = "torch==2.13.0+cpu"  # the local version keeps pip from choosing a CUDA 
 REQUIREMENTS = ["trl==1.16.0", "transformers==5.19.0", "datasets==5.2.0", "accelerate==1.15.0"]
 PYTORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 GENERATION = ("transformers.generate", "transformers.generate_batch", "vLLM.generate")  # names in TRL's profiler
+BLOCK_SIZE = 32  # of vLLM's prefix cache, for both sides: with its 128, most of a short prefix is computed again
 TOOL_TOKENS = 48  # of a tool's message, at most
 
 
@@ -230,6 +231,7 @@ def train(args: argparse.Namespace, clock: Clock, output_dir: str) -> None:
         vllm_generation.LLM = partial(
             vllm_generation.LLM,
             dtype=args.dtype,
+            block_size=BLOCK_SIZE,
             enforce_eager=True,
             kv_cache_memory_bytes=2**28 * (1 + (args.max_prompt_tokens > 64)),
         )

@@ -38,13 +38,15 @@ class Workload:
     prompt_tokens: int = 32  # at most
     notes: int = 0  # sentences before the problem, which no two prompts share
     turns: int = 1  # between them, the tool answers
+    generations: tuple[str, ...] = ("generate", "continuous", "vllm")  # that TRL's pilot tries
 
 
+CACHING = ("vllm",)  # the others lose with short prompts already, and have no prefix cache
 WORKLOADS = {
     "quickstart": Workload(str(BUILT_IN_MODEL), "{}", 64, 24, 10, 3, (512, 128), 2, 16384),
     "135m": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (32, 8), 1, 1280),
-    "long_prompts": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (4, 2), 1, 1024, prompt_tokens=448, notes=22),
-    "episodes": Workload(SMOL_LM, STEP_BY_STEP, 4, 16, 1, 1, (8, 4), 1, 1024, prompt_tokens=192, turns=3),
+    "long_prompts": Workload(SMOL_LM, STEP_BY_STEP, 4, 64, 1, 1, (4, 2), 1, 1024, 448, notes=22, generations=CACHING),
+    "episodes": Workload(SMOL_LM, STEP_BY_STEP, 4, 16, 1, 1, (8, 4), 1, 1024, 192, turns=3, generations=CACHING),
 }
 
 
