@@ -1,6 +1,6 @@
-"""Samples from a model on an emulated GPU, before and after a sleep: drafting.py MODEL OUT SEED DRAFTS [RATE]
+"""Samples from a model on an emulated GPU, before and after a sleep: drafting.py MODEL OUT SEED DRAFTS [rejecting]
 
-RATE plants a bias: that share of the drafts is accepted, whatever the policy says.
+`rejecting` plants a bias: every draft is rejected, whatever the policy says.
 """
 
 import json
@@ -19,20 +19,20 @@ RESPONSES, TOKENS, TEMPERATURE = 16, 64, 0.8
 PROMPTS = [[2 + i, 3 + i % 5, 4] for i in range(RESPONSES)]
 
 
-def with_rate(options, rate):
+def rejecting_all(options):
     drafts = options["speculative_config"]
-    rates = [rate ** (i + 1) for i in range(drafts["num_speculative_tokens"])]
+    rates = [0.0] * drafts["num_speculative_tokens"]
     drafts |= {"rejection_sample_method": "synthetic", "synthetic_acceptance_rates": rates}
     return options
 
 
-def main(model, out, seed, drafts, rate=None):
+def main(model, out, seed, drafts, rejecting=None):
     settings = f"model.path={model} rollout.speculative_tokens={drafts} rollout.max_response_tokens={TOKENS}"
     settings += f" rollout.max_sequences={RESPONSES} rollout.engines=1 rollout.enforce_eager=true"
     config = load_config("quickstart", f"{settings} rollout.vllm.max_num_batched_tokens=128".split())
     arch, options, rounds = architecture(read_hf_config(model)), supervisor.engine_options, []
-    if rate:
-        supervisor.engine_options = lambda *given: with_rate(options(*given), float(rate))
+    if rejecting:
+        supervisor.engine_options = lambda *given: rejecting_all(options(*given))
     with RolloutPool(config, Path(out).parent, policy_manifest(config, arch)) as pool:
         pool.wait_ready()
         for version in range(2):

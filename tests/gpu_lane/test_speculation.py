@@ -68,7 +68,7 @@ def test_samples_with_drafts_can_not_be_told_from_those_without(sampled, plain):
     assert min(against_plain, against_policy) > 0.01
 
 
-def test_the_same_statistic_finds_drafts_that_are_accepted_too_often(sampled, plain):
-    histogram, lengths = sampled(3, 2, 0.6)
+def test_the_same_statistic_finds_drafts_that_are_rejected_too_often(sampled, plain):
+    histogram, lengths = sampled(3, 2, "rejecting")
     print(f"p = {(p := p_value(histogram, plain)):.2g} with the bias; {lengths=}")
     assert p < 1e-4

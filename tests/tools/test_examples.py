@@ -16,6 +16,7 @@ from megarl.study.config import load_study
 from megarl.study.records import is_stored, read_record
 
 ROOT = Path(__file__).resolve().parents[2]
+ASIDE = re.compile(r"\w+ (is \d+ years old|lives in house number \d+|has \d+ cousins)\. ")  # of a story
 
 
 def script(name):
@@ -62,28 +63,28 @@ def test_held_out_stories_differ_from_training_in_more_than_names(stories, tmp_p
     cores = {}
     for split, count in module.SIZES.items():
         rows = [json.loads(line) for line in (tmp_path / f"{split}.jsonl").read_text().splitlines()]
-        cores[split] = {words.sub("X", row["question"].partition(". ")[2]) for row in rows}
+        cores[split] = {words.sub("X", ASIDE.sub("", row["question"])) for row in rows}
+        assert [row["operation"] for row in rows] == [*"+-*"] * (count // 3)
+        assert 0.3 < sum(bool(ASIDE.match(row["question"])) for row in rows) / count < 0.6
         assert len(rows) == count and (split == "train" or len(cores[split]) == count)
     assert len(set().union(*cores.values())) == sum(map(len, cores.values()))
     assert load_config(ROOT / stories.CONFIG).eval.temperature == 0
 
 
-def test_the_page_of_the_stories_has_the_baseline_of_todays_problems(stories):
-    scores = " | ".join(f"{sys.modules['problems'].always_adding(split):.3f}" for split in ("test", "unseen"))
-    assert f"| always adding the story's two numbers | {scores} |" in (ROOT / "docs/results/learning.md").read_text()
+def test_the_page_of_the_stories_has_the_tables_of_the_stored_responses(stories):
+    stored = json.loads((ROOT / "docs/results/stories.json").read_text())
+    assert [*stored[stories.TRAINED]] == ["0", "1", "2"]
+    for split in stories.HELD_OUT:
+        assert stories.table(stored, split) in (ROOT / "docs/results/learning.md").read_text()
 
 
-def test_a_gain_after_a_response_out_of_format_is_credited_to_format(stories):
-    def samples(*responses):
-        return [
-            {"set": "test", "prompt_id": i, "response": text, "status": status, "finish_reason": reason}
-            for i, (text, status, reason) in enumerate(responses)
-        ]
-
-    right, wrong = (" 2 + 3 = 5\n", "correct", "stop"), (" 2 * 3 = 6 eggs\n", "wrong", "stop")
-    before = samples((" Let x be the eggs\n", "wrong", "stop"), (" 2 + 3 = 5 + 1", "truncated", "length"), wrong, right)
-    row = stories.table(before, samples(right, right, right, right)[::-1]).splitlines()[-1]
-    assert re.sub(r" \[.*?]", "", row) == "| test | 4 | 0.250 | 1.000 | +0.750 | +0.500 | +0.250 |"
+def test_a_model_that_always_adds_gains_nothing_over_the_best_fixed_rule(stories):
+    adding = {"test": [f" = {sum(row['numbers'])}" for row in stories.problems("test", stories.SIZES["test"])]}
+    silent = {"test": [None] * stories.SIZES["test"]}
+    results = {stories.BEFORE: silent, stories.PROMPTED: silent, stories.TRAINED: {"0": adding, "1": adding}}
+    rows = [re.sub(r" \[.*?]", "", row) for row in stories.table(results, "test").splitlines()]
+    assert rows[2].endswith("| 0.000 | 0.00 | 0.00 | 0.00 | +0.333 |") and rows[4].endswith("| +0.000 |")
+    assert rows[5] == "| after training | 0.333 | 1.00 | 0.00 | 0.00 |  |"
 
 
 def test_the_tool_examples_sums_are_held_out_and_its_page_has_the_stored_results():
