@@ -365,7 +365,8 @@ def _taught(samples: list[Sample]) -> tuple[np.ndarray, np.ndarray] | None:
 
 
 def _joined(parts: list[np.ndarray], dtype: type) -> np.ndarray:
-    return np.concatenate([np.zeros(0, dtype), *parts], dtype=dtype)
+    """np.concatenate would release the GIL for each part, and then wait for rank 0's other threads."""
+    return np.frombuffer(bytearray().join(np.ascontiguousarray(part, dtype).data for part in parts), dtype)
 
 
 def _flat(tokens: np.ndarray, lengths: np.ndarray, advantages: Tensor, prompt_index: Tensor) -> Batch:

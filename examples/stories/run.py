@@ -95,7 +95,7 @@ def main() -> None:
         samples = folder / f"seed_{seed}/samples"
         results[BEFORE] = responses_in(samples / "eval_000000.jsonl")  # greedy, and so the same for all seeds
         results[TRAINED][str(seed)] = responses_in(samples / f"eval_{config.run.steps:06d}.jsonl")
-    template = json.dumps(with_examples(config.data.prompt_template))
+    template = with_examples(config.data.prompt_template)
     longer = [f"data.prompt_template={template}", f"data.max_prompt_tokens={5 * config.data.max_prompt_tokens}"]
     megarl("eval", *arguments, f"run.dir={folder}/examples", *longer)
     results[PROMPTED] = responses_in(folder / "examples/problems.jsonl")

@@ -9,6 +9,7 @@ passes and the weight sync's transfer only take the time that H100s would. It ru
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import multiprocessing
 import pickle
@@ -49,7 +50,7 @@ SYNC_SECONDS, NETWORK_RATE = 3.5, 2e9  # the latter: bytes a second over gloo
 STALE = ["schedule.max_staleness=4", "recipe.old_policy=rollout"]  # the longest responses take about five steps
 MODES = {  # settings, steps to warm up, and steps that are measured
     "synchronous": ([], 0, 1),
-    "partial": ([*STALE, "schedule.partial_rollouts=2048"], 2, 3),
+    "partial": ([*STALE, "schedule.partial_rollouts=2048"], 5, 5),
     "in_flight": ([*STALE, "rollout.weight_update=in_flight"], 5, 5),
 }
 RECORDED = [
@@ -191,6 +192,7 @@ def simulate(mode: str, options: argparse.Namespace) -> dict[str, float]:
         supervisor.SingleNodeLauncher, WeightSync.run = lambda _: Mock(start=start), lambda *_: gpus.sync()
         learner.run_pass, Trainable.step = gpus.run_pass, lambda *_: 1.0
         train.Trainer, real_record, Job.record = scripted_trainer(gpus), Job.record, record
+        gc.freeze()  # as a rank does after its imports
         try:
             train.train(config)
         except StopIteration:

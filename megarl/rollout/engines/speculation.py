@@ -34,8 +34,8 @@ def _for_policy_and_head(overrides: Overrides, hf_config: Any) -> Any:
         hf_config = overrides(hf_config)
     else:
         for key, value in overrides.items():
-            if hasattr(inner := getattr(hf_config, key, None), "model_type"):
-                inner.update(value)
+            if hasattr(getattr(hf_config, key, None), "model_type"):
+                getattr(hf_config, key).update(value)
             else:
                 setattr(hf_config, key, value)
     hf_config.update(own)
