@@ -89,7 +89,7 @@ FULL = {
         "glm4_moe_lite published_heads all_experts mtp", 2, f"{NO_DYNAMO} {DRAFTS} {APART} {LORA} {MASKED} {FEW}"
     ),
     "glm4_moe drafts in flight": Job(
-        "glm4_moe all_experts mtp", 1, f"{DRAFTS} {STALE} {FEW} rollout.weight_update=in_flight"
+        "glm4_moe all_experts mtp", 1, f"{DRAFTS} {STALE} rollout.weight_update=in_flight reward.grade_truncated=true"
     ),
     "qwen3_5 drafts": Job("qwen3_5 few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW}", undecided="dt_bias|A_log"),
     "qwen3_5_moe drafts": Job("qwen3_5_moe images few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW} {IMAGES} {REPLAY}"),
@@ -107,7 +107,7 @@ def faults_of(job, folder, cache, **variables):
     variables = emulated_gpu.node(job.gpus, folder / "node") | job.variables | variables
     variables["PYTHONPATH"] += f"{os.pathsep}{TORCHVISION}" * (IMAGES in job.settings)
     arguments = f"{BASE} {job.settings}".split()
-    done = job.launch("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=400)
+    done = job.launch("train", "base.yaml", "run", *arguments, folder=folder, variables=variables, seconds=900)
     said, logs = done.stdout + done.stderr, [file.read_text() for file in sorted(folder.glob("run/logs/rollout_?.log"))]
     if done.returncode:
         yield f"status {done.returncode}: {said[-3000:]}\n{''.join(log[-3000:] for log in logs)}"

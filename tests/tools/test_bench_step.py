@@ -17,8 +17,8 @@ FOLDER = Path(__file__).resolve().parents[2] / "tools/bench"
 def step(monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)
     yield importlib.import_module("step")
-    for name in ("step", "blocks", "roofline", "workloads", "trl_step"):
-        del sys.modules[name]
+    for name in ("step", "blocks", "roofline", "workloads", "trl_step", "cluster", "scripted_engines"):
+        sys.modules.pop(name, None)
 
 
 def test_skipped_samples_and_other_token_counts_are_unequal_work(step):
@@ -69,6 +69,11 @@ def test_the_page_has_the_stored_tables(step):
     results = FOLDER.parents[1] / "docs/results"
     table = step.table(json.loads((results / "trl_speed.json").read_text())).partition("\n\n")[2]
     assert table in (results / "performance.md").read_text()
+
+
+def test_the_page_of_the_cluster_has_the_stored_table(step):
+    results, cluster = FOLDER.parents[1] / "docs/results", importlib.import_module("cluster")
+    assert cluster.table(json.loads((results / "cluster.json").read_text())) in (results / "cluster.md").read_text()
 
 
 @pytest.mark.full
