@@ -14,6 +14,7 @@ from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, 
 from published_models import MODELS
 
 from megarl.models.family import architecture, read_hf_config
+from megarl.ops.tuning import TILES
 from megarl.planner.memory import budget, communicators
 from megarl.planner.step_time import Lengths, executed_flop
 
@@ -83,7 +84,10 @@ def assert_planned(evaluated, case, layers):
         prompt = config.data.max_prompt_tokens
         flop = executed_flop(config, arch, Lengths(prompt, length - prompt), update=True)
         tokens = counts["micro_batches"] * learner.micro_batch_tokens * learner.data_parallel_size(ranks) / ranks
-        assert (flop.dense + flop.experts) * tokens == pytest.approx(counts["gemm_flop"], rel=0.02)
+        responses = round(learner.micro_batch_tokens / length * (length + 1 - prompt))  # the last token is no input
+        padded = -responses % TILES["NVIDIA H100"]["forward"][0] / learner.micro_batch_tokens  # the last tile of logits
+        padding = 2 * arch.vocab_size * arch.hidden_size * padded
+        assert (flop.dense + flop.experts + padding) * tokens == pytest.approx(counts["gemm_flop"], rel=0.02)
 
 
 @pytest.mark.processes
