@@ -65,6 +65,12 @@ def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(st
     assert theirs["computed"] - ours["computed"] == pytest.approx(28 * prompt, rel=0.05)
 
 
+def test_the_page_has_the_stored_tables(step):
+    results = FOLDER.parents[1] / "docs/results"
+    table = step.table(json.loads((results / "trl_speed.json").read_text())).partition("\n\n")[2]
+    assert table in (results / "performance.md").read_text()
+
+
 def test_the_page_of_the_cluster_has_the_stored_table(step):
     results, cluster = FOLDER.parents[1] / "docs/results", importlib.import_module("cluster")
     assert cluster.table(json.loads((results / "cluster.json").read_text())) in (results / "cluster.md").read_text()
