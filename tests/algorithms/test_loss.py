@@ -179,8 +179,9 @@ def test_one_step_has_one_loss_however_it_is_cut(name, ranks, max_tokens, packin
         values = micro.of_token(values).flatten()
         return values.unique(return_inverse=True)[1] if name in ("sequence", "prompt") else values
 
+    columns = vars(replace(whole))  # without what it has cached
     parts = [
-        policy_loss(recipe, Tokens(**{name: laid_out(name, values, micro) for name, values in vars(whole).items()}))
+        policy_loss(recipe, Tokens(**{name: laid_out(name, values, micro) for name, values in columns.items()}))
         for micro in micros
     ]
     cut_loss, *cut = gradients(torch.stack(parts).sum(), step)
