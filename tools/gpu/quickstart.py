@@ -26,6 +26,8 @@ TOY = (
     "run.export=false",
     "schedule.prompts_per_step=8",
     "schedule.samples_per_prompt=4",
+    "rollout.max_sequences=16",  # and so few CUDA graphs
+    "rollout.vllm.max_num_batched_tokens=64",
 )
 
 
