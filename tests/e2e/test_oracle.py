@@ -227,9 +227,9 @@ def test_the_metrics_that_runs_write_are_documented(run_of):
 def test_runs_write_exactly_the_documented_metrics_but_for_those_of_gpus(run_of):
     runs = [run_of(name) for name in ("dapo", "ppo", "remax", "tasks", "stale", "sft", "rewarded")]
     assert undocumented(*runs) == []
-    assert unwritten(*runs) == ["memory/gpu_PHASE", "speed/mfu"]
+    assert unwritten(*runs) == ["engines/acceptance_length", "memory/gpu_PHASE", "speed/mfu"]
     code = "".join(file.read_text() for file in Path(__file__).parents[2].glob("megarl/**/*.py"))
-    assert 'f"memory/gpu_{' in code and '"speed/mfu"' in code
+    assert 'f"memory/gpu_{' in code and '"speed/mfu"' in code and '"engines/acceptance_length"' in code
 
 
 def test_the_oracle_imports_nothing_of_the_package():
