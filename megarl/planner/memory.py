@@ -218,7 +218,8 @@ def _converted_gib(config: Config, arch: Architecture) -> float:
 def cached_per_token(config: Config, arch: Architecture) -> float:
     """Bytes of keys and values on each GPU of an engine, of the layers that see the whole sequence."""
     width = 4 if config.model.precision == "fp32" else 2
-    return arch.cached_numbers(config.rollout.tensor_parallel_size) * width
+    with_head = 1 + 1 / arch.global_layers if config.rollout.speculative_tokens else 1  # the MTP head is one more
+    return arch.cached_numbers(config.rollout.tensor_parallel_size) * with_head * width
 
 
 def cached_per_sequence(config: Config, arch: Architecture, tokens: float) -> float:

@@ -13,7 +13,7 @@ from tiny_models import make_model
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.mtp import check_head, head_parameters, head_shapes
-from megarl.planner.memory import budget
+from megarl.planner.memory import budget, cached_per_token
 from megarl.preflight.model import check_model
 from megarl.resharding.boxes import unstacked, whole_boxes
 from megarl.rollout.engines.adapters import policy_manifest
@@ -66,8 +66,10 @@ def test_cpu_engines_and_a_second_source_of_drafts_are_refused(glm4_moe):
         config_of(glm4_moe, "rollout.vllm.speculative_config={method: ngram}")
 
 
-def test_the_planner_counts_the_head_among_an_engines_weights(deepseek_v3):
+def test_the_planner_counts_the_heads_weights_and_kv_cache(deepseek_v3):
     arch = architecture(read_hf_config(deepseek_v3))
     configs = [config_of(deepseek_v3, f"rollout.speculative_tokens={drafts}") for drafts in (2, 0)]
     with_head, without = (budget(config, arch, 2, 2, 80).engine_weights for config in configs)
     assert (with_head - without) * 2**30 == pytest.approx(4 * sum(map(math.prod, head_shapes(deepseek_v3).values())))
+    with_head, without = (cached_per_token(config, arch) for config in configs)
+    assert with_head - without == pytest.approx(4 * (512 + 64))  # a layer's latent and rotated features, in fp32
