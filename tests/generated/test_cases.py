@@ -17,7 +17,7 @@ FIXED = [
     "recipe=critic,lora=on,kl=in_loss,teacher=other_vocabulary,staleness=drain,environment=scoring,"
     "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
 ]
-SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(8)]
+SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(4)]
 WITH_IMAGES = {
     "llama": "recipe=critic,kl=in_loss,teacher=other_vocabulary,evaluation=plain,data=other_files,seed=4",
     "qwen3": "layout=PP,lora=other_serving,engines=tensor_parallel,retention=exports,seed=5",

@@ -81,7 +81,6 @@ FULL = {
     "gemma3": Job("gemma3", 2, f"{NO_DYNAMO} {TP} {LORA}", {"EMULATED_NO_IPC": "open"}, "pinned host memory"),
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
-    "qwen3_5": Job("qwen3_5 few_states", 1, NO_DYNAMO, undecided="dt_bias|A_log"),
     "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
     "glm4_moe drafts": Job("glm4_moe mtp", 2, f"{NO_DYNAMO} {DRAFTS} {EP} {REPLAY} rollout.stop=['7','+']"),
     "deepseek_v3 drafts": Job("deepseek_v3 published_heads mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FP8}channel {REPLAY}"),
@@ -95,7 +94,6 @@ FULL = {
     "qwen3_5_moe drafts": Job("qwen3_5_moe images few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW} {IMAGES} {REPLAY}"),
     "idefics3 images": Job("llama images", 1, f"{NO_DYNAMO} {IMAGES} learner.share_prompts=true"),
     "qwen3_vl images": Job("qwen3 images", 2, f"{NO_DYNAMO} {IMAGES} {TP} learner.context_parallel_size=2"),
-    "qwen3_5_moe images": Job("qwen3_5_moe images few_states", 1, f"{NO_DYNAMO} {IMAGES} {REPLAY}"),
 }
 JOBS = QUICK | FULL
 

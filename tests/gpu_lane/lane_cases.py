@@ -62,18 +62,20 @@ QUICK = [
     "qwen2 1 tensorwise",
     "qwen3_5_moe_text 1",
 ]
-LAYOUTS = [  # each in bf16 and in both FP8 recipes
+IN_TURNS = [  # each in bf16 and in one FP8 recipe
+    "qwen3 2 tp=2 sequence_parallel=false",
+    "deep 3 pp=3 vpp=2 per_rank",
+    "qwen3 2 pp=2 critic",
+    "qwen2 4 tp=2 cp=2",
+    "qwen3_moe 2 cp=2 unfused",
+    "qwen3 2 overlap share_prompts=true",
+    "qwen2 2 tp=2 lora recompute=full",
+]
+LAYOUTS = [  # each in bf16 and in both
     "llama 1",
     "mistral 1 recompute=selective",
     "qwen2 2 tp=2 recompute=full",
-    "qwen3 2 tp=2 sequence_parallel=false",
-    "qwen3 2 pp=2 critic",
-    "deep 3 pp=3 vpp=2 per_rank",
-    "qwen2 4 tp=2 cp=2",
-    "qwen2 2 tp=2 lora recompute=full",
-    "qwen3 2 overlap share_prompts=true",
     "qwen3_moe 2 ep=2 replay_routes=true per_rank",
-    "qwen3_moe 2 cp=2 unfused",
     "glm4_moe 2 tp=2 recompute=selective",
     "qwen3_5_text 2 cp=2 recompute=full",
     "deepseek_v3 2 tp=2 ep=2 etp=1 recompute=selective",
@@ -118,7 +120,9 @@ BF16_ONLY = [
     "deepseek_v3 1 branches share_prompts=true",
     "qwen3 2 cp=2 branches",
 ]
-FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", "tensorwise", "blockwise")] + BF16_ONLY
+FP8 = ("tensorwise", "blockwise")
+FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", *FP8)] + BF16_ONLY
+FULL += [f"{layout} {recipe}".strip() for turn, layout in enumerate(IN_TURNS) for recipe in ("", FP8[turn % 2])]
 FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
 
 

@@ -225,5 +225,6 @@ def plant(name):
 
 if __name__ == "hook":
     name = os.environ[VARIABLE]
+    importlib.import_module("megarl.rollout.engines.supervisor").RESTARTS = 0  # each new engine would fail alike
     if "vllm_model" not in BUGS[name].function or os.environ.get("MEGARL_PROCESS"):  # only engines may import vLLM
         plant(name)

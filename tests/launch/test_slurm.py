@@ -196,6 +196,7 @@ def same(run: Path, expected: Path) -> None:
     assert all(torch.equal(found[name], tensor) for name, tensor in weights.items())
 
 
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_with(cluster, undisturbed, tmp_path):
     run = tmp_path / "run"
     job = cluster.submit(*LIMITS, "launch/slurm.sbatch", "train", *QUICKSTART, f"run.dir={run}")
@@ -259,7 +260,7 @@ def test_a_study_goes_on_across_its_time_limit(cluster, tmp_path):
     assert json.loads((tmp_path / "results.json").read_text())["unfinished"] == []
 
 
-def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, undisturbed, tmp_path):
+def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, undisturbed, forked_ranks, tmp_path):
     pytest.importorskip("ray", reason="ray is not installed: pip install ray")
     run = tmp_path / "run"
     job = cluster.submit("launch/slurm_ray.sbatch", "train", *QUICKSTART, f"run.dir={run}", ranks=2)
@@ -269,7 +270,7 @@ def test_a_job_with_engines_in_a_ray_cluster_goes_on_to_the_same_end(cluster, un
     same(run, undisturbed)
 
 
-def test_a_rehearsal_with_engines_in_a_ray_cluster_leaves_no_run_folder(cluster, tmp_path):
+def test_a_rehearsal_with_engines_in_a_ray_cluster_leaves_no_run_folder(cluster, forked_ranks, tmp_path):
     pytest.importorskip("ray", reason="ray is not installed: pip install ray")
     job = cluster.submit("launch/slurm_ray.sbatch", "rehearse", *QUICKSTART, f"run.dir={tmp_path / 'run'}", ranks=2)
     cluster.finish(job)
