@@ -1,6 +1,7 @@
 """Run a case through the command line, check its properties, and reduce a case that fails."""
 
 import contextlib
+import functools
 import io
 import json
 import os
@@ -38,6 +39,15 @@ class Violation(Exception):
 
 class Enough(Exception):
     """The trial's last check has passed."""
+
+
+@functools.cache
+def reserved_port(pid):
+    """A socket whose port the kernel gives to nobody else, and on which the runs of a process's trials can listen."""
+    held = socket.socket()
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind(("127.0.0.1", 0))
+    return held
 
 
 class Trial:
@@ -79,8 +89,7 @@ class Trial:
         return None
 
     def arguments(self, settings):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            values = {"JUDGE": self._judge, "PORT": str(free.getsockname()[1])}
+        values = {"JUDGE": self._judge, "PORT": str(reserved_port(os.getpid()).getsockname()[1])}
         values |= {"TEACHER": self._teacher, "PYTHON": os.path.realpath(sys.executable)}  # without the venv's packages
         texts = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings.items()}
         return [f"{key}={values.get(text, text)}" for key, text in texts.items() if not key.startswith("+")]
