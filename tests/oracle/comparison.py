@@ -29,7 +29,7 @@ from oracle.precision import Precision
 from oracle.records import Run
 from oracle.report import Inconsistent, Report, Unreplayable
 from oracle.rounding import Rounding, extend
-from oracle.trace import Estimate, Trace
+from oracle.trace import EXPERTS, Estimate, Trace
 from oracle.training import replayed
 
 # The tight tolerances, which spare most fp32 runs a second replay.
@@ -96,9 +96,11 @@ class Comparison:
             report.unchecked.append(f"the gradients of {stage.folder.name}: it has no fully_reshardable checkpoint")
 
     def _counts(self, recorded: dict, trace: Trace) -> None:
+        """Another choice of experts can move a log-prob by a nat, and so its response across a rejection bound."""
+        kinds = (REJECTION, EXPERTS) if REJECTION in trace.margins else (REJECTION,)
         for name, value in trace.exact.items():
             if not math.isclose(found := recorded.get(name, math.nan), value, rel_tol=1e-12):
-                self._differs(f"{name} is {found:.9g}, not {value:.9g}", kinds=(REJECTION,))
+                self._differs(f"{name} is {found:.9g}, not {value:.9g}", kinds=kinds)
 
     def _metric(self, name: str, recorded: float, exact: Estimate) -> None:
         def rounding(trace: Trace) -> float:

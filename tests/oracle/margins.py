@@ -12,7 +12,7 @@ from oracle.dual import clip, stop_gradient
 from oracle.loss import Response
 
 Margins = dict[str, list[float]]
-REJECTION = "a rejection bound"  # the only kind that changes which samples count
+REJECTION = "a rejection bound"  # it decides which samples count
 FAR = 1.0  # stands for a margin that doesn't matter
 
 
