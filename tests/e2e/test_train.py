@@ -188,6 +188,7 @@ def test_without_a_learning_rate_nothing_improves_and_a_stop_file_saves_and_ends
                 *ONE_RANK,
             ],
             {"updates/count": 2},
+            marks=pytest.mark.full,
         ),
         pytest.param("iterative_dpo", ["schedule.epochs=2", *ONE_RANK], {"updates/count": 2}, marks=pytest.mark.full),
         pytest.param("dapo", ONE_RANK, {"updates/count": 2}, marks=pytest.mark.full),

@@ -26,7 +26,7 @@ OF_ALL_RECIPES = ("TP=2 SP padded", "PP=2", "DP=2")
 NAMED = {name: layout for layouts in LAYOUTS.values() for name, layout in layouts.items() if name != "reference"}
 LEGAL = {name: layout for ranks in LAYOUTS for name, layout in legal(ranks).items()}
 RANKS = {name: ranks for ranks in LAYOUTS for name in LAYOUTS[ranks] | legal(ranks)}
-QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2", "TP=2 SP PP=2", "CP=2 EP=4 recompute"}
+QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2"}
 Case = tuple[str, str, str]  # model, layout, recipe or another of layout_ranks's
 
 

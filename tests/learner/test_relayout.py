@@ -10,7 +10,7 @@ from relayout_ranks import CASES
 from tiny_models import make_model
 
 pytestmark = pytest.mark.processes
-FULL = ("model", "adapters", "biased experts", "late experts", "padded buckets", "late experts per rank")
+QUICK = "experts"
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def results(run_ranks, qwen3, qwen3_moe, deep, gpt_oss, tmp_path_factory, reques
 @pytest.mark.parametrize(
     ("ranks", "case", "layout"),
     [
-        pytest.param(ranks, case, layout, marks=pytest.mark.full if ranks > 2 or case in FULL else ())
+        pytest.param(ranks, case, layout, marks=() if case == QUICK else pytest.mark.full)
         for ranks, cases in CASES.items()
         for case, layouts in cases.items()
         for layout in layouts

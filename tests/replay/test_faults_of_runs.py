@@ -104,6 +104,7 @@ def test_a_healthy_run_is_reproduced_in_any_layout_and_nothing_is_reported(train
     assert "change only the learner's layout" in command("megarl replay run optim.lr=1", 2)
 
 
+@pytest.mark.full
 def test_an_extreme_advantage_is_named_and_the_run_resumes_without_its_prompt(train):
     settings = "recipe=dr_grpo run.steps=19 run.checkpoint_every=15 run.on_spike=stop rollout.max_response_tokens=4"
     done = train(settings, "reward 18")
@@ -202,6 +203,7 @@ def test_one_wrong_logprob_costs_no_restart_and_is_named(train):
     assert "engine 0 differ from" not in said.partition("step 3: token")[2]
 
 
+@pytest.mark.full
 def test_one_wrong_engine_among_16_is_named_in_its_first_step(train):
     settings = (
         "rollout.engines=16 data.train=data/second.jsonl schedule.prompts_per_step=16 schedule.samples_per_prompt=2"

@@ -107,6 +107,7 @@ def test_text_that_is_not_ascii_travels_to_the_worker(pool):
     assert statuses(pool.grade(items([("\ud800 é ½\n", "x"), ("x", "y" * 5000)]))) == ["wrong", "wrong"]
 
 
+@pytest.mark.full
 def test_verdicts_depend_on_neither_the_number_of_workers_nor_the_order():
     batch = items(EQUIVALENT[:3] + DIFFERENT[:3])
     with RewardPool(workers=1) as one, RewardPool(workers=2) as two:

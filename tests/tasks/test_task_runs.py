@@ -95,6 +95,7 @@ def test_two_tasks_have_their_shares_improve_and_resume_bit_for_bit(job):
     assert sets["near"]["score"] == pytest.approx(rows[-1]["eval/near/score"]) and "mean score" in done.stdout
 
 
+@pytest.mark.full
 def test_a_served_teacher_gives_the_gradients_of_a_local_one_and_a_failure_costs_its_sample(job):
     train("base.yaml", "local", *DISTIL, "model.reference=models/teacher")
     with mock_teacher.teacher() as url:
