@@ -49,7 +49,7 @@ FAULTS = [
     ),
     Fault(
         "a run is killed during rollout",
-        "finished responses are reused",
+        "finished groups are reused, unless that would cost bitwise equality",
         "tests/rollout/test_journal.py::test_finished_groups_are_there_again_and_the_rest_is_asked_for",
     ),
     Fault(

@@ -149,6 +149,8 @@ class Sampler:
             responses = self.kept.of(requests, n)
         else:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
+        if len(responses) < len(requests) and is_bitwise(self.config):
+            responses = {}  # the rest alone would be another batch, with other rounding
         writes = Batcher(self._journal, partial(self._keep, self._discards))
         teacher = task.teacher if due != FIRST and sampling.temperature else None  # not for a greedy baseline
         teaching: dict[int, asyncio.Task[Response]] = {}
@@ -266,9 +268,14 @@ class Sampler:
         self.close()
 
 
+def is_bitwise(config: Config) -> bool:
+    """Return whether runs of this config are bitwise reproducible on this machine."""
+    return config.is_reproducible and not torch.cuda.is_available()
+
+
 async def all_of(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws of samples at once; in a bit-reproducible run in turn, or timing would decide the batches."""
-    if config.is_reproducible and not torch.cuda.is_available():
+    if is_bitwise(config):
         return [await draw for draw in draws]
     return await asyncio.gather(*draws)
 
