@@ -14,6 +14,9 @@ from megarl.algorithms.gae import whiten
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
 
+# Relative. Samples of a group share prefixes, and so entropies, which fp32 rounds differently in each row of a batch.
+TIE = 1e-5
+
 
 @also_sequences
 @dataclass(frozen=True)
@@ -122,7 +125,7 @@ def _from_here_on(values: Tensor, sequence: Tensor) -> Tensor:
 
 
 def _largest(values: Tensor, share: float, ranks: Ranks | None) -> float:
-    """Return the smallest value within the largest `share` of all ranks' values, whose number is rounded up.
+    """Return the lower bound of the largest `share` of all ranks' values: their number is rounded up, and ties are in.
 
     Negative values count as 0. The search bisects the bits of doubles, which have the same order as the numbers.
     """
@@ -139,7 +142,7 @@ def _largest(values: Tensor, share: float, ranks: Ranks | None) -> float:
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if count(_double(middle)) >= wanted else (low, middle)
-    return _double(low)
+    return _double(low) * (1 - TIE)
 
 
 def _double(bits: int) -> float:

@@ -709,3 +709,20 @@ def test_a_pair_with_smoothed_labels_may_be_pushed_too_far_apart():
         step.batch.old_logprobs = step.logprobs.detach().clone()
         step.batch.old_logprobs[2] -= margin
         assert math.copysign(1, computed(recipe, step)[1][2]) == sign
+
+
+@pytest.mark.parametrize("setting", ["entropy_share", "covariance_clip", "proximal_share"])
+def test_rounding_does_not_split_tokens_that_tie_at_the_edge_of_a_share(setting):
+    """The share is three tokens, and the second to the fourth are one token after one prefix."""
+    values = [4.0, 3.0 + 1e-6, 3.0, 3.0 - 1e-6, 2.999]
+    proximal = {"proximal": "absolute_log_ratio", "proximal_level": "token"} if setting == "proximal_share" else {}
+    advantages, held = token_advantages(
+        Recipe.named("grpo", **{setting: 0.4}, **proximal),
+        torch.tensor([1.0] * 6 + [-5.0]),
+        torch.ones(7),
+        torch.arange(7),
+        old_logprobs=torch.tensor([*values, -16.0, 3.0]) - 4,
+        entropy=torch.tensor([*values, 0.0, 0.0]),
+    )
+    chosen = {"entropy_share": advantages != 0, "covariance_clip": advantages == 0, "proximal_share": held}[setting]
+    assert chosen.bool().tolist() == [True] * 4 + [False] * 3

@@ -9,7 +9,7 @@ from oracle.credit import mean, scaled_last
 from oracle.critic import whiten
 from oracle.dual import Dual, chain, clip, exp, log_sigmoid, sigmoid, size, stop_gradient
 
-TIE = 1e-11  # relative; the same token after the same prefix may be rounded otherwise in another row of a batch
+TIE = 1e-5  # relative; the same token after the same prefix may be rounded otherwise in another row of a batch
 
 
 @dataclass

@@ -70,7 +70,8 @@ def from_bounds(logs: list[float], *bounds: float) -> list[float]:
 
 
 def from_quantile(values: list[float], share: float, least: float = -math.inf) -> list[float]:
-    """From the middle between the last value that is in and the first that is out; 0 if these tie."""
-    ranked, count = sorted(values, reverse=True), math.ceil(share * len(values))
-    edge = max((ranked[count - 1] + ranked[count]) / 2 if count < len(values) else ranked[-1] - FAR, least)
-    return [value - edge for value in values]
+    """From the lowest value that still ties with the last one of the share, which itself is always in."""
+    last = sorted(values, reverse=True)[math.ceil(share * len(values)) - 1]
+    edge = max(last - loss.TIE * abs(last), least)
+    is_last = [last > least and abs(value - last) < loss.TIE * abs(last) / 2 for value in values]
+    return [FAR if sure else value - edge for value, sure in zip(values, is_last, strict=True)]
