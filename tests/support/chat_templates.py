@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -123,6 +124,10 @@ TEMPLATES = {
 FAMILIES = tuple(TEMPLATES)
 CONTROL = re.compile(r"<[|｜][\w▁]+[|｜]>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]")
 TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")  # tokens of their own, but not special ones
+IN_TRL = Path(sys.prefix, "trl/trl/chat_templates")  # `make trl` installs it
+TRL_NAMES = {name: name for name in ("qwen2_5", "qwen3", "gemma3")}
+TRL_NAMES |= {"qwen3_5": "qwen3_5_think", "glm4_5": "glm4moe", "gpt_oss": "gptoss", "llama3": "llama3_1"}
+TRL_NAMES |= {"r1_distill": "deepseek_r1_distill"}
 
 
 def tokenizer_for(template):
@@ -136,13 +141,15 @@ def tokenizer_for(template):
 def families(*names):
     """Return a test's parameters (family, tokenizer maker): our template, and as a `full` test the published one.
 
-    Published templates are FAMILY.jinja in the folder that MEGARL_CHAT_TEMPLATES names.
+    That is FAMILY.jinja in the folder that MEGARL_CHAT_TEMPLATES names, else TRL's copy. TRL has none of Mistral's.
     """
 
     def published(name):
         file = Path(os.environ.get("MEGARL_CHAT_TEMPLATES", "")) / f"{name}.jinja"
         if not file.is_file():
-            pytest.skip(f"MEGARL_CHAT_TEMPLATES has no {file.name}")
+            if name not in TRL_NAMES or not IN_TRL.is_dir():
+                pytest.skip(f"neither MEGARL_CHAT_TEMPLATES nor TRL has {file.name}")
+            file = IN_TRL / f"{TRL_NAMES[name]}.jinja"
         return tokenizer_for(file.read_text(encoding="utf-8"))
 
     cases = []
