@@ -158,7 +158,7 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
         yield "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another"
     if r.whitens and r.dropped == "zero" and (r.group_filter, r.sample_filter) != ("none", "none"):
         yield f"recipe.{r.token_fields[0]} gives dropped samples advantages, too; use dropped=remove with its filter"
-    if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef:
+    if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef and r.token_objective is None:
         yield "recipe.kl_estimator=k3_ratio is weighted by the ratio, but recipe.ratio=none; use ratio=token, or k3"
     if r.baseline == "pool_mean" and not r.samples_on:
         yield "recipe.baseline=pool_mean is the mean over adaptive rounds; use backfill=adaptive, or baseline=mean"

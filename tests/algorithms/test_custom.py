@@ -74,7 +74,11 @@ def test_advantages_of_ones_own_are_those_of_a_field_that_says_the_same():
     assert torch.equal(found.advantages, expected.advantages)
 
 
-@pytest.mark.parametrize("more", [{}, {"kl_coef": 0.1, "entropy_coef": 0.01}, {"mismatch": "token_tis"}], ids=str)
+BESIDE = [{}, {"kl_coef": 0.1, "entropy_coef": 0.01}, {"mismatch": "token_tis"}]
+BESIDE += [{"kl_coef": 0.1, "kl_estimator": "k3_ratio"}]
+
+
+@pytest.mark.parametrize("more", BESIDE, ids=str)
 def test_an_objective_of_ones_own_gives_the_loss_and_gradient_of_a_clip_that_says_the_same(more):
     own, usual = Recipe(token_objective="own_recipe:ppo", **more), Recipe(ratio="token", clip="ppo", **more)
     check_own(own)
