@@ -168,7 +168,7 @@ def length_contradictions(config: Sections) -> Iterator[str]:
     if config.critic.head_start_steps >= config.run.steps:
         yield (
             f"critic.head_start_steps={config.critic.head_start_steps} leaves no policy updates in run.steps="
-            f"{config.run.steps}; use less"
+            f"{config.run.steps}; use at most {config.run.steps - 1}"
         )
 
 

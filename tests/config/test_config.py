@@ -429,7 +429,7 @@ def test_the_critic_has_its_own_rate_and_shares_the_rest_of_the_optimizer(tmp_pa
     ("text", "words"),
     [
         ("recipe: grpo\ncritic: {head_start_steps: 3}", "critic.head_start_steps=3, but recipe grpo has no critic"),
-        ("recipe: ppo\nrun: {steps: 3}\ncritic: {head_start_steps: 3}", "leaves no policy updates in run.steps=3"),
+        ("recipe: ppo\nrun: {steps: 3}\ncritic: {head_start_steps: 3}", "updates in run.steps=3; use at most 2"),
     ],
 )
 def test_a_head_start_needs_a_critic_and_steps_left_for_the_policy(tmp_path, text, words):
