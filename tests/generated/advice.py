@@ -42,6 +42,8 @@ def ways_on(line, settings):
         changes = {
             _full(key, named): yaml.safe_load(value) for key, value in re.findall(rf"([\w.]+)=({VALUE})", alternative)
         }
+        if (found := re.fullmatch(r"remove ([\w.]+)=\S+", alternative)) and (keys := keys_in(found[1])):
+            changes = {keys[0]: REMOVED}
         if not changes and named:
             if found := re.fullmatch(ONE_VALUE, alternative):
                 changes = {named[0]: yaml.safe_load(found[1])}

@@ -9,6 +9,7 @@ from generated.factors import BASE, FACTORS
 
 FIRST_STEPS = 2  # of a first stage: not a whole epoch
 ATTEMPTS = 60
+MAY_GROW = {"learner.micro_batch_tokens"}  # as advised: a step still has several micro-batches
 KEYS_OF = {
     factor: {key for variants in levels.values() for variant in variants for key in variant} - {"run.track_kl"}
     for factor, levels in FACTORS.items()  # a teacher without a KL has it tracked, which counts as kl=off
@@ -34,6 +35,7 @@ class Settings:
         self.case, self.rng, self.is_fixed = case, random.Random(case.seed), bool(variants)
         self.variants = variants or {factor: self._draw(factor) for factor in FACTORS}
         self.advised, self.refusals, self._drawn_for = {}, [], Counter()
+        self._advised_first = {}  # for a first stage that leaves out the factor of an advised key
 
     def _draw(self, factor):
         return self.rng.choice(FACTORS[factor][self.case.levels[factor]])
@@ -61,6 +63,7 @@ class Settings:
         if "recipe" in without:
             first = {key: value for key, value in first.items() if not key.startswith(("recipe.", "run.track_kl"))}
             first |= {"recipe.old_policy": "rollout"} if first.get("schedule.max_staleness") else {}
+        first = {key: value for key, value in (first | self._advised_first).items() if value is not advice.REMOVED}
         steps = FIRST_STEPS + (BASE | last)["run.steps"]
         return {"first": first, "whole": last | {"run.init_from": "first", "run.steps": steps}}
 
@@ -96,10 +99,13 @@ class Settings:
         is_about_boundary = named & boundary.keys() or "+teacher" in boundary and "model.reference" in named
         own = set() if is_about_boundary else {key for variant in self.variants.values() for key in variant}
         settings = BASE | self._merged(self.advised)
-        ways = [way for way in advice.ways_on(line, settings) if not way.keys() & own]
+        ways = [way for way in advice.ways_on(line, settings) if not way.keys() & own - MAY_GROW]
         if ways and line in self.refusals:
-            raise DeadEnd(f"refused again after following its advice: {line}")
-        if ways:
+            followed = next((way for way in ways if way.items() <= self.advised.items()), {})
+            if "+first_without" not in settings or followed.items() <= self._advised_first.items():
+                raise DeadEnd(f"refused again after following its advice: {line}")
+            self._advised_first |= followed
+        elif ways:
             self.refusals.append(line)
             self.advised |= ways[0] if self.is_fixed else self.rng.choice(ways)
         elif self.is_fixed or is_about_boundary or not (is_contradiction or rightly_refuses(line, settings)):
@@ -108,5 +114,5 @@ class Settings:
             again = [factor for factor, variant in self.variants.items() if named & variant.keys()]
             again += [name for name in ("recipe", "family", "teacher", "stage") if self.rng.random() < 0.5]
             self.variants = self.variants | {factor: self._draw(factor) for factor in again}
-            self.advised, self.refusals = {}, []
+            self.advised, self._advised_first, self.refusals = {}, {}, []
             self._drawn_for[line] += 1

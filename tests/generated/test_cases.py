@@ -30,6 +30,7 @@ SAMPLE += [
 ]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
+RARE = [5001034, 5001153, 5001338, 6002653, 6004133, 6005300]  # seeds with a refusal that one case in a thousand has
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +46,13 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
         trial.run()
     except Violation as violation:
         pytest.fail(describe(*reduced(trial, violation)), pytrace=False)
+
+
+@pytest.mark.full
+def test_advice_leads_to_an_accepted_config_in_many_more_cases_than_can_train(tmp_path, cache):
+    for case in map(random_case, [*range(500), *RARE]):
+        trial = Trial(case, tmp_path, cache)
+        assert trial.settings.negotiate(trial.configs), case
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: " x ".join(levels[0] for levels in rule.values()))

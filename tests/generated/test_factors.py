@@ -46,6 +46,7 @@ def test_a_case_is_named_by_a_text_that_gives_it_again():
             [{"rollout.top_p": 1, "rollout.top_k": 0}, {"rollout.allow_truncated_sampling": True}],
         ),
         ("rollout.stop is for single turns; remove it", [{"rollout.stop": advice.REMOVED}]),
+        ("rollout.stop is set; remove rollout.vllm.enforce_eager=false", [{"rollout.vllm": advice.REMOVED}]),
         ("run.seed=1 is unlucky; try again", []),
     ],
 )

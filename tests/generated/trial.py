@@ -101,10 +101,13 @@ class Trial:
         except UserError as error:
             raise Contradiction(str(error).splitlines()[0]) from None
 
+    def configs(self):
+        """Name -> config of each stage. These checks cost no process."""
+        return {name: self._config(settings) for name, settings in self.settings.stages().items()}
+
     def _start(self):
         """Run each stage, and return (the first or None, the last). A stage that is refused keeps the one before."""
-        stages = self.settings.stages()
-        configs = {name: self._config(settings) for name, settings in stages.items()}  # these checks cost no process
+        stages, configs = self.settings.stages(), self.configs()
         if self._begun != (begun := (self.settings.variants, stages.get("first"))):
             shutil.rmtree(self.folder, ignore_errors=True)
             inputs.write_inputs(self.folder, stages["whole"], self.cache)
