@@ -11,6 +11,8 @@ from small_runs import gone, metrics_of, processes_of, rows_of
 
 from megarl.config import Config
 
+WITH_CONCURRENT_TURNS = ("user_code:branching", "user_code:rewarding")  # the order in which they finish counts
+
 
 @dataclass
 class Run:
@@ -154,7 +156,8 @@ def is_as_uninterrupted(resumed, whole):
     if whole.command == "train" and not whole.is_reproducible:  # the oracle checks the resumed run instead
         if config.recipe.backfill != "resample" and not config.recipe.retire_at:  # else results choose prompts
             yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
-        if not config.schedule.max_staleness and config.model.precision == "fp32":  # only rounding differs
+        is_a_race = config.schedule.max_staleness or config.environment.name in WITH_CONCURRENT_TURNS
+        if not is_a_race and config.model.precision == "fp32":  # only rounding differs
             yield from _differences("response", _responses(resumed), _responses(whole))
         return
     one, other = (
