@@ -2,6 +2,7 @@
 
 import pickle
 from fractions import Fraction
+from http import HTTPStatus
 
 import numpy as np
 import pytest
@@ -38,3 +39,22 @@ def test_listed_classes_and_arrays_are_read(protocol):
 def test_a_malformed_pickle_is_refused_in_one_line(content):
     with pytest.raises(RefusedPickle, match=r"^is not a valid pickle \(\w+\)$"):
         restricted_loads(content)
+
+
+class Attribute:
+    def __init__(self, *arguments):
+        self.arguments = arguments
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
+
+def test_getattr_gives_the_members_of_a_listed_enum_and_nothing_else():
+    """Python 3.11.2, which Debian 12 has, pickles the enums of a checkpoint's metadata so."""
+    allowed = {"http.HTTPStatus", "fractions.Fraction"}
+    assert restricted_loads(pickle.dumps(Attribute(HTTPStatus, "OK")), allowed) is HTTPStatus.OK
+    for arguments in ((HTTPStatus, "__init__"), (Fraction, "from_float"), (HTTPStatus.OK, "phrase"), ("", "format")):
+        with pytest.raises(RefusedPickle):
+            restricted_loads(pickle.dumps(Attribute(*arguments)), allowed)
+    with pytest.raises(RefusedPickle, match="HTTPStatus"):
+        restricted_loads(pickle.dumps(Attribute(HTTPStatus, "OK")))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Collection
+from enum import EnumMeta
 from typing import Any
 
 NUMPY_ARRAYS = frozenset(
@@ -30,8 +31,16 @@ def restricted_loads(content: bytes, allowed: Collection[str] = ()) -> Any:
     The pickle can call these with any arguments, so list only what holds data. Raises RefusedPickle.
     """
 
+    def member(kind: object, name: str) -> Any:
+        """Stands in for getattr, by which Python 3.11.2 pickles the members of enums."""
+        if not isinstance(kind, EnumMeta):
+            raise RefusedPickle("names 'builtins.getattr', which could run code")
+        return kind[name]
+
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
+            if (module, name) == ("builtins", "getattr"):
+                return member
             if "." in name or f"{module}.{name}" not in allowed:  # a dotted name would be looked up by attribute
                 raise RefusedPickle(f"names {f'{module}.{name}'!r}, which could run code")
             return super().find_class(module, name)
