@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 
 from megarl.algorithms.recipe import Recipe
 from megarl.monitoring.alarm_rules import FAILED_VERDICTS
@@ -16,12 +16,24 @@ from megarl.types import RewardStatus, SampleGroup
 EXAMPLE_CHARACTERS = 80
 RECENT = 16  # steps that may be in progress at the same time
 FORMLESS = (RewardStatus.NO_ANSWER, RewardStatus.TRUNCATED)
+ENOUGH_PROMPTS = 8  # that an alarm about a run's first responses rests on
+MOST_PROMPTS = 1024  # that are kept while waiting for those
 
 
 def is_alarming(statuses: Counter[RewardStatus]) -> bool:
     """Whether the verifier failed on over 1% of these."""
     failed = sum(count for status, count in statuses.items() if status.failed)
     return failed > FAILED_VERDICTS * statuses.total()
+
+
+def is_enough(groups: Sequence[Collection[RewardStatus]]) -> bool:
+    """Whether enough groups got as far as any did: to a score, else to the reward function, else to a response.
+
+    That is the stage which `nothing_to_reward` judges. Groups count, as their responses share a row and may be equal.
+    """
+    scored = sum(any(status in FINISHED for status in group) for group in groups)
+    asked = sum(any(status not in FORMLESS for status in group) for group in groups)
+    return (scored or asked or len(groups)) >= ENOUGH_PROMPTS
 
 
 def nothing_to_reward(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from megarl.config import Config, RewardConfig
 from megarl.config.tasks import about
-from megarl.monitoring.reward_alarms import nothing_to_reward, score_warning
+from megarl.monitoring.reward_alarms import MOST_PROMPTS, is_enough, nothing_to_reward, score_warning
 from megarl.plugins.loader import terms
 from megarl.rewards.pool import RewardPool, Verdict, worker_count
 from megarl.rewards.references import CHECKED
@@ -16,10 +16,8 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.teacher.served import Teacher
 from megarl.runtime.cgroups import cores
-from megarl.types import SampleGroup
+from megarl.types import RewardStatus, SampleGroup
 from megarl.workers.process import Node
-
-FIRST_RESPONSES = 8  # distinct ones, that a reward alarm needs; a task with a small share may have one in a step
 
 
 class Task:
@@ -39,7 +37,7 @@ class Task:
         self._has_sampled = self._has_warned = not config.learns_from_rewards
         self._verdicts: list[Verdict] = []  # of the first responses
         self._texts: list[str] = []
-        self._distinct = 0  # of them: at a low temperature, a group repeats one response
+        self._statuses: list[set[RewardStatus]] = []  # of each of their groups
 
     def look(self, groups: list[SampleGroup], verdicts: Sequence[Verdict], texts: Sequence[str]) -> None:
         """Say once if the recipe can't learn what the user may expect from these training samples."""
@@ -47,11 +45,12 @@ class Task:
         if not self._has_sampled:
             self._verdicts += verdicts
             self._texts += texts
-            self._distinct += max(len(groups), len({*texts}))
-            self._has_sampled = self._distinct >= FIRST_RESPONSES
+            self._statuses += ({sample.status for sample in group.drawn} for group in groups)
+            enough = is_enough(self._statuses)
+            self._has_sampled = enough or len(self._statuses) >= MOST_PROMPTS
             counts = self.config.recipe.correctness_fields and not reward.correct_term
-            alarm = nothing_to_reward(reward.name, self._verdicts, self._texts, reward.correct_at if counts else None)
-            if alarm and self._has_sampled:
+            correct_at = reward.correct_at if counts else None
+            if enough and (alarm := nothing_to_reward(reward.name, self._verdicts, self._texts, correct_at)):
                 self._say(alarm)
         if not self._has_warned and (warning := score_warning(self.config.recipe, groups)):
             self._has_warned = True

@@ -1,8 +1,13 @@
+from contextlib import closing
+from types import SimpleNamespace
+
 import pytest
 
-from megarl.monitoring.reward_alarms import Alarm, nothing_to_reward
+from megarl.config import load_config
+from megarl.monitoring.reward_alarms import MOST_PROMPTS, Alarm, nothing_to_reward
 from megarl.rewards.pool import RewardPool, Verdict
-from megarl.types import RewardStatus
+from megarl.rollout.task import Task
+from megarl.types import RewardStatus, Sample, SampleGroup
 
 
 def verdicts(correct, timeout=0, error=0):
@@ -112,3 +117,37 @@ def test_responses_with_something_to_judge_raise_no_alarm():
     assert nothing_to_reward("mine:reward", scored(0.0, 0.0), ["", ""]) is None  # hard problems
     assert nothing_to_reward("mine:reward", scored(0.2, 0.7), ["", ""], correct_at=0.5) is None
     assert nothing_to_reward("math", [], []) is None
+
+
+RESPONSES = {
+    "t": Verdict(RewardStatus.TRUNCATED, None, ""),
+    "n": Verdict(RewardStatus.ABSTAINED, None, ""),
+    "h": Verdict(RewardStatus.WRONG, None, "", 0.5),
+    "c": Verdict(RewardStatus.CORRECT, None, "", 1.0),
+}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        (["tttt"] * 7, None),
+        (["tttt"] * 20, "none of the first 32 responses"),
+        (["nnnn"] * 20, "None for all of the first 32 responses"),
+        (["hhhh"] * 20, "the best of the first 32 scores is 0.5"),
+        (["n" * 16, *["c" * 16] * 8], None),  # one row that the function can't judge
+        (["tttn", *["tttt"] * 10, *["tttc"] * 8], None),
+        (["tttn", *["tttt"] * 10, *["tttn"] * 8], "None for all of the first 8 responses"),
+        (["nnnh", *["nnnn"] * 10, *["nnnc"] * 8], None),
+        (["n", *["t"] * MOST_PROMPTS, *["n"] * 8], None),  # it has stopped collecting
+    ],
+)
+def test_an_alarm_about_the_first_responses_rests_on_eight_prompts(tmp_path, steps, expected):
+    """Each step has one prompt, as for a task with a small share."""
+    config, said = load_config("quickstart", ["recipe=raft", "reward.workers=1"]), []
+    with closing(Task("", config, None, SimpleNamespace(other_nodes=()), tmp_path, said.append)) as task:
+        for step, letters in enumerate(steps):
+            found, texts = [RESPONSES[one] for one in letters], [f"{step} {i}" for i in range(len(letters))]
+            samples = [Sample(0, None, None, "", "stop", None, one.status, score=one.score) for one in found]
+            task.look([SampleGroup(None, samples)], found, texts)
+    assert [expected in line for line in said] == [True] if expected else not said
