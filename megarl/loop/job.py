@@ -32,7 +32,7 @@ from megarl.run.retention import best_step, spared_steps
 from megarl.run.stages import find_origin, inherited, record_origin
 from megarl.run.stopping import Stop
 from megarl.runtime.garbage import full_collections_deferred
-from megarl.runtime.memory import memory_of_ranks
+from megarl.runtime.memory import limit_kernel_caches, memory_of_ranks
 from megarl.types import Metrics, Rollout
 
 
@@ -61,6 +61,7 @@ class Job:
     alarms: Alarms
 
     def __init__(self, config: Config, resume: bool) -> None:
+        limit_kernel_caches()
         if config.learner.cpu_threads:
             torch.set_num_threads(config.learner.cpu_threads)
         self.mesh, self.store, self.checkpoint = join_run(config, resume)

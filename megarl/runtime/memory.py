@@ -7,6 +7,7 @@ rarely serve the next and a process grows until it is killed; `give_back` return
 from __future__ import annotations
 
 import ctypes
+import os
 import resource
 import time
 from collections.abc import Callable
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 GIB = 2**30
 SPARE_BYTES = GIB // 4  # of freed memory, which a rank or engine may keep between phases
 MEASURE_SECONDS = 10.0
+KERNEL_CACHES = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}  # oneDNN's, and torch's above it
 LARGE_PAGES = READ_AT_LOAD["GLIBC_TUNABLES"]
 CHILDREN = {"megarl.rollout.engines.worker": "engines", "megarl.rewards.worker": "graders"}
 
@@ -44,6 +46,16 @@ def give_back(above: int = 0) -> None:
         return
     if trim := _malloc_trim():
         trim(0)
+
+
+def limit_kernel_caches() -> None:
+    """Keep few of oneDNN's kernels, here and in processes started from here. Call it before the first GEMM.
+
+    It compiles one for each shape of a bf16 GEMM on CPUs, and token counts rarely repeat. Its default of 1,024 kernels
+    takes about 1 GiB, and fills over so many steps that it looks like a leak.
+    """
+    for name, kernels in KERNEL_CACHES.items():
+        os.environ.setdefault(name, kernels)
 
 
 def gpu_used() -> float | None:

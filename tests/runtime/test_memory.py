@@ -1,6 +1,9 @@
 """Freed memory goes back, in every process, and what is held is recorded."""
 
+import os
 import random
+import subprocess
+import sys
 
 import psutil
 import pytest
@@ -10,6 +13,7 @@ from megarl.config import load_config
 from megarl.monitoring.logger import RunLog
 from megarl.rewards.pool import RewardPool
 from megarl.runtime import memory
+from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB, give_back, memory_of_ranks
 
 
@@ -66,3 +70,26 @@ def test_each_kind_of_process_is_counted_for_itself(mesh, monkeypatch):
         both = memory_of_ranks(mesh)
     assert both["memory/graders"] > 0.01 and both["memory/engines"] == 0
     assert both["memory/rank_peak"] >= resident() - 0.05
+
+
+NEW_SHAPES = """
+import psutil, torch
+from megarl.runtime.memory import limit_kernel_caches
+
+limit_kernel_caches()
+weight = torch.ones(64, 64, dtype=torch.bfloat16, requires_grad=True)
+for rows in range(500, 900):
+    (torch.ones(rows, 64, dtype=torch.bfloat16, requires_grad=True) @ weight).sum().backward()
+    print(psutil.Process().memory_info().rss)
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not has_bf16_products(), reason="oneDNN has no bf16 GEMMs on this CPU")
+def test_bf16_gemms_of_ever_new_shapes_stop_taking_memory():
+    def growth(**variables):
+        clean = {name: value for name, value in os.environ.items() if name not in memory.KERNEL_CACHES}
+        held = subprocess.check_output([sys.executable, "-c", NEW_SHAPES], env=clean | variables).split()
+        return int(held[-1]) - int(held[100])
+
+    assert growth() < growth(**dict.fromkeys(memory.KERNEL_CACHES, "1024")) / 5  # the libraries' default
