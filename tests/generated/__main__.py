@@ -40,6 +40,8 @@ def try_case(case, cache, reduces):
         trial.run()
         shutil.rmtree(trial.folder)
     except Violation as violation:
+        if reduces:  # which can take long
+            print(f"reducing {case}, which failed with {violation}", flush=True)
         failure = describe(*(reduced(trial, violation) if reduces else (trial, violation)))
     except Exception as error:  # a hang, or a fault of the trial's own
         failure = describe(trial, "".join(traceback.format_exception(error)))
