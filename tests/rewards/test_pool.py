@@ -7,6 +7,7 @@ import time
 
 import psutil
 import pytest
+from children import children_running
 from waiting import wait_until
 
 from megarl.rewards.pool import RewardPool, Verdict, worker_count
@@ -29,12 +30,7 @@ def statuses(verdicts):
 
 
 def workers():
-    """Other tests of the session have children too; one may end while it is looked at."""
-    found = []
-    for child in psutil.Process().children():
-        with contextlib.suppress(psutil.Error):
-            found += [child] if "megarl.rewards.worker" in " ".join(child.cmdline()) else []
-    return found
+    return children_running("megarl.rewards.worker")
 
 
 def all_wait_for_questions():

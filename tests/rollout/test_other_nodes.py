@@ -5,8 +5,8 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import numpy as np
-import psutil
 import pytest
+from children import children_running
 from waiting import wait_until
 
 from megarl.config import parse_config
@@ -61,7 +61,7 @@ def cluster(tmp_path, monkeypatch):
     )
     background.close(last=nodes.close)
     agent.close(wait=False)
-    assert not [child for child in psutil.Process().children() if "megarl." in " ".join(child.cmdline()[-2:])]
+    assert not children_running("megarl.")
 
 
 def play(cluster, count):

@@ -8,6 +8,7 @@ from argparse import Namespace
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 FOLDER = Path(__file__).resolve().parents[2] / "tools/bench"
@@ -55,7 +56,9 @@ def test_both_sides_play_the_same_episodes_and_only_one_repeats_their_prompts(st
     AutoModelForCausalLM.from_config(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(tmp_path / "tiny")
     tokenizer.save_pretrained(tmp_path / "tiny")
     work = replace(work, model=str(tmp_path / "tiny"), micro_batches=(8,))
+    earlier = set(psutil.Process().children())
     result = step.compare(work, tmp_path, Namespace(block=None, overrides=[], trl_env=trl, repeats=1))
+    assert psutil.STATUS_ZOMBIE not in {child.status() for child in set(psutil.Process().children()) - earlier}
     ours, theirs = result["megarl"], result["trl"]
     assert result["unequal"] == [] and ours["tokens"] == pytest.approx(32 * 3 * 16, rel=0.02)
     assert isinstance(theirs["pilot"]["vllm, micro-batch 8"], float) and min(ours["blocks"]) > 0

@@ -84,6 +84,7 @@ class Megarl:
 
     def close(self) -> None:
         self._signal(signal.SIGKILL)
+        self.process.wait()
 
     def _rows(self) -> list[Row]:
         text = self.metrics.read_text() if self.metrics.exists() else ""

@@ -8,6 +8,7 @@ from collections import Counter
 import psutil
 import pytest
 from adversarial import ADVERSARIAL, REFERENCES
+from children import children_running
 
 from megarl.rewards.extraction import lenient_answer
 from megarl.rewards.pool import RewardPool
@@ -20,7 +21,7 @@ PARENT_MIB = 300
 
 
 def workers():
-    return [child for child in psutil.Process().children() if "megarl.rewards.worker" in " ".join(child.cmdline())]
+    return children_running("megarl.rewards.worker")
 
 
 def cpu_seconds():

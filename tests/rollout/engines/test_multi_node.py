@@ -3,9 +3,9 @@
 import time
 
 import numpy as np
-import psutil
 import pytest
 import torch
+from children import children_running
 
 from megarl.config import parse_config
 from megarl.models.family import architecture, read_hf_config
@@ -65,11 +65,7 @@ def test_its_log_probs_are_those_of_transformers(pool, qwen3_moe):
 
 def test_it_is_restarted_on_both_nodes_when_the_follower_dies(pool, weights, said):
     before, leader = responses(pool), pool.replicas[0].engine.parts[0].process.popen
-    (follower,) = [
-        child
-        for child in psutil.Process().children()
-        if "megarl.rollout.engines.worker" in child.cmdline() and child.pid != leader.pid
-    ]
+    (follower,) = [child for child in children_running("megarl.rollout.engines.worker") if child.pid != leader.pid]
     follower.kill()
     while not said:
         time.sleep(0.05)
