@@ -28,8 +28,7 @@ from megarl.types import Metrics, Rollout, Sample, SampleGroup, Untrustworthy
 PROBE_GROUPS = 64
 PROBE_TOKENS = 256  # that each engine is judged on, at least, if the step has so many of it
 # Limits of the mean |log-prob difference|. Rounding exceeds them only in a few responses, as where it changes the
-# experts of a prompt's token. At a temperature T below 1, a share T of the tokens has 1 / T times the error, so a mean
-# varies by 1 / sqrt(T) times as much; the limits grow by that.
+# experts of a prompt's token.
 LIMITS = {"fp32": 1e-3, "bf16": 0.1, "fp8": 0.2}
 LIMIT_KEY = "rollout.max_logprob_difference"
 
@@ -73,8 +72,17 @@ def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None =
     """`sampling`: the section by which the responses were sampled; if it truncates, no limit applies."""
     precision = "fp8" if config.rollout.fp8_setting else config.model.precision
     temperature = min(used_temperature(config.rollout.temperature), 1)
-    limit = config.rollout.max_logprob_difference or LIMITS[precision] / math.sqrt(temperature)
+    limit = config.rollout.max_logprob_difference or _at_temperature(LIMITS[precision], temperature)
     return math.inf if sampling and is_truncated(sampling) else limit
+
+
+def _at_temperature(limit: float, temperature: float) -> float:
+    """A temperature T divides the logits' errors, which count only where the likeliest tokens are close.
+
+    While errors are well below T, that is a share T of the tokens, so a mean varies by 1 / sqrt(T) times as much.
+    Larger errors reorder the likeliest tokens however low T is, so the mean itself grows as 1 / T.
+    """
+    return limit / (temperature if temperature < 2 * limit else math.sqrt(temperature))
 
 
 def check_agreement(config: Config, metrics: Metrics, sampling: RolloutConfig | EvalConfig | None = None) -> Metrics:

@@ -389,7 +389,11 @@ FACTORS = {
     },
     "boundary": {  # megarl may refuse these; its advice must work
         "none": [{}],
-        "tiny_temperature": [rollout(temperature=0.001), rollout(temperature=0.01), evaluation(temperature=0.001)],
+        "tiny_temperature": [  # a limit that is given doesn't grow with the rounding
+            rollout(temperature=0.001, max_logprob_difference=None),
+            rollout(temperature=0.01, max_logprob_difference=None),
+            evaluation(temperature=0.001),
+        ],
         "empty_evaluation_set": [
             data(eval={"a": "data/test.jsonl", "b": f"data/{name}.jsonl"}) for name in ("too_long", "too_long", "empty")
         ],

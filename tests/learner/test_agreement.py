@@ -71,9 +71,12 @@ def test_each_precision_has_a_limit_of_its_own(precision):
         check_agreement(config, mismatch_of(*differing_by(1.1 * limit)))
 
 
-@pytest.mark.parametrize(("temperature", "limit"), [(0.001, 1.0), (0.25, 0.2), (2.0, 0.1)])
-def test_the_limit_grows_as_a_low_temperature_magnifies_rounding(temperature, limit):
-    config = config_with("bf16", rollout={"temperature": temperature})
+@pytest.mark.parametrize(
+    ("precision", "temperature", "limit"),
+    [("bf16", 0.001, 10.0), ("bf16", 0.1, 1.0), ("bf16", 0.25, 0.2), ("bf16", 2.0, 0.1), ("fp32", 0.01, 0.01)],
+)
+def test_the_limit_grows_as_a_low_temperature_magnifies_rounding(precision, temperature, limit):
+    config = config_with(precision, rollout={"temperature": temperature})
     assert check_agreement(config, mismatch_of(*differing_by(0.9 * limit)))
     with pytest.raises(MismatchError, match=f"over the limit of {limit:g} "):
         check_agreement(config, mismatch_of(*differing_by(1.1 * limit)))

@@ -1,7 +1,7 @@
 """When a mismatch costs samples, an engine or the run; and that rounding in a top-2 MoE never costs the last two."""
 
 import math
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.learner.agreement import Mismatch, MismatchError, Probe
+from megarl.learner.agreement import Mismatch, MismatchError, Probe, mismatch_limit
 from megarl.learner.learner import Learner
 from megarl.loop.guard import EngineGuard, Suspicion
 from megarl.models.family import read_hf_config
@@ -70,20 +70,19 @@ def test_an_engine_that_a_restart_has_cured_may_be_restarted_again():
     assert checked.source.restart.call_count == 3
 
 
-@pytest.mark.full
-@pytest.mark.processes
-def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh, tmp_path, without_torchvision):
-    """Each is a prompt with four responses of eight tokens. They are sampled and scored at once, each as an engine."""
-    model, rng, sampling = qwen3_5_moe_text, np.random.default_rng(0), Sampling(1.0, 1.0, 0, 8)
+@contextmanager
+def served(model, mesh, folder, temperature=1.0):
+    """A bf16 learner, its engine, and what measures their mismatch in responses of eight tokens to random prompts."""
+    rng, sampling = np.random.default_rng(0), Sampling(temperature, 1.0, 0, 8)
     config = parse_config(
         {
             "model": {"path": str(model), "precision": "bf16"},
             "data": {"train": "arithmetic", "max_prompt_tokens": 16},
-            "rollout": {"max_response_tokens": 8},
+            "rollout": {"max_response_tokens": 8, "temperature": temperature},
             "learner": {"micro_batch_tokens": 1024},
         }
     )
-    learner = Learner(config, config.recipe, read_hf_config(model), mesh)
+    learner = Learner(config, config.recipe, read_hf_config(model), mesh, temperature=temperature)
 
     def measured(prompts, samples, apart):
         asked = [Prompt("", "", rng.integers(2, 16, rng.integers(4, 9), np.int32), "", "") for _ in range(prompts)]
@@ -96,8 +95,16 @@ def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh,
         Probe(config, learner, Rollout([], probe=groups), judge=lambda of_engines, _: found.update(of_engines))
         return found
 
-    with RolloutPool(config, tmp_path, manifest(learner.arch)) as pool:
+    with RolloutPool(config, folder, manifest(learner.arch)) as pool:
         pool.update_weights(learner.hf_weights(), 0)
+        yield learner, pool, measured
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh, tmp_path, without_torchvision):
+    """Each is a prompt with four responses of eight tokens. They are sampled and scored at once, each as an engine."""
+    with served(qwen3_5_moe_text, mesh, tmp_path) as (_, _, measured):
         probes, checked = measured(2000, 4, apart=True), Checked(lambda: measured(LARGER_PROBE, 1, apart=False))
         means = np.array([mismatch.mean for mismatch in probes.values()])
         over = (means > LIMIT).sum()
@@ -106,3 +113,21 @@ def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh,
             checked.step({0: mismatch}.copy)  # the same seeds give the same samples again
     assert len(probes) == 2000 and over > 0, "no probe would have stopped a run"
     assert checked.source.larger_probe.call_count == over and not checked.source.restart.called
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("temperature", [0.01, 0.2])
+def test_at_a_low_temperature_rounding_passes_and_a_wrong_tensor_is_found(
+    qwen3_5_moe_text, mesh, tmp_path, without_torchvision, temperature
+):
+    with served(qwen3_5_moe_text, mesh, tmp_path, temperature) as (learner, pool, measured):
+        limit, weights = mismatch_limit(learner.config), {name: one.clone() for name, one in learner.hf_weights()}
+        right = [measured(LARGER_PROBE, 1, apart=False)[0].mean for _ in range(5)]
+        wrong = {}
+        for version, end in enumerate(("out_proj.weight", "o_proj.weight", "shared_expert.down_proj.weight"), 1):
+            name = next(name for name in weights if name.endswith(end))
+            pool.update_weights(iter((weights | {name: weights[name].roll(1, 0)}).items()), version)
+            wrong[name] = measured(LARGER_PROBE, 1, apart=False)[0].mean
+    print(f"limit {limit:g}; right {right}; wrong {wrong}")
+    assert max(right) < limit < min(wrong.values())
