@@ -20,6 +20,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import Prompt, Rollout, SampleGroup
 
 LIMIT, FINE = 0.1, Mismatch(0.02, 32, 1)
+DENSE = SimpleNamespace(arch=SimpleNamespace(experts=None))
 
 
 class Checked:
@@ -30,7 +31,7 @@ class Checked:
         job = SimpleNamespace(config=config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock())
         self.source, evidence = mock.Mock(), mock.Mock(**{"keep.return_value": ""})
         self.guard = EngineGuard(job, self.source, evidence)
-        self.guard._measure = lambda learner, groups: larger()
+        self.guard._measure = lambda learner, rollout: larger()
 
     def step(self, attempt):
         """`attempt()`: the mismatch of each engine, every time that the step is sampled."""
@@ -38,7 +39,7 @@ class Checked:
             try:
                 return self.guard.judge(attempt(), LIMIT)
             except Suspicion as suspicion:
-                self.guard.resolve(suspicion, None, None)
+                self.guard.resolve(suspicion, DENSE, None)
         raise AssertionError("the step never ends")
 
 

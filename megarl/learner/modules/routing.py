@@ -8,7 +8,8 @@ chose while it sampled (Rollout Routing Replay, R3, arXiv 2510.11370).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,8 @@ from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops.transfer import start_download, upload
 
+ROUNDING = 0.04  # what bf16 activations do to a router's scores, in the scores' standard deviations over experts
+
 
 class Choice:
     """The choice of experts in one layer, in place of Megatron's RouterReplay.
@@ -33,12 +36,17 @@ class Choice:
     def __init__(self, place: int) -> None:
         self.place = place  # index among this stage's layers with experts
         self.packed: PackedSequences | None = None
+        self.jitter: Tensor | None = None  # [experts]; see `other_ties`
 
     def get_replay_topk(
         self, scores: Tensor, topk: int, num_groups: int | None, group_topk: int | None, choose: Callable[..., Any]
     ) -> tuple[Tensor, Tensor]:
         """scores [S, experts] -> (scores of the chosen experts, their indices), [S, topk] each."""
         values, experts = choose(scores, topk, num_groups=num_groups, group_topk=group_topk)
+        if self.jitter is not None:
+            jittered = scores.float() + self.jitter * scores.float().std(1).mean()
+            experts = choose(jittered, topk, num_groups=num_groups, group_topk=group_topk)[1]
+            values = scores.gather(1, experts)
         if self.packed is None:
             return values, experts
         if self.packed.routes is not None:
@@ -54,6 +62,21 @@ def watch_routers(model: Stage) -> None:
     for place, layer in enumerate(mixtures(model)):
         choice = layer.mlp.router.router_replay = Choice(place)
         layer.register_forward_pre_hook(_telling(choice), with_kwargs=True)
+
+
+@contextmanager
+def other_ties(model: Stage, mesh: Mesh, way: int) -> Iterator[None]:
+    """Have the routers break near-ties as another rounding might, alike in all sequences. Each odd way is the opposite
+    of the one before it."""
+    choices = {layer.layer_number: layer.mlp.router.router_replay for layer in mixtures(model)}
+    for number, choice in choices.items():
+        drawn = np.random.default_rng([way // 2, number]).normal(0, ROUNDING, model.config.num_moe_experts)
+        choice.jitter = torch.tensor(drawn * (-1) ** way, dtype=torch.float32, device=mesh.device)
+    try:
+        yield
+    finally:
+        for choice in choices.values():
+            choice.jitter = None
 
 
 def weigh_balance(config: TransformerConfig, mesh: Mesh, tokens: int) -> None:
