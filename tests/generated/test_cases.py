@@ -30,6 +30,12 @@ SAMPLE += [
 ]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
+BALANCED = (  # every token has every expert, so the only gradient is the rounding error of the router's loss
+    "family=qwen3_5_moe_text,precision=bf16,teacher=other_family,correction=rejection,experts=aux_loss,engines=two,"
+    "evaluation=truncated,environment=scoring,data=no_answers,retention=best,checkpoint_format=per_rank,"
+    "stage=other_settings,boundary=smallest,interruption=SIGTERM_in_update,seed=1739730014"
+)
+SAMPLE.append(pytest.param(BALANCED, marks=pytest.mark.full, id="balanced experts"))
 RARE = [5001034, 5001153, 5001338, 6002653, 6004133, 6005300]  # seeds with a refusal that one case in a thousand has
 
 

@@ -106,8 +106,11 @@ class Network:
 
     def _note_router(self, router, _, output) -> None:
         logits = output[0] if output[0].dtype == torch.float64 else output[0].to(torch.float32)
-        scores = logits.sigmoid() if hasattr(router, "e_score_correction_bias") else logits.softmax(-1)
-        self._routers.append(scores / scores.sum(-1, keepdim=True))
+        if hasattr(router, "e_score_correction_bias"):
+            scores = logits.sigmoid()
+            self._routers.append(scores / scores.sum(-1, keepdim=True))
+        else:  # normalising it again would cancel its gradient's rounding error, which a replay is there to show
+            self._routers.append(logits.softmax(-1))
 
 
 class Intercepted(TorchFunctionMode):
