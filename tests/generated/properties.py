@@ -25,7 +25,9 @@ class Run:
 
     @property
     def is_reproducible(self):
-        return self.config.is_reproducible and not (self.on_gpus and self.config.rollout.engines > 1)  # they queue
+        """On GPUs, engines share a queue and tasks are sampled at once, so timing decides the engines' batches."""
+        is_concurrent = self.config.rollout.engines > 1 or len(self.config.tasks) > 1
+        return self.config.is_reproducible and not (self.on_gpus and is_concurrent)
 
     @property
     def steps(self):
