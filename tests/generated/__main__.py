@@ -134,7 +134,7 @@ def main():
     records, is_complete = modes[options.mode](options)
     failed = sum(bool(record["failure"]) for record in records)
     refused = sum(len(record["refusals"]) for record in records)
-    print(f"{len(records)} configs ran; {refused} were refused first, and their advice was followed")
+    print(f"{len(records)} configs ran, after {refused} refusals whose advice was followed")
     reasons = Counter(line.partition(":")[2].strip()[:80] or line[:80] for r in records for line in {*r["unchecked"]})
     print(f"the oracle left a part of {sum(bool(record['unchecked']) for record in records)} unchecked")
     for reason, count in reasons.most_common(5):

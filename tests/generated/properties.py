@@ -22,12 +22,14 @@ class Run:
     printed: str  # by all of its attempts
     start: int = 0  # the step of the stage before it
     on_gpus: bool = False
+    resumed_mid_rollout: bool = False
 
     @property
     def is_reproducible(self):
-        """On GPUs, engines share a queue and tasks are sampled at once, so timing decides the engines' batches."""
+        """On GPUs, timing decides the engines' batches: engines share a queue, tasks are sampled at once, and a resume
+        samples only the groups that were unfinished."""
         is_concurrent = self.config.rollout.engines > 1 or len(self.config.tasks) > 1
-        return self.config.is_reproducible and not (self.on_gpus and is_concurrent)
+        return self.config.is_reproducible and not (self.on_gpus and (is_concurrent or self.resumed_mid_rollout))
 
     @property
     def steps(self):
@@ -153,9 +155,14 @@ def sees_each_prompt_once_an_epoch(stages, sizes):
                 yield f"{len(epoch)} steps of an epoch of {source} had {len(seen)} prompts, {twice} of them twice"
 
 
+def has_unfinished_rollout(folder):
+    begun = [file for file in folder.glob("rollouts/step_*") if file.stat().st_size]
+    return any(not file.with_name(file.name.replace("step", "whole")).exists() for file in begun)
+
+
 def is_as_uninterrupted(resumed, whole):
     config = whole.config
-    if whole.command == "train" and not whole.is_reproducible:  # the oracle checks the resumed run instead
+    if whole.command == "train" and not resumed.is_reproducible:  # the oracle checks the resumed run instead
         if config.recipe.backfill != "resample" and not config.recipe.retire_at:  # else results choose prompts
             yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
         is_a_race = config.schedule.max_staleness or config.environment.name in WITH_CONCURRENT_TURNS

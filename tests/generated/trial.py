@@ -169,6 +169,9 @@ class Trial:
             if done.returncode:
                 yield f"the run with every checkpoint ended with {done.stderr[-1500:]}"
                 return
+        yield from self._differences_from_oracle(folder)
+
+    def _differences_from_oracle(self, folder):
         report = oracle.replay(folder)
         self.unchecked += report.unchecked
         yield from report.differences
@@ -185,15 +188,17 @@ class Trial:
         elif "Traceback" in ended.stderr or ended.returncode not in ((0, 130) if is_asked_to_stop else (1,)):
             yield f"{signal} ended the run with status {ended.returncode}: {ended.stderr[-1500:]}"
             return
+        is_mid_rollout = properties.has_unfinished_rollout(self.folder / "resumed")
         done = self._launch("resumed", settings, "--resume")
         if done.returncode:
             yield f"the resumed run ended with status {done.returncode}: {done.stderr[-1500:]}"
             return
         resumed = self._record("resumed", whole.config, settings, ended, done)
+        resumed.resumed_mid_rollout = is_mid_rollout
         self._check_run(first, resumed, self._temporary if ended.returncode != 1 else None, "resume")
         yield from properties.is_as_uninterrupted(resumed, whole)
-        if not whole.is_reproducible and whole.config.model.precision == "fp32":
-            yield from self._replay(resumed)
+        if not resumed.is_reproducible:
+            yield from self._differences_from_oracle(resumed.folder)
 
     def _failpoint(self, whole, phase):
         """A random rank, and a random one of the times that it reaches this phase; else one of its updates."""
