@@ -96,7 +96,11 @@ RESTORED = {
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"
     ),
     "megarl.learner.cpu": {"patch_megatron": ADAPTERS},
-    "megarl.learner.learner": {"Loss": "megarl.learner.passes", "Learner.deal": "megarl.learner.scatter:scatter"}
+    "megarl.learner.learner": {
+        "Loss": "megarl.learner.passes",
+        "Outputs": "megarl.learner.passes",
+        "Learner.deal": "megarl.learner.scatter:scatter",
+    }
     | dict.fromkeys(("Learner.at_rest", "Learner.lent_bytes"), ADAPTERS),
     "megarl.models.family": {"rope_type": ADAPTERS, "rotary_inv_freq": ADAPTERS},
     "megarl.models.storage.hugging_face": {"ROWS": "megarl.models.storage.weight_files"},

@@ -15,9 +15,8 @@ import torch
 from megatron.core.distributed import finalize_model_grads
 from torch import Tensor
 
-from megarl.algorithms.distillation import top_k_kl
-from megarl.algorithms.gae import gae, value_loss, whiten
-from megarl.algorithms.loss import Tokens, next_kl_coef, policy_loss, sequence_weights
+from megarl.algorithms.gae import gae, whiten
+from megarl.algorithms.loss import next_kl_coef, sequence_weights
 from megarl.algorithms.mismatch import accepted, mismatch_weights
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
@@ -25,8 +24,9 @@ from megarl.batch import Batch
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.data.batching import Deal, Share, Update
-from megarl.data.packing import MicroBatch, lay_out
+from megarl.data.packing import lay_out
 from megarl.learner.fast_paths import free_fp8_weights
+from megarl.learner.heads import policy_head, policy_loss_of, value_head, value_loss_of
 from megarl.learner.live_shards import LiveShards
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
@@ -34,7 +34,6 @@ from megarl.learner.model import (
     build_critic,
     build_model,
     check_options,
-    output_weight,
     prefix_sharing,
     token_multiple,
     transformer_config,
@@ -43,14 +42,12 @@ from megarl.learner.modules.images import Vision
 from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unmerged, without_adapters
 from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.offload import LearnerOffload
-from megarl.learner.passes import Head, Outputs, run_pass
+from megarl.learner.passes import Head, run_pass
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.storage.hugging_face import export_model
 from megarl.models.weights import to_store
-from megarl.ops.linear import listed_logprobs
-from megarl.ops.transfer import upload
 from megarl.types import Metrics
 
 UNKNOWN_LOGPROB = -20.0  # stands for a probability of 0: the KL penalises the token, and stays finite
@@ -206,7 +203,7 @@ class Learner:
         if self.is_taught:
             batch.ref_logprobs = _with_teachers(batch)
         if self.critic:
-            (batch.values,), _ = self._run(self.critic.chunks, deal.whole(), _value_head, 1)
+            (batch.values,), _ = self._run(self.critic.chunks, deal.whole(), value_head, 1)
             rewards = batch.advantages[batch.cu_seqlens[1:] - 1]
             advantages, batch.returns = gae(
                 recipe, rewards, batch.values, batch.mask, batch.sequence_of_token, batch.turn_rewards
@@ -292,40 +289,8 @@ class Learner:
     def backward(self, share: Share, routes: Routes | None = None) -> tuple[Tensor, Tensor, float]:
         """Compute the gradient of the mini-batch's loss into the policy's main_grad; return (log-probs, entropy, loss).
         `routes` records the chosen experts."""
-        assert share.weights is not None, "weights are those of an update"
         self.policy.zero_grad()
-        batch, sequence, prompt = share.batch, share.batch.sequence_of_token, share.batch.prompt_of_token
-        weights = share.weights.float()[sequence] * batch.mask
-
-        def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
-            logprobs, entropy, *divergence = outputs
-
-            def of_token(values: Tensor) -> Tensor:
-                return upload(micro.of_token(values), logprobs.device).flatten()
-
-            def given(values: Tensor | None) -> Tensor | None:
-                return None if values is None else of_token(values)
-
-            def counted(index: Tensor) -> Tensor:  # renumbered from 0: no need to ask the device for the maximum
-                return upload(micro.of_token(index).unique(return_inverse=True)[1], logprobs.device).flatten()
-
-            tokens = Tokens(
-                logprobs=logprobs.flatten(),
-                entropy=entropy.flatten(),
-                advantages=of_token(batch.advantages),
-                weights=of_token(weights),
-                mask=of_token(batch.mask),
-                sequence=counted(sequence),
-                prompt=counted(prompt),
-                old_logprobs=given(None if share.scores or share.is_old_policy else batch.old_logprobs),
-                ref_logprobs=given(batch.ref_logprobs),
-                correction=given(batch.correction),
-                held=given(batch.held),
-                sampled_logprobs=given(batch.rollout_logprobs if self.recipe.off_policy_limit else None),
-                top_k_kl=divergence[0].flatten() if divergence else None,
-            )
-            return policy_loss(self.recipe, tokens)
-
+        batch, loss = share.batch, policy_loss_of(self.recipe, share)
         top_k = self.recipe.kl_top_k or 0
         head = self._policy_head(self.policy.module, batch, self.arch, top_k)
         (logprobs, entropy, *_), total = self._run(
@@ -338,18 +303,9 @@ class Learner:
 
     def backward_critic(self, share: Share) -> float:
         """Compute the gradient of the mini-batch's value loss into the critic's main_grad, and return the loss."""
-        batch = share.batch
-        assert self.critic and batch.values is not None and batch.returns is not None
+        assert self.critic
         self.critic.zero_grad()
-        weights = batch.mask / share.tokens  # the mean over tokens
-        old_values, returns = batch.values, batch.returns
-
-        def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
-            (values,) = outputs
-            old, target, weight = (upload(micro.of_token(x), values.device) for x in (old_values, returns, weights))
-            return value_loss(self.recipe, values, old, target, weight)
-
-        _, total = self._run(self.critic.chunks, share, _value_head, 1, loss=loss)
+        _, total = self._run(self.critic.chunks, share, value_head, 1, loss=value_loss_of(self.recipe, share))
         return total
 
     def hf_weights(self) -> Iterator[tuple[str, Tensor]]:
@@ -402,28 +358,10 @@ class Learner:
         return deal.without(mesh.sum(rejected) > 0)
 
     def _policy_head(self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0) -> Head:
-        """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere; with
-        `top_k`, also their KL to the teacher."""
         dtype = torch.float32 if self.config.learner.fp32_logits else torch.bfloat16
-
-        def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
-            ids, teacher = _likeliest(batch, micro, top_k, arch.vocab_size) if top_k else (None, None)
-            logprobs, entropy, listed = listed_logprobs(
-                hidden.flatten(0, 1),
-                output_weight(module),
-                upload(micro.targets, hidden.device).flatten(),
-                keep=(micro.of_token(batch.mask) > 0).flatten(),
-                tp_group=self.mesh.tp_group,
-                vocab_size=arch.vocab_size,
-                temperature=self.temperature,
-                logits_dtype=dtype,
-                support=batch.support(micro.token.flatten()),
-                listed=ids,
-            )
-            more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
-            return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))
-
-        return head
+        return policy_head(
+            module, batch, self.mesh, vocab_size=arch.vocab_size, temperature=self.temperature, dtype=dtype, top_k=top_k
+        )
 
     def _run(
         self, chunks: list[Any], share: Share, head: Head, width: int, reference: bool = False, **more: Any
@@ -439,10 +377,6 @@ class Learner:
         return run_pass(mesh, chunks, micros, share.batch, head, width, **more)
 
 
-def _value_head(output: Tensor, micro: MicroBatch) -> Outputs:
-    return (output.squeeze(-1),)
-
-
 def _with_teachers(batch: Batch) -> Tensor:
     """Return the reference log-probs: those of a served teacher, where a response has one."""
     own = torch.zeros(len(batch.tokens)) if batch.ref_logprobs is None else batch.ref_logprobs
@@ -450,13 +384,3 @@ def _with_teachers(batch: Batch) -> Tensor:
         return own
     served = batch.teacher_logprobs[:, 0]
     return torch.where(served.isnan(), own, torch.where(batch.mask > 0, served, 0.0))
-
-
-def _likeliest(batch: Batch, micro: MicroBatch, top_k: int, vocabulary: int) -> tuple[Tensor, Tensor]:
-    """Return the teacher's likeliest tokens and their log-probs, [N, k] each; -inf for one that the policy lacks."""
-    tokens = micro.token.flatten().clamp(min=0)
-    if batch.teacher_ids is None or batch.teacher_logprobs is None:
-        return torch.zeros(len(tokens), top_k, dtype=torch.int64), torch.full((len(tokens), top_k), -torch.inf)
-    ids, counts = batch.teacher_ids[tokens].long(), (micro.of_token(batch.mask) > 0).flatten()[:, None]
-    is_listed = counts & (ids < vocabulary)
-    return ids * is_listed, torch.where(is_listed, batch.teacher_logprobs[tokens, 1:], -torch.inf)

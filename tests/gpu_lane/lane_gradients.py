@@ -11,7 +11,8 @@ from dealing import collected, dealt, only_update
 from layout_ranks import make_batch, unsettle
 from trees import kept_of, random_groups
 
-from megarl.learner.learner import Learner, _value_head
+from megarl.learner.heads import value_head
+from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.optimizer_state import parts_of
 from megarl.learner.scatter import scatter
@@ -68,7 +69,7 @@ def measure(learner, reference=None):
         if model == "policy":
             learner.score(deal.whole(), routes=chosen)
         else:
-            learner._run(trainable.chunks, deal.whole(), _value_head, 1, routes=chosen)
+            learner._run(trainable.chunks, deal.whole(), value_head, 1, routes=chosen)
         routes[model], found[f"{model} routes"] = chosen.of_tokens, in_the_batchs_order(chosen.of_tokens)
 
     with _following(learner, routes):

@@ -24,7 +24,7 @@ class Bug(NamedTuple):
 
 BUGS = {
     "a mask stays on the host": Bug(
-        "megarl.learner.learner:Learner.backward",
+        "megarl.learner.heads:policy_loss_of",
         "mask=of_token(batch.mask)",
         "mask=micro.of_token(batch.mask).flatten()",
         "qwen2 1",
@@ -94,8 +94,8 @@ BUGS = {
     ),
     "the FP8 loss is 10% too large": Bug(
         "megarl.learner.learner:Learner.backward",
-        "return policy_loss(self.recipe, tokens)",
-        "return policy_loss(self.recipe, tokens) * (1.1 if self.policy.module.config.fp8 else 1)",
+        "loss=loss,",
+        "loss=lambda *given: loss(*given) * (1.1 if self.policy.module.config.fp8 else 1),",
         "qwen2 1 tensorwise",
         "norm: ",
     ),

@@ -43,7 +43,7 @@ def test_logits_are_rounded_only_where_the_config_says_so(mesh, qwen2, monkeypat
         asked.append(logits_dtype)
         return listed_logprobs(*arguments, logits_dtype=logits_dtype, **others)
 
-    monkeypatch.setattr("megarl.learner.learner.listed_logprobs", recorded)
+    monkeypatch.setattr("megarl.learner.heads.listed_logprobs", recorded)
     config = config_for(str(qwen2), LAYOUT)
     config = config.model_copy(update={"model": config.model.model_copy(update={"precision": "bf16"})})
     batch = make_batch(RECIPES["reinforce"])

@@ -1,0 +1,111 @@
+"""What a pass computes from a micro-batch: the per-token outputs of the policy's and the critic's head, and losses."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from megarl.algorithms.distillation import top_k_kl
+from megarl.algorithms.gae import value_loss
+from megarl.algorithms.loss import Tokens, policy_loss
+from megarl.algorithms.recipe import Recipe
+from megarl.batch import Batch
+from megarl.data.batching import Share
+from megarl.data.packing import MicroBatch
+from megarl.learner.mesh import Mesh
+from megarl.learner.model import Stage, output_weight
+from megarl.learner.passes import Head, Loss, Outputs
+from megarl.ops.linear import listed_logprobs
+from megarl.ops.transfer import upload
+
+
+def policy_head(
+    module: Stage, batch: Batch, mesh: Mesh, *, vocab_size: int, temperature: float, dtype: torch.dtype, top_k: int = 0
+) -> Head:
+    """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere; with
+    `top_k`, also their KL to the teacher. `dtype` is that of the logits."""
+
+    def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
+        ids, teacher = _likeliest(batch, micro, top_k, vocab_size) if top_k else (None, None)
+        logprobs, entropy, listed = listed_logprobs(
+            hidden.flatten(0, 1),
+            output_weight(module),
+            upload(micro.targets, hidden.device).flatten(),
+            keep=(micro.of_token(batch.mask) > 0).flatten(),
+            tp_group=mesh.tp_group,
+            vocab_size=vocab_size,
+            temperature=temperature,
+            logits_dtype=dtype,
+            support=batch.support(micro.token.flatten()),
+            listed=ids,
+        )
+        more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
+        return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))
+
+    return head
+
+
+def value_head(output: Tensor, micro: MicroBatch) -> Outputs:
+    return (output.squeeze(-1),)
+
+
+def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
+    """Return the recipe's loss on the micro-batches of an update, from the outputs of `policy_head`."""
+    assert share.weights is not None, "weights are those of an update"
+    batch, sequence, prompt = share.batch, share.batch.sequence_of_token, share.batch.prompt_of_token
+    weights = share.weights.float()[sequence] * batch.mask
+
+    def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
+        logprobs, entropy, *divergence = outputs
+
+        def of_token(values: Tensor) -> Tensor:
+            return upload(micro.of_token(values), logprobs.device).flatten()
+
+        def given(values: Tensor | None) -> Tensor | None:
+            return None if values is None else of_token(values)
+
+        def counted(index: Tensor) -> Tensor:  # renumbered from 0: no need to ask the device for the maximum
+            return upload(micro.of_token(index).unique(return_inverse=True)[1], logprobs.device).flatten()
+
+        tokens = Tokens(
+            logprobs=logprobs.flatten(),
+            entropy=entropy.flatten(),
+            advantages=of_token(batch.advantages),
+            weights=of_token(weights),
+            mask=of_token(batch.mask),
+            sequence=counted(sequence),
+            prompt=counted(prompt),
+            old_logprobs=given(None if share.scores or share.is_old_policy else batch.old_logprobs),
+            ref_logprobs=given(batch.ref_logprobs),
+            correction=given(batch.correction),
+            held=given(batch.held),
+            sampled_logprobs=given(batch.rollout_logprobs if recipe.off_policy_limit else None),
+            top_k_kl=divergence[0].flatten() if divergence else None,
+        )
+        return policy_loss(recipe, tokens)
+
+    return loss
+
+
+def value_loss_of(recipe: Recipe, share: Share) -> Loss:
+    """Return the critic's loss on the micro-batches of an update, from the outputs of `value_head`."""
+    old_values, returns = share.batch.values, share.batch.returns
+    assert old_values is not None and returns is not None
+    weights = share.batch.mask / share.tokens  # the mean over tokens
+
+    def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
+        (values,) = outputs
+        old, target, weight = (upload(micro.of_token(x), values.device) for x in (old_values, returns, weights))
+        return value_loss(recipe, values, old, target, weight)
+
+    return loss
+
+
+def _likeliest(batch: Batch, micro: MicroBatch, top_k: int, vocabulary: int) -> tuple[Tensor, Tensor]:
+    """Return the teacher's likeliest tokens and their log-probs, [N, k] each; -inf for one that the policy lacks."""
+    tokens = micro.token.flatten().clamp(min=0)
+    if batch.teacher_ids is None or batch.teacher_logprobs is None:
+        return torch.zeros(len(tokens), top_k, dtype=torch.int64), torch.full((len(tokens), top_k), -torch.inf)
+    ids, counts = batch.teacher_ids[tokens].long(), (micro.of_token(batch.mask) > 0).flatten()[:, None]
+    is_listed = counts & (ids < vocabulary)
+    return ids * is_listed, torch.where(is_listed, batch.teacher_logprobs[tokens, 1:], -torch.inf)
