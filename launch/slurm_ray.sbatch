@@ -35,9 +35,10 @@ for root in "$(dirname "${BASH_SOURCE[0]}")/.." "$submitted" "$PWD" "${SLURM_SUB
 done
 [[ -n $root ]] || refuse "no launch/slurm.sbatch beside this script or in $PWD; submit it from the checkout"
 
-start_ray() { # arguments: first node, number of nodes, options. The object store stays empty
-    srun --overlap --relative="$1" --nodes="$2" --ntasks="$2" --cpus-per-task="$cpus" --cpu-bind=none \
-        ray start --block --object-store-memory=100000000 --disable-usage-stats "${@:3}" >/dev/null &
+ray_start=(ray start --block --object-store-memory=100000000 --disable-usage-stats) # the object store stays empty
+start_on() { # arguments: first node, number of nodes, command
+    srun --overlap --relative="$1" --nodes="$2" --ntasks="$2" --cpus-per-task="$cpus" --cpu-bind=none "${@:3}" \
+        >/dev/null &
 }
 wait_for() {
     until "$@" 2>/dev/null; do
@@ -55,9 +56,15 @@ before_start() {
     RAY_AUTH_TOKEN=$(python -c 'import secrets; print(secrets.token_hex(32))')
     export RAY_AUTH_TOKEN
     export RAY_TMPDIR=${RAY_TMPDIR:-/tmp/ray-$(id -un)} # short; /tmp/ray may hold another user's files
-    start_ray 0 1 --head --port="$port" --num-cpus=0 --num-gpus=0 --include-dashboard=false
+    # Even with usage stats off, the head sends one report, and asks the clouds' metadata addresses unless it finds
+    # ~/ray_bootstrap_config.yaml. It runs no worker, so it can have a home of its own.
+    local home=$RAY_TMPDIR/head-home
+    mkdir -p "$home"
+    echo '{}' >"$home/ray_bootstrap_config.yaml"
+    start_on 0 1 env HOME="$home" PYTHONUSERBASE="${PYTHONUSERBASE:-$HOME/.local}" RAY_USAGE_STATS_REPORT_URL=off \
+        "${ray_start[@]}" --head --port="$port" --num-cpus=0 --num-gpus=0 --include-dashboard=false
     wait_for bash -c ": >/dev/tcp/$MASTER_ADDR/$port"
-    start_ray "$LEARNER_NODES" "$engine_nodes" --address="$RAY_ADDRESS"
+    start_on "$LEARNER_NODES" "$engine_nodes" "${ray_start[@]}" --address="$RAY_ADDRESS"
     wait_for python -c '
 import ray, sys
 ray.init("auto", log_to_driver=False)

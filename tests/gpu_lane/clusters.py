@@ -3,9 +3,11 @@
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from subprocess import CompletedProcess
 from unittest.mock import patch
 
+from ray_clusters import ray_cluster
 from whole_runs import megarl
 
 
@@ -29,15 +31,9 @@ def on_two_nodes(*arguments, folder, variables, **named):
 
 def on_ray(*arguments, variables, **named):
     """The rank has GPU 0, and another node of the cluster has GPU 1."""
-    from ray.cluster_utils import Cluster
-
-    small = {"object_store_memory": 80 << 20}
     of_nodes = {name: value for name, value in variables.items() if name != "PYTHONPATH"}  # which the job brings
-    with patch.dict(os.environ, of_nodes | {"RAY_USAGE_STATS_ENABLED": "0", "CUDA_VISIBLE_DEVICES": "1"}):
-        head = small | {"num_cpus": 0, "num_gpus": 0, "include_dashboard": False}
-        (cluster := Cluster(initialize_head=True, head_node_args=head)).add_node(**small, num_cpus=1, num_gpus=1)
-    try:
-        own = {"RAY_ADDRESS": cluster.address, "RAY_USAGE_STATS_ENABLED": "0", "CUDA_VISIBLE_DEVICES": "0"}
+    with ExitStack() as stack:
+        with patch.dict(os.environ, of_nodes | {"CUDA_VISIBLE_DEVICES": "1"}):
+            cluster = stack.enter_context(ray_cluster({"num_cpus": 1, "num_gpus": 1}))
+        own = {"RAY_ADDRESS": cluster.address, "CUDA_VISIBLE_DEVICES": "0"}
         return megarl(*arguments, variables=variables | own, **named)
-    finally:
-        cluster.shutdown()

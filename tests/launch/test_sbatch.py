@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
+from ray_clusters import head_variables, requests_of_head
 from waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -20,7 +21,10 @@ SRUN = """#!/usr/bin/env bash
 printf '%s\\n' "$@" >"$CALLS/srun.$$"
 env | grep -E '^(SLURM_|NNODES|MASTER_)' >"$CALLS/environment"
 mv "$CALLS/srun.$$" "$CALLS/srun"
-[[ $* != *"ray start"* ]] || exit 0
+if [[ $* == *"ray start"* ]]; then # the ray on the PATH is a stub too
+    while [[ $1 == --* ]]; do shift; done
+    exec "$@"
+fi
 if [[ -n ${STATUS:-} ]]; then # run the task, with a command that exits with this status
     while [[ $1 != bash ]]; do shift; done
     exec "${@:1:6}" bash -c "exit $STATUS"
@@ -158,3 +162,22 @@ def test_the_time_limits_signal_may_come_while_ray_starts(job, tmp_path):
         wait_until((tmp_path / "run/STOP").exists, seconds=60)
         (tmp_path / "up").touch()
         assert requeued(process, tmp_path) == "requeue 7\n" and process.returncode == 0
+
+
+def test_only_rays_head_gets_another_home_and_it_makes_no_request(job, tmp_path):
+    ray = '[[ $* == *--head* ]] && role=head || role=node; env -0 >"$CALLS/new$$"; mv "$CALLS/new$$" "$CALLS/$role"'
+    for name, script in (("ray", ray), ("python", "true")):
+        (tmp_path / "bin" / name).write_text(f"#!/usr/bin/env bash\n{script}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    (home := tmp_path / "home").mkdir()
+    given = {"HOME": str(home), "RAY_TMPDIR": str(tmp_path / "ray"), "RAY_USAGE_STATS_REPORT_URL": "http://localhost/"}
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        given |= {"MASTER_ADDR": "127.0.0.1", "RAY_PORT": str(head.getsockname()[1]), "VIRTUAL_ENV": str(tmp_path)}
+        job("train", "quickstart", script=ROOT / "launch/slurm_ray.sbatch", STATUS="0", **given).communicate(timeout=60)
+    files = [tmp_path / "head", tmp_path / "node"]
+    wait_until(lambda: all(map(Path.exists, files)), seconds=60)
+    head, node = (dict(pair.split("=", 1) for pair in file.read_text().split("\0")[:-1]) for file in files)
+    assert node["HOME"] == str(home) and not any(home.iterdir())
+    assert head["PYTHONUSERBASE"] == os.environ.get("PYTHONUSERBASE", f"{home}/.local")
+    assert requests_of_head(head) == [] and len(requests_of_head(node)) > 1
+    assert requests_of_head(node | head_variables(home)) == []

@@ -87,7 +87,7 @@ class Cluster:
         """The number of the job. Its `ranks` are those of each node."""
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables = {"NPROC_PER_NODE": str(ranks), "PATH": path, "SLURM_CONF": self.environment["SLURM_CONF"]}
-        ours = re.compile("RANK|WORLD_SIZE|MASTER_.*|NNODES")
+        ours = re.compile("RANK|WORLD_SIZE|MASTER_.*|NNODES|RAY_.*")
         inherited = {name: value for name, value in os.environ.items() if not ours.fullmatch(name)}
         output = self.folder / ("%A_%a.log" if any(word.startswith("--array") for word in arguments) else "%j.log")
         command = ["sbatch", "--parsable", f"--nodes={nodes}", f"--output={output}", *arguments]

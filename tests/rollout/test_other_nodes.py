@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from children import children_running
+from ray_clusters import ray_cluster
 from waiting import wait_until
 
 from megarl.config import parse_config
@@ -103,16 +104,14 @@ def test_a_node_that_cannot_import_the_environment_is_left_out(cluster):
 
 @pytest.mark.full
 def test_rewards_run_on_the_nodes_of_a_ray_cluster(tmp_path, monkeypatch):
-    utilities = pytest.importorskip("ray.cluster_utils")
+    pytest.importorskip("ray")
     from megarl.rollout.engines.ray import RayNodes
 
-    head = {"num_cpus": 1, "object_store_memory": 80 << 20, "include_dashboard": False}
     with ExitStack() as stack:
-        ray_cluster = utilities.Cluster(initialize_head=True, head_node_args=head)
-        stack.callback(ray_cluster.shutdown)
+        cluster = stack.enter_context(ray_cluster({"num_cpus": 1}))
         (tmp_path / "mine.py").write_text(MODULE)
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
+        monkeypatch.setenv("RAY_ADDRESS", cluster.address)
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
         sections = {"model": {"path": "built-in"}, "data": {"train": "arithmetic"}, "rollout": {"placement": "ray"}}
         nodes, background = RayNodes(parse_config(sections), print), Background("rollout")

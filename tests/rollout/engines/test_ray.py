@@ -5,11 +5,12 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
 import torch
+from ray_clusters import SMALL, ray_cluster
 from small_runs import metrics_of, rows_of, write_config
 
 from megarl.config import parse_config
@@ -19,13 +20,6 @@ pytest.importorskip("ray", reason="ray is not installed: pip install ray")
 
 STEPS = 2
 TRAIN = [sys.executable, "-m", "megarl.cli", "train"]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def without_usage_reports():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-        yield
 
 
 def config_of(**rollout):
@@ -93,25 +87,20 @@ def test_a_learners_own_gpus_are_no_room_for_engines(monkeypatch, ranks, visible
 @pytest.fixture(scope="module")
 def cluster():
     """The address of two nodes with room for an engine each; the first process of the second engine is killed."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("MEGARL_FAILPOINT", "engine 1.1 generation 20")  # what runs in a cluster has its environment
-        cluster = start_cluster()
-    yield cluster.address
-    cluster.shutdown()
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("MEGARL_FAILPOINT", "engine 1.1 generation 20")  # what runs in a cluster has its environment
+            cluster = start_cluster(stack)
+        yield cluster.address
 
 
-def start_cluster(attempts=3):
-    from ray.cluster_utils import Cluster
-
-    small = {"num_cpus": 1, "object_store_memory": 80 << 20}
+def start_cluster(stack, attempts=3):
     try:
-        cluster = Cluster(initialize_head=True, head_node_args={**small, "include_dashboard": False})
-        cluster.add_node(**small)
+        return stack.enter_context(ray_cluster({"num_cpus": 1}, {"num_cpus": 1}))
     except Exception:  # of no kind of its own: ray gives its processes 24 s to be up, which a busy machine may exceed
         if attempts == 1:
             raise
-        return start_cluster(attempts - 1)
-    return cluster
+        return start_cluster(stack, attempts - 1)
 
 
 @pytest.mark.full
@@ -136,17 +125,12 @@ def test_a_run_that_loses_an_engine_in_a_ray_cluster_learns_what_one_on_this_nod
 @pytest.mark.full
 @pytest.mark.processes
 def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkeypatch, tmp_path):
-    from ray.cluster_utils import Cluster
-
     from megarl.rollout.engines.messages import FindPort
     from megarl.rollout.engines.ray import RayNodes
     from megarl.workers.failures import WorkerDied
 
-    small = {"object_store_memory": 80 << 20}
-    cluster = Cluster(initialize_head=True, head_node_args={**small, "num_cpus": 0, "include_dashboard": False})
-
     async def lose_the_node():
-        first, handler = cluster.add_node(**small, num_cpus=1), signal.getsignal(signal.SIGTERM)
+        first, handler = cluster.add_node(**SMALL, num_cpus=1), signal.getsignal(signal.SIGTERM)
         nodes = RayNodes(config_of(), print)
         try:
             assert signal.getsignal(signal.SIGTERM) == handler
@@ -155,18 +139,16 @@ def test_a_lost_node_is_replaced_by_one_that_joins_and_sigterm_stays_ours(monkey
             cluster.remove_node(first)
             with pytest.raises(WorkerDied, match="was lost with node 0"):
                 await asyncio.wait_for(engine.receive(), 120)
-            cluster.add_node(**small, num_cpus=1)
+            cluster.add_node(**SMALL, num_cpus=1)
             engine = await nodes.places[0].start(0, 2, tmp_path / "engine.log")
             engine.send(FindPort())
             assert await asyncio.wait_for(engine.receive(), 120) > 0
         finally:
             nodes.close()
 
-    try:
+    with ray_cluster() as cluster:
         monkeypatch.setenv("RAY_ADDRESS", cluster.address)
         asyncio.run(lose_the_node())
-    finally:
-        cluster.shutdown()
 
 
 @pytest.mark.full

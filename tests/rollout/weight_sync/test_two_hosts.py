@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from ray_clusters import head_variables
 from small_runs import write_config
 from tiny_models import make_model
 from waiting import wait_until
@@ -22,7 +23,7 @@ ADDRESSES = ["10.200.0.1", "10.200.0.2"]
 ENVIRONMENT = {
     "PYTHONPATH": os.pathsep.join(map(str, [HERE.parents[2], HERE.parents[1] / "support"])),
     "GLOO_SOCKET_IFNAME": "link0",
-    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",
 }
 
 
@@ -82,7 +83,8 @@ def test_an_engine_on_a_ray_node_gets_its_weights_once(model, on_host, tmp_path)
         roles = f"--head --num-cpus=0 --include-dashboard=false --temp-dir={folder}", f"--address={head} --num-cpus=1"
         for host, role in enumerate(roles):
             options = f"start --block --object-store-memory={80 << 20} --node-ip-address={ADDRESSES[host]} {role}"
-            node = on_host(host, sys.executable, "-m", "ray.scripts.scripts", *options.split(), PYTHONUNBUFFERED=1)
+            variables = {"PYTHONUNBUFFERED": 1} | (head_variables(folder) if host == 0 else {})
+            node = on_host(host, sys.executable, "-m", "ray.scripts.scripts", *options.split(), **variables)
             wait_until(lambda: "Ray runtime started" in node.log.read_text() or node.poll() is not None)  # noqa: B023
             assert node.poll() is None, node.log.read_text()
         check([on_host(0, sys.executable, HERE / "network_ranks.py", config, RAY_ADDRESS=head)], engines=1)
