@@ -18,7 +18,7 @@ from model_families import FAMILIES
 from tiny_models import make_model
 from vision_models import TORCHVISION, make_vision_model
 
-pytest_plugins = ["shards_plugin", "network_plugin"]
+pytest_plugins = ["shards_plugin", "tiers_plugin", "network_plugin"]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 torch.set_num_threads(1)

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import torch
 
-SITE = Path(sys.prefix, "emulated-gpu")  # holds requirements-emulated.lock, and the compiled device
+SITE = Path(sys.prefix, "emulated-gpu")  # holds tests/requirements/emulated.lock, and the compiled device
 VARIABLES = {"TRITON_INTERPRET": "1", "GLOO_SOCKET_IFNAME": "lo"}
 # vLLM's own bindings of NCCL give way to torch's. Nothing that was compiled for the emulation is kept.
 VARIABLES |= {"VLLM_DISABLE_PYNCCL": "1", "VLLM_ALLREDUCE_USE_SYMM_MEM": "0", "VLLM_DISABLE_COMPILE_CACHE": "1"}
@@ -34,7 +34,7 @@ def missing() -> str | None:
     if torch.version.cuda:
         return f"the emulated GPU needs a CPU build of torch, not {torch.__version__}"
     if not (SITE / "transformer_engine").is_dir():
-        return f"requirements-emulated.lock is not installed in {SITE}: run make env"
+        return f"tests/requirements/emulated.lock is not installed in {SITE}: run make env"
     return None if shutil.which("c++") else "the emulated GPU needs a C++ compiler (c++)"
 
 

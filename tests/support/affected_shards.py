@@ -1,4 +1,4 @@
-"""Choose the shards that CI runs after `make test`: python affected_shards.py SECONDS_OF_MAKE_TEST SECONDS_LEFT
+"""Choose the shards that CI runs after `make test test-ci`: python affected_shards.py SECONDS_OF_THOSE SECONDS_LEFT
 
 Prints their names for SHARDS=, and to stderr what it chose and left out.
 """
@@ -25,8 +25,8 @@ def changed_files(root: Path) -> set[str]:
 
 
 def choose(changed: set[str], recorded: Durations, quick: float, left: float) -> tuple[list[str], list[str]]:
-    """The shards that fit into `left` seconds, most changed files first, where `make test` took `quick` seconds; and a
-    line on each affected shard."""
+    """The shards that fit into `left` seconds, most changed files first, where the two tiers took `quick` seconds; and
+    a line on each affected shard."""
     chosen, lines, scale = [], [], quick / max(sum(recorded.quick.values()), 1)
     for name, files in Counter(name for path in sorted(changed) for name in affected_by(path)).most_common():
         if name not in recorded.shards:

@@ -46,7 +46,7 @@ SHARDS = {
         "megarl/cli.py megarl/commands/ megarl/config/ megarl/data/ megarl/report/ megarl/study/ tools/ examples/",
     ),
 }
-OF_EVERY_SHARD = ("tests/conftest.py", "tests/support/", "requirements-", "pyproject.toml")
+OF_EVERY_SHARD = ("tests/conftest.py", "tests/support/", "requirements-", "tests/requirements/", "pyproject.toml")
 
 
 def shard_of(test: str) -> str:
@@ -71,7 +71,7 @@ class Durations(NamedTuple):
     """Seconds of one worker. `shards` has only those that passed whole when they were last recorded."""
 
     shards: dict[str, float]  # of the tests marked `full`
-    quick: dict[str, float]  # by file, of the tests of `make test`
+    quick: dict[str, float]  # by file, of the tests of `make test` and `make test-ci`
     full: dict[str, float]  # by file, of the others
 
     @classmethod
