@@ -1,7 +1,7 @@
 """README.md and docs/*.md: what they tell people to type is legal, their Python runs, and the site builds.
 
 A block of shell or Python that no test can look at says why behind its language: ```sh needs a GPU. Where each line of
-a block of YAML stands for itself, that says so: ```yaml one of them.
+a block of YAML stands for itself, that says so: ```yaml one of them. ```python slow is a script for `make test-full`.
 """
 
 import ast
@@ -52,6 +52,29 @@ def test_the_python_of_a_page_runs_and_prints_what_the_page_says(page):
         elif not needs:
             with redirect_stdout(printed := StringIO()):
                 exec(compile(text, page, "exec"), namespace)
+
+
+SCRIPTS = {page.name: text for page in PAGES for _, tag, text in blocks(page, "python") if tag == "slow"}
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("page", SCRIPTS)
+def test_a_slow_example_trains_as_a_plain_script(page, tmp_path):
+    (tmp_path / "example.py").write_text(SCRIPTS[page])
+    done = subprocess.run([sys.executable, "example.py"], cwd=tmp_path, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout + done.stderr
+    (run,) = (tmp_path / "runs").iterdir()
+    assert (run / "hf/model.safetensors").exists()
+
+
+def test_only_hardware_or_a_service_excuses_python_from_running():
+    tags = [(page.name, tag) for page in PAGES for _, tag, _ in blocks(page, "python") if tag]
+    assert sum(tag == "slow" for _, tag in tags) == len(SCRIPTS)
+    for page, tag in tags:
+        is_a_clip_rule = page == "CONTRIBUTING.md" and tag.startswith("megarl/algorithms/")  # test_clips.py runs it
+        assert is_a_clip_rule or tag in ("slow", "needs a GPU", "needs a cluster", "needs a server"), (page, tag)
+    assert not [page for page in ROOT.glob("docs/*/*.md") if blocks(page, "python")]
 
 
 @pages_with("yaml")
