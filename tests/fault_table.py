@@ -125,6 +125,21 @@ FAULTS = [
         "tests/run/test_resume.py::test_one_command_at_a_time_is_in_a_folder_and_the_other_is_named",
     ),
     Fault(
+        "flock holds only within a node",
+        "`status` sees the run, and a second job is refused",
+        "tests/e2e/test_shared_folders.py::test_node_local_locks_hide_no_run_and_admit_no_second_job",
+    ),
+    Fault(
+        "a superseded job wakes up",
+        "it ends, and changes no checkpoint or record",
+        "tests/e2e/test_shared_folders.py::test_a_superseded_job_that_wakes_up_changes_nothing",
+    ),
+    Fault(
+        "NFS remembers a file as missing",
+        "the run starts and resumes",
+        "tests/e2e/test_shared_folders.py::test_a_run_starts_and_resumes_despite_cached_missing_names",
+    ),
+    Fault(
         "a NaN or Inf gradient",
         "all ranks skip the update, up to `optim.max_refused_updates` in a row",
         "tests/learner/test_layouts.py::"

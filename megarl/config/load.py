@@ -28,6 +28,7 @@ from megarl.config.shipped import find_config
 from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
 from megarl.runtime.records import config_file, recorded_in
+from megarl.runtime.shared import refresh
 from megarl.types import UserError
 
 FREE_TEXTS = ("prompt_template", "system_prompt", "answer_pattern")  # keys whose text may well contain a #
@@ -62,7 +63,7 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = F
 
     for run in runs:
         with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
-            if (run / "metrics.jsonl").stat().st_size:
+            if refresh(run / "metrics.jsonl").stat().st_size:
                 old = with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE)))
                 if algorithm(_parse(old)[0]) == algorithm(_parse(_read_config(config_file(run)))[0]):
                     values = old

@@ -6,7 +6,6 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import time
 import uuid
 from collections import Counter
 from pathlib import Path
@@ -22,10 +21,12 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.run.fingerprints import inputs
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.distributed.rendezvous import reach_ray_engines
+from megarl.runtime.holders import device_of
+from megarl.runtime.shared import CACHE_SECONDS, await_seen
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
-SHARED_SECONDS = 15.0  # for a file of one node to be seen on another
+SHARED_SECONDS = CACHE_SECONDS  # for a file of one node to be seen on another
 FIXES = {
     "run.dir": "put it on a file system that all nodes share",
     "the config": "start every node with the same file and arguments",
@@ -65,7 +66,7 @@ def check_ranks(config: Config, mesh: Mesh) -> None:
             marker.write_text(word)
         mesh.barrier()
         own = {
-            "run.dir": _sees(marker, word),
+            "run.dir": await_seen(marker, lambda: marker.is_file() and marker.read_text() == word, SHARED_SECONDS),
             "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
             "Python": platform.python_version(),
             **package_versions(),
@@ -95,17 +96,8 @@ def _fingerprints(config: Config, mesh: Mesh) -> dict[str, str]:
     folders = [
         os.stat(path) for path in (".", config.model.path, config.model.reference) if path and Path(path).exists()
     ]
-    views = mesh.gather((socket.gethostname(), *((folder.st_dev, folder.st_ino) for folder in folders)))
+    views = mesh.gather((socket.gethostname(), *((device_of(folder), folder.st_ino) for folder in folders)))
     if len(set(views)) == 1:
         return {}
     reader = views.index(views[mesh.rank])
     return mesh.gather(inputs(config, Path(config.model.path), {}) if mesh.rank == reader else {})[reader]
-
-
-def _sees(marker: Path, word: str) -> bool:
-    began = time.monotonic()
-    while time.monotonic() - began < SHARED_SECONDS:
-        if marker.is_file() and marker.read_text() == word:
-            return True
-        time.sleep(0.1)
-    return False

@@ -24,6 +24,7 @@ from megarl.run.resume import set_aside
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.distributed.watchdog import Watchdog
 from megarl.runtime.files import write_whole
+from megarl.runtime.lease import fence
 from megarl.runtime.memory import SPARE_BYTES, give_back, gpu_used
 from megarl.runtime.phases import Watch, phase
 from megarl.runtime.records import config_name
@@ -124,6 +125,7 @@ class RunLog:
         """Record the metrics and samples of step number `step` (from 1; 0 is the evaluation before training)."""
         if not self._leads:
             return
+        fence()
         self._metrics.write(json.dumps({"step": step, **metrics}) + "\n")
         self._metrics.flush()
         os.fsync(self._metrics.fileno())  # before the checkpoint that relies on it
@@ -173,6 +175,7 @@ class RunLog:
         """Write every sample to samples/<name>.jsonl, as one JSON line each."""
         if not self._leads:
             return
+        fence()
         with (self.folder / "samples" / f"{name}.jsonl").open("w") as file:
             for group in groups:
                 for sample in [*group.drawn, *([group.greedy] if group.greedy else [])]:

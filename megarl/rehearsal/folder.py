@@ -15,6 +15,7 @@ from megarl.config import Config
 from megarl.rehearsal.diagnosis import launch_explained
 from megarl.runtime.distributed.rank import launched_by_megarl
 from megarl.runtime.files import locked
+from megarl.runtime.lease import fence
 from megarl.types import UserError
 
 SUFFIX, MARKER, RUN = ".rehearsal", "rehearsal_job", "run"
@@ -73,6 +74,7 @@ def _owned(folder: Path, run_dir: str, keep: bool) -> Iterator[None]:
         try:
             yield
         finally:
+            fence()
             if keep:  # it is the user's from now on
                 (folder / MARKER).unlink(missing_ok=True)
             else:

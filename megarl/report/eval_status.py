@@ -16,7 +16,7 @@ from megarl.types import Metrics
 @dataclass(frozen=True)
 class EvalStatus:
     folder: str
-    state: str  # running, finished, dead, or unknown (a file system without locks)
+    state: str  # running, finished, dead, or unknown (neither lease nor flock tells)
     problems: int  # that are evaluated
     results: dict[str, Metrics]  # set -> avg@k and pass@k, once finished
     go_on: str | None  # the command that resumes the evaluation

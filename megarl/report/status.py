@@ -27,7 +27,7 @@ from megarl.types import Metrics, UserError
 @dataclass(frozen=True)
 class Status:
     folder: str
-    state: str  # running, finished, stopped (by a file STOP), dead, or unknown (a file system without locks)
+    state: str  # running, finished, stopped (by a file STOP), dead, or unknown (neither lease nor flock tells)
     step: int
     steps: int
     step_seconds: float | None
@@ -95,7 +95,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
         elif (folder / "STOP").exists() and saved == step:
             state = "stopped"
     seconds = [row["time/step"] for row in steps[-RECENT:] if "time/step" in row]
-    since = time.time() - (folder / "metrics.jsonl").stat().st_mtime if steps else None
+    since = max(time.time() - (folder / "metrics.jsonl").stat().st_mtime, 0.0) if steps else None
     left = None
     if seconds and state == "running":  # the step under way counts as at most complete, however long it has taken
         left = max((planned - step) * mean(seconds) - min(since or 0, mean(seconds)), 0.0)
@@ -145,7 +145,7 @@ def _go_on(command: str, run: Run) -> str:
 
 
 def _sentences(status: Status) -> Iterator[tuple[str, str]]:
-    why = " whether it still runs: this file system has no locks" if status.state == "unknown" else ""
+    why = " whether it still runs: it sends no heartbeat, and no lock tells" if status.state == "unknown" else ""
     yield "run", f"{status.folder}: {status.state}{why}"
     yield "step", f"{status.step} of {status.steps}"
     if status.step_seconds is not None and status.seconds_since_step is not None:

@@ -15,6 +15,7 @@ import numpy as np
 
 from megarl.rollout.engines.messages import OF_SAMPLES, Response
 from megarl.rollout.journal import record_of, responses_in
+from megarl.runtime.lease import fence
 from megarl.types import Image, Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
 KINDS = ("groups", "replaced", "probe")
@@ -43,6 +44,7 @@ def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
     file = files_of(folder, step)[0]
+    fence()
     file.unlink(missing_ok=True)  # an incident may hold a link to it
     file.write_bytes(b"".join([json.dumps(groups, default=float).encode(), b"\n", *records]))
 

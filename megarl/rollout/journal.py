@@ -30,6 +30,7 @@ import xxhash
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.runtime.lease import BEAT_SECONDS, fence
 from megarl.runtime.outputs import remove_own
 from megarl.types import Image
 
@@ -77,6 +78,7 @@ class KeptResponses:
     def keep(self, request: Request, response: Response) -> None:
         if (file := self._files.get(request.due)) is None:
             return
+        fence(unless_within=BEAT_SECONDS)  # no successor reaches its journal sooner
         try:
             file.write(record_of(request.seed, response))
         except OSError as error:
@@ -90,6 +92,7 @@ class KeptResponses:
             return
         self._found[step] = {}  # they have been asked for
         mark, learned = self._mark(step), f"{self._way} {xxhash.xxh3_64_hexdigest(repr([*verdicts]).encode())}"
+        fence()
         with suppress(OSError):
             if mark.is_file() and mark.read_text() != learned:
                 self._forget_beyond(step)
@@ -114,6 +117,7 @@ class KeptResponses:
 
     def _open(self, step: int) -> dict[int, Response]:
         if step not in self._files:
+            fence()
             if not self._found:
                 self._forget_unchecked(step)
                 self._forget_beyond(self._last_common(step))
@@ -144,6 +148,7 @@ class KeptResponses:
 
     def _forget_beyond(self, version: int) -> None:
         """Delete what later weights have sampled and learned from: this process has other weights."""
+        fence()
         for file in (*self._own("whole_*"), *self._own("graded_*")):
             if _step_of(file) >= version:
                 file.unlink()
@@ -172,6 +177,7 @@ class KeptResponses:
         self._let_go(before=done)
         files = self._own("*")
         for file in (behind := [file for file in files if _step_of(file) < done]):
+            fence()
             file.unlink()
         if files and len(behind) == len(files):
             with suppress(OSError):  # it holds other files

@@ -30,6 +30,7 @@ from megarl.run.fingerprints import compared, inputs
 from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, keys_of, recorded_config, without_task
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
+from megarl.runtime.lease import fence
 from megarl.runtime.records import config_name
 from megarl.runtime.versions import package_versions
 from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
@@ -147,6 +148,7 @@ class EvaluationFolder:
         rows = [_row(group) for group in groups]
         content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode(errors="replace")
         with writing(self.path, GO_ON):
+            fence()
             self.path.touch()
             with self.path.open("r+b") as file:
                 file.truncate(self._end)  # removes what a crash has left of this batch

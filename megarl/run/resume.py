@@ -28,7 +28,9 @@ from megarl.run.fingerprints import compared, inputs
 from megarl.run.incidents import incidents_of
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole
+from megarl.runtime.lease import fence
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
+from megarl.runtime.shared import refresh
 from megarl.types import UserError
 
 CHANGEABLE = tuple(marked(Config, Changeable))
@@ -148,6 +150,7 @@ def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None
     changed = any((folder / name).is_file() and _text(folder / name) != new for name, new in (records or {}).items())
     if kept == text and not beyond and not (start and changed):
         return None
+    fence()
     history = folder / "history"
     aside = history / f"{max([0, *(int(path.name) for path in history.glob('*') if path.name.isdecimal())]) + 1:03d}"
     aside.mkdir(parents=True)
@@ -168,6 +171,7 @@ def _text(file: Path) -> str:
 
 def held_by(folder: Path) -> str | None:
     """Return the command whose results the folder holds, or None if it holds none."""
+    refresh(folder / "checkpoints/LATEST")  # another node may have written there
     recorded = None
     with suppress(UserError):  # a damaged record is reported where it is needed
         recorded = (_record(folder) or {}).get("command")

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import torch
 
 from megarl.models.storage.find_checkpoint import step_folders
+from megarl.runtime.shared import refresh
 from megarl.types import Metrics
 
 STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line
@@ -80,7 +81,7 @@ class Stop:
         reason = Reason.NONE
         if self._budget:
             self._budget.record(metrics)
-            if not last and any(file.exists() for file in self._files):
+            if not last and any(refresh(file).exists() for file in self._files):
                 reason = Reason.FILE
             elif not (self._budget.fits_update() if last else self._budget.fits_step()):
                 reason = Reason.TIME_LIMIT

@@ -8,14 +8,17 @@ import hashlib
 import json
 import os
 import re
-import sys
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
+from megarl.runtime.holders import this_process
+from megarl.runtime.lease import LEASE, fence, is_of_earlier_attempt, leased, live_holder
 from megarl.runtime.outputs import is_own, scratch, without_scratch
+from megarl.runtime.shared import refresh
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"
@@ -59,6 +62,7 @@ def write_whole(path: Path, text: str) -> None:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())  # before the rename: some file systems don't keep the order of the two
+        fence()
         (folder / path.name).replace(path)
 
 
@@ -95,37 +99,58 @@ def fingerprint(path: Path) -> str:
 def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
     """Lock `folder`, which the setting `key` names, for `holder`; yield the lock's file descriptor.
 
-    A child process that inherits the descriptor keeps others out while it lives. The kernel releases the lock when the
-    last holder ends, for whatever reason. Raises UserError if another process holds the folder.
+    It takes both the folder's lease (lease.py) and a flock, which is all that earlier releases look at. A child process
+    that inherits the descriptor keeps others out while it lives, as far as flock reaches. Raises UserError if another
+    process holds the folder.
     """
-    folder.mkdir(parents=True, exist_ok=True)
+    refresh(folder).mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("a+", encoding="utf-8", errors="replace") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        is_free = any(_flock(lock, pause) for pause in (0, 0.05, 0.2))  # `holder` takes it for a moment
+        own = this_process(holder, lock.fileno())
+        if not is_free and not is_of_earlier_attempt(folder, own):  # a lost node's flock may outlast it for long
             lock.seek(0)
             held = lock.read().strip() or holder
-            raise UserError(f"{key}={folder}: {held} is running there; wait for it, or name another") from None
-        except OSError as error:
-            if error.errno not in NO_LOCKS:
-                raise
-            print(f"megarl: {folder} is on a file system without locks: start nothing else there", file=sys.stderr)
-        lock.seek(0)
-        if is_own(folder / "lock", HOLDERS) and lock.read() != holder:  # any other file serves as a lock unchanged
-            lock.truncate(0)
-            lock.write(holder)
-            lock.flush()
-        yield lock.fileno()
+            raise UserError(f"{key}={folder}: {held} is running there; wait for it, or name another")
+        with leased(folder, key, own, on_beat=lambda: is_free or lock.closed or _flock(lock)):
+            lock.seek(0)
+            if is_own(folder / "lock", HOLDERS) and lock.read() != holder:  # any other file serves as a lock unchanged
+                lock.truncate(0)
+                lock.write(holder)
+                lock.flush()
+            yield lock.fileno()
+
+
+def _flock(file: IO[str], pause: float = 0.0) -> bool:
+    """Try to lock a file after a pause; return False if another process has it locked."""
+    time.sleep(pause)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError as error:
+        if error.errno not in NO_LOCKS:
+            raise
+    return True
 
 
 def holder(folder: Path) -> str | None:
-    """Return who holds the folder's lock, or None. Raises OSError if the file system has no locks."""
-    with suppress(FileNotFoundError), (folder / "lock").open(encoding="utf-8", errors="replace") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return lock.read().strip()
-    return None
+    """Return who holds the folder, or None. Raises OSError if that can't be told: the holder of its lease has just
+    fallen silent, or there is neither a lease nor flock."""
+    own = this_process("", None)
+    try:
+        with refresh(folder / "lock").open(encoding="utf-8", errors="replace") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return lock.read().strip()
+            own = this_process("", lock.fileno())
+    except FileNotFoundError:
+        pass
+    except OSError:
+        if not (folder / LEASE).exists():
+            raise
+    found = live_holder(folder, own)
+    return found.what if found else None
 
 
 def read_json(path: Path) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 Work in progress lives in a `scratch` folder, the only kind that is removed whole. Everywhere else, megarl's files are
 recognised one by one, by name (`remove_own`) or by content (`check_own`). No marker is needed, so this also holds for
-folders that were moved, copied or written by an earlier version.
+folders that were moved, copied or written by an earlier version. A superseded job (lease.py) can't use these
+functions.
 """
 
 from __future__ import annotations
@@ -13,17 +14,22 @@ import os
 import re
 import secrets
 import shutil
+import socket
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from megarl.runtime.holders import kernel_lock
+from megarl.runtime.lease import fence, is_leased
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
 LAST = ("config.json", "metadata.json", "adapter_config.json")
 HEAD_BYTES = 1 << 16  # how much of a file `is_own` reads
+ABANDONED_SECONDS = 24 * 3600  # without a write, after which another node's scratch folder is removed
 
 
 @contextmanager
@@ -32,14 +38,17 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
 
     Also removes the scratch folders of the same `purpose` that a killed process left in `place`.
     """
+    fence()
     _sweep(place, purpose)
     with parents(place):
         outer = place / f"{_prefix(purpose)}{secrets.token_hex(8)}"
         outer.mkdir()  # unlike mkdtemp, follows the umask
         try:
-            with (outer / "lock").open("ab") as lock:
+            with (outer / "lock").open("ab", buffering=0) as lock:
                 with suppress(OSError):  # a file system without locks: nothing is swept there
                     fcntl.flock(lock, fcntl.LOCK_EX)
+                    lock.write(f"{socket.gethostname()}\n{kernel_lock(lock.fileno())}".encode())
+                    os.close(os.dup(lock.fileno()))  # which flushes it to an NFS server
                 (outer / "files").mkdir()
                 yield outer / "files"
         finally:
@@ -57,14 +66,23 @@ def _prefix(purpose: str) -> str:
 
 
 def _sweep(place: Path, purpose: str) -> None:
-    """Remove the scratch folders whose lock no process holds."""
+    """Remove the scratch folders whose process has ended. A free flock says so only on that process's own node."""
     name = re.compile(re.escape(_prefix(purpose)) + "[0-9a-f]{16}")
     with suppress(OSError):
         for left in [path for path in place.iterdir() if name.fullmatch(path.name) and not path.is_symlink()]:
             with suppress(OSError):
-                with (left / "lock").open("ab") as lock:
+                with (left / "lock").open("a+", errors="replace") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(left, ignore_errors=True)
+                    lock.seek(0)
+                    host, _, held = lock.read().partition("\n")
+                    is_local = host in ("", socket.gethostname()) or (held and held == kernel_lock(lock.fileno()))
+                if is_local or is_leased(place) or _is_abandoned(left):
+                    fence()
+                    shutil.rmtree(left, ignore_errors=True)
+
+
+def _is_abandoned(folder: Path) -> bool:
+    return all(time.time() - path.lstat().st_mtime > ABANDONED_SECONDS for path in folder.rglob("*"))
 
 
 @contextmanager
@@ -116,6 +134,7 @@ def scratch_for(folder: Path) -> AbstractContextManager[Path]:
 def move_into(source: Path, target: Path) -> None:
     """Move the contents of a scratch folder to `target`, replacing nothing. Atomic if `target` doesn't exist."""
     if not os.path.lexists(target):
+        fence()
         source.rename(target)
         return
     if not (source.is_dir() and target.is_dir()):
@@ -132,6 +151,7 @@ def remove_own(folder: Path, pattern: str) -> None:
         here = Path(root)
         for file in (here / name for name in names):
             if own.fullmatch(file.relative_to(folder).as_posix()) and not file.is_symlink():
+                fence()
                 with suppress(OSError):
                     file.unlink()
                     emptied.add(here)
@@ -176,6 +196,7 @@ def reserve(file: Path, size: int) -> None:
 def keep_beside(file: Path) -> Path:
     """Rename a file that is in the way, and that may be the user's, to FILE.1.bak or the next free number; say so."""
     kept = next(path for i in count(1) if not os.path.lexists(path := file.with_name(f"{file.name}.{i}.bak")))
+    fence()
     file.rename(kept)
     print(f"megarl: {file} is replaced; its former contents are in {kept.name}", file=sys.stderr)
     return kept

@@ -37,6 +37,7 @@ from megarl.run.stopping import (
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.processes import python_command, python_path
+from megarl.runtime.shared import refresh
 from megarl.study.config import Row, Study
 from megarl.study.records import Outcome, is_finished, is_stored, read_outcome, read_record, store
 from megarl.study.search import check_validation, with_rates
@@ -102,7 +103,7 @@ def _named(study: Study, names: list[str]) -> list[Row]:
 
 
 def _stop_file(study: Study) -> Path | None:
-    return next((file for file in stop_files(study.folder) if file.exists()), None)
+    return next((file for file in stop_files(study.folder) if refresh(file).exists()), None)
 
 
 def _stop(study: Study, status: int, console: PlainConsole) -> NoReturn:

@@ -33,7 +33,8 @@ def save(folder, step):
     (checkpoint / "state.json").write_text(json.dumps({"step": step}))
 
 
-def test_a_run_that_runs_says_how_far_it_is_and_is_left_alone(tmp_path, capsys):
+def test_a_run_that_runs_says_how_far_it_is_and_is_left_alone(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("megarl.runtime.lease.BEAT_SECONDS", 1000)
     record(tmp_path, 2)
     save(tmp_path, 1)
     with locked(tmp_path, "run.dir", "megarl train"):

@@ -50,8 +50,10 @@ from megarl.models.storage.hugging_face import copy_model_files, model_files
 from megarl.models.weights import FLOAT32
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.files import NotWritten, write_whole
+from megarl.runtime.lease import fence
 from megarl.runtime.outputs import move_into, remove_own
 from megarl.runtime.phases import phase
+from megarl.runtime.shared import catch_up, listing
 from megarl.types import UserError
 
 T = TypeVar("T")
@@ -99,6 +101,7 @@ class CheckpointStore:
         `state` must be JSON; hf_folder and ends are as for `copy_model_files`.
         """
         self.commit(wait=True)
+        fence()
         if self.mesh.rank == 0:
             names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
             self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
@@ -113,7 +116,7 @@ class CheckpointStore:
                 _folder_of(name, partial).mkdir(parents=True, exist_ok=True)
             copy_model_files(hf_folder, partial / "hf", ends)
             (partial / "state.json").write_text(json.dumps({"step": step, **state}, indent=2))
-        self.mesh.barrier()
+        catch_up(self.mesh.broadcast(listing(partial) if self.mesh.rank == 0 else None))
         format = self._format_now()
         folders = {_folder_of(name, partial): model for name, model in models.items()}
         states = {folder: self._sharded_state(model, folder, format) for folder, model in folders.items()}
@@ -184,9 +187,11 @@ class CheckpointStore:
             return
         self._writing = None
         with phase("saving"):
+            fence()
             found = self.mesh.gather(saving.finish())
         if self.mesh.rank == 0:
             target = self.folder / f"step_{step:06d}"
+            fence()
             record(partial, {file: known for of_rank in found for file, known in of_rank.items()})
             _make_durable(partial)
             move_into(partial, target)

@@ -14,6 +14,7 @@ import xxhash
 from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import Mesh
 from megarl.runtime.phases import get_on
+from megarl.runtime.shared import catch_up, listing
 
 FILES = "files.json"
 READ_BYTES = 2**24  # bytes at a time
@@ -57,6 +58,7 @@ def recorded(checkpoint: Path) -> dict[str, list[Any]] | None:
 def find_damage(checkpoint: Path, mesh: Mesh) -> str | None:
     """Describe the first file that isn't as it was written, or return None. Collective: each rank reads its share, as
     far as possible the files that it wrote."""
+    catch_up(mesh.broadcast(listing(checkpoint) if mesh.rank == 0 else None))
     written = mesh.broadcast(recorded(checkpoint) if mesh.rank == 0 else None)
     if written is None:
         return f"{FILES} can't be read"

@@ -12,6 +12,7 @@ from pathlib import Path
 from safetensors.torch import save_file
 from torch import Tensor
 
+from megarl.runtime.lease import fence
 from megarl.runtime.outputs import is_own, keep_beside, move_into, scratch_for
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
@@ -49,6 +50,7 @@ def exporting(folder: Path, stem: str = "model") -> Iterator[Path]:
     real = Path(os.path.realpath(folder))
     with scratch_for(real) as new:
         yield new
+        fence()
         remove_weights(real, stem)
         for file in [path for path in new.rglob("*") if path.is_file()]:
             old = real / file.relative_to(new)
