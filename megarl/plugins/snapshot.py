@@ -8,10 +8,13 @@ from __future__ import annotations
 import ast
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
+
+from megarl.plugins.loader import Unusable
 
 
 class Snapshot:
@@ -19,18 +22,43 @@ class Snapshot:
 
     def __init__(self, functions: Iterable[str]) -> None:
         self.folder = os.getcwd()
-        self.contents = {str(file): file.read_bytes() for function in functions for file in files_of(function)}
+        files = {function.partition(":")[0]: files_of(function) for function in functions}
+        self.contents = {str(file): file.read_bytes() for own in files.values() for file in own}
+        self._installed = {  # module -> its file, which is not in the working folder
+            module: str(own[0]) for module, own in files.items() if own and not _is_in(Path.cwd(), module, own)
+        }
+        self._local = [module for module, own in files.items() if own and module not in self._installed]
+
+    def enter(self) -> None:
+        """Work in the folder, and import the files as they were. Raises Unusable if this node lacks a module's.
+
+        A node may have the folder under another path, as its own working folder, and an installed module anywhere.
+        Its copies may be of other versions, which must not be used instead.
+        """
+        with suppress(OSError):
+            os.chdir(self.folder)
+        here = Path.cwd()
+        for module in self._local:
+            if not any(file.is_file() for file in _files(here, module.split("."))):
+                raise Unusable(f"module {module} is not in {self.folder} on this node; start megarl in a shared folder")
+        local = self.contents.keys() - set(self._installed.values())
+        moved = {str(here / Path(path).relative_to(self.folder)): self.contents[path] for path in local}
+        installed = {module: self.contents[path] for module, path in self._installed.items()}
+        import_as_they_were(self.contents | moved, installed)
 
 
-def import_as_they_were(contents: Mapping[str, bytes]) -> None:
-    """Have this process import the files of a `Snapshot` as they were then."""
+def import_as_they_were(contents: Mapping[str, bytes], modules: Mapping[str, bytes] | None = None) -> None:
+    """Have this process import the files of a `Snapshot` as they were then, and `modules` wherever it finds them."""
     read, describe = SourceFileLoader.get_data, SourceFileLoader.path_stats
 
+    def recorded(loader: SourceFileLoader, path: str) -> bytes | None:
+        return contents.get(path, (modules or {}).get(loader.name) if path == loader.path else None)
+
     def get_data(loader: SourceFileLoader, path: str) -> bytes:
-        return contents[path] if path in contents else read(loader, path)
+        return read(loader, path) if (content := recorded(loader, path)) is None else content
 
     def path_stats(loader: SourceFileLoader, path: str) -> Mapping[str, Any]:
-        if path in contents:
+        if recorded(loader, path) is not None:
             raise OSError("what Python has compiled of it may be newer")
         return describe(loader, path)
 
@@ -45,10 +73,14 @@ def files_of(function: str) -> list[Path]:
     here, name = Path.cwd(), module.split(".")
     found: set[Path] = set()
     _add_imported(found, here, name)
-    if here.joinpath(*name).with_suffix(".py") in found or here.joinpath(*name, "__init__.py") in found:
+    if _is_in(here, module, found):
         return sorted(found)
     files = (file for place in sys.path for file in _files(Path(place), name))
     return [file for file in files if file.is_file()][:1]
+
+
+def _is_in(folder: Path, module: str, files: Container[Path]) -> bool:
+    return any(file in files for file in _files(folder, module.split(".")))
 
 
 def _add_imported(found: set[Path], root: Path, name: Sequence[str]) -> None:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from megarl.runtime.bounded_log import bounded_log
 from megarl.runtime.cgroups import memory_kills, memory_limit
 from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES
 from megarl.runtime.fork.standby import take_standby
+from megarl.runtime.shared import refresh
 
 ROOT = Path(__file__).parents[2]  # the checkout, or the folder that megarl is installed in
 OTHER_PYTHON = ROOT / "megarl/workers/other_python.py"
@@ -49,15 +51,19 @@ def start_child(
     start_new_session: bool = False,
     bounds_log: bool = False,
     python: str | None = None,
+    inherited: Mapping[str, str] | None = None,
+    folder: str | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start a Python process whose last argument is the file descriptor of its end of a socket. `log` gets its output.
     `variables` are added to its environment, from which those of a launcher are removed. `python`: another
-    interpreter, which sees only megarl of this one's packages."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
+    interpreter, which sees only megarl of this one's packages. `inherited` and `folder` replace this process's
+    environment and working folder."""
+    given = os.environ if inherited is None else inherited
+    kept = {name: value for name, value in given.items() if not name.startswith(LAUNCHER_VARIABLES)}
     connected.setblocking(True)
     if log:
-        log.parent.mkdir(parents=True, exist_ok=True)
-    environment = inherited | ({} if python else python_path()) | variables
+        refresh(log).parent.mkdir(parents=True, exist_ok=True)
+    environment = kept | ({} if python else python_path()) | variables
     command = [python, str(OTHER_PYTHON), module, *arguments] if python else python_command(module, *arguments)
     with connected, bounded_log(log) if log and bounds_log else open(log or os.devnull, "a") as printed:
         if not python and (standby := take_standby(module)):
@@ -69,6 +75,7 @@ def start_child(
             [*command, str(connected.fileno())],
             pass_fds=[connected.fileno()],
             env=environment,
+            cwd=folder,
             stdin=subprocess.DEVNULL,
             stdout=printed,
             stderr=printed,
@@ -76,12 +83,12 @@ def start_child(
         )
 
 
-def without_proxy(host: str) -> dict[str, str]:
+def without_proxy(host: str, environment: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return the user's no_proxy and NO_PROXY with `host` added. Libraries read only one of the two, so one that is
     unset gets the other's hosts."""
-    variables = {}
+    given, variables = os.environ if environment is None else environment, {}
     for name, other in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
-        hosts = os.environ.get(name) or os.environ.get(other, "")
+        hosts = given.get(name) or given.get(other, "")
         variables[name] = "*" if hosts.strip() == "*" else ",".join(filter(None, [hosts, host]))  # * counts only alone
     return variables
 

@@ -1,6 +1,6 @@
 """The port of rank 0: whoever connects must prove that it knows the run's secret, or is refused.
 
-Both ends prove it, and do so before anything is unpickled. Later traffic is not encrypted.
+Both ends prove it, and do so before anything is unpickled. Later traffic is not encrypted, except by sealing.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Workers on other nodes. An agent on each node starts and kills them for rank 0, to which all of them connect.
 
-The agent gets Spawn and Reap, and sends (number, WorkerDied) once for each worker. `number` also names its connection.
+The agent first sends its public key. Then it gets Spawn and Reap, and sends (number, WorkerDied) once for each worker.
+`number` also names the worker's connection.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from megarl.workers.connection import Invitation, Listener, limit_delivery
 from megarl.workers.failures import WorkerDied
 from megarl.workers.ipc import Stream
 from megarl.workers.process import ChildProcess, WorkerHandle, WorkerSpec
+from megarl.workers.sealing import Recipient, seal
+from megarl.workers.variables import JobEnvironment
 
 JOIN_SECONDS = 300.0  # for an agent to connect to rank 0, and for each worker that it starts after that
 REPORT_SECONDS = 10.0  # for an agent to report how a worker ended, after its connection was lost
@@ -25,7 +28,7 @@ T = TypeVar("T")
 
 class Spawn(NamedTuple):
     number: int
-    spec: WorkerSpec
+    sealed: bytes  # its WorkerSpec, and the JobEnvironment if it runs user code
 
 
 class Reap(NamedTuple):
@@ -38,7 +41,7 @@ class NodeAgent:
     rank 0 is unreachable."""
 
     def __init__(self, invitation: Invitation, node: int) -> None:
-        self._invitation = invitation
+        self._invitation, self._recipient = invitation, Recipient(invitation.secret)
         self._background = Background("node agent")
         try:
             self._stream = self._background.run(self._join(node))
@@ -56,16 +59,18 @@ class NodeAgent:
     async def _join(self, node: int) -> Stream:
         connected = await self._invitation.accept(node)
         limit_delivery(connected)
-        return await Stream.open(connected)
+        stream = await Stream.open(connected)
+        stream.send(self._recipient.public_key)
+        return stream
 
     async def _serve(self) -> None:
         tasks, disconnected = dict[int, asyncio.Task[None]](), dict[int, asyncio.Event]()
         try:
             while True:
                 match await self._stream.receive():
-                    case Spawn(number, spec):
+                    case Spawn(number, sealed):
                         disconnected[number] = asyncio.Event()
-                        tasks[number] = asyncio.create_task(self._run(number, spec, disconnected[number]))
+                        tasks[number] = asyncio.create_task(self._run(number, sealed, disconnected[number]))
                     case Reap(number, kill=False):
                         disconnected[number].set()
                     case Reap(number, kill=True):
@@ -78,11 +83,12 @@ class NodeAgent:
             await asyncio.gather(*tasks.values(), return_exceptions=True)
             self._stream.close()
 
-    async def _run(self, number: int, spec: WorkerSpec, disconnected: asyncio.Event) -> None:
+    async def _run(self, number: int, sealed: bytes, disconnected: asyncio.Event) -> None:
         """Run a worker from its start to its end, and report how it ended."""
+        spec, job = self._recipient.open(sealed)
         try:
             with await self._invitation.accept(number) as connected:
-                child = ChildProcess(spec, connected)
+                child = ChildProcess(spec, connected, job)
         except (OSError, UserError, WorkerDied) as error:
             self._stream.send((number, WorkerDied(f"could not be started: {error}")))
             return
@@ -114,7 +120,13 @@ class RemoteNode:
         limit_delivery(connected)
         ends = (connected.getpeername(), connected.getsockname())
         self.address, self.own_address = (end[0].removeprefix("::ffff:") for end in ends)
-        self._agent, self._loop = await Stream.open(connected), asyncio.get_running_loop()
+        agent = await Stream.open(connected)
+        try:
+            self._public_key: bytes = await asyncio.wait_for(agent.receive(), JOIN_SECONDS)
+        except (EOFError, TimeoutError):
+            agent.close()
+            raise WorkerDied(f"{self.name} was lost as it connected") from None
+        self._agent, self._loop = agent, asyncio.get_running_loop()
         self._receiving = asyncio.create_task(self._receive(self._agent))
 
     async def restore(self) -> None:
@@ -160,7 +172,8 @@ class RemoteNode:
         return self._agent
 
     async def _spawn(self, process: RemoteProcess, spec: WorkerSpec) -> socket.socket:
-        self._connected_agent().send(Spawn(process.number, spec))
+        agent, job = self._connected_agent(), JobEnvironment.here() if spec.runs_user_code else None
+        agent.send(Spawn(process.number, seal((spec, job), self._public_key, self._listener.invitation.secret)))
         process.connection, process.exited = self._listener.expect(process.number), self._loop.create_future()
         self._running[process.number] = process
         try:

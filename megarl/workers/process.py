@@ -22,9 +22,10 @@ from typing import Protocol
 
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.fork.startup import MALLOC
-from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child
+from megarl.runtime.processes import SCRATCH, kill_tree, socket_folder, start_child, without_proxy
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
+from megarl.workers.variables import JobEnvironment
 
 KILL_SECONDS = 5  # for a killed worker to exit; a GPU's driver may hold it for longer
 EXIT_SECONDS = 60  # for a worker to exit after it has closed its connection
@@ -41,6 +42,7 @@ class WorkerSpec:
     needs_scratch: bool = False  # a folder for temporary files, which is removed when it is killed
     runs_user_code: bool = False  # it leads a process group, which is killed as soon as its connection ends
     python: str | None = None  # the user's own interpreter
+    unproxied: str | None = None  # a host that it must reach without the user's proxy
 
     def on(self, node: Node) -> WorkerSpec:
         """Return the spec with a log of that node's own."""
@@ -109,19 +111,30 @@ HERE = LocalNode()
 
 
 class ChildProcess:
-    """A worker that is a child of this process, and gets the socket `connected`."""
+    """A worker that is a child of this process, and gets the socket `connected`. With `job`, it inherits from rank 0
+    instead of from this process."""
 
-    def __init__(self, spec: WorkerSpec, connected: socket.socket) -> None:
+    def __init__(self, spec: WorkerSpec, connected: socket.socket, job: JobEnvironment | None = None) -> None:
         self._own_group, variables = spec.runs_user_code, spec.node_variables() | spec.variables
+        inherited = job.on_node(os.environ) if job else dict(os.environ)
+        folder = job.folder if job and os.access(job.folder, os.X_OK) else None  # for the user's relative paths
+        variables |= without_proxy(spec.unproxied, inherited) if spec.unproxied else {}
         if spec.runs_user_code and os.environ.get("GLIBC_TUNABLES") == MALLOC:
             variables.setdefault("GLIBC_TUNABLES", "")  # a rank's are for processes that give their memory back
         self._scratch = tempfile.mkdtemp(prefix="megarl-", dir=socket_folder()) if spec.needs_scratch else None
         variables |= {SCRATCH: self._scratch} if self._scratch else {}
         variables |= {"PYTHONUNBUFFERED": "1"} if spec.runs_user_code else {}  # it ends by a kill
-        more = {"start_new_session": self._own_group, "bounds_log": spec.runs_user_code}
         try:
             self.popen = start_child(
-                spec.module, connected=connected, log=spec.log, variables=variables, python=spec.python, **more
+                spec.module,
+                connected=connected,
+                log=spec.log,
+                variables=variables,
+                start_new_session=self._own_group,
+                bounds_log=spec.runs_user_code,
+                python=spec.python,
+                inherited=inherited,
+                folder=folder,
             )
         except OSError as error:
             if spec.python is None:

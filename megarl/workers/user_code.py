@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from megarl.plugins.loader import Unusable, first_line
-from megarl.plugins.snapshot import Snapshot, import_as_they_were
+from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
@@ -73,10 +73,8 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
         files, settings = loop.run_until_complete(stream.receive())
     except EOFError:  # the run has ended meanwhile, and this node's agent has yet to kill its workers
         os._exit(1)
-    with suppress(OSError):  # another node may lack the folder; built-in code doesn't need it
-        os.chdir(files.folder)
-    import_as_they_were(files.contents)
     try:
+        files.enter()
         code, about = load(settings)
     except Unusable as reason:
         stream.send(UserError(str(reason)[:MAX_ERROR]))

@@ -13,7 +13,6 @@ from megarl.config import ENVIRONMENTS, Config
 from megarl.environments.messages import Failed, Ping, Pong
 from megarl.environments.tools.tool import Offer
 from megarl.plugins.snapshot import Snapshot
-from megarl.runtime.processes import without_proxy
 from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
@@ -108,9 +107,9 @@ async def _start(config: Config, node: Node, files: Snapshot, log: Path | None) 
     """Also return the tools that the process offers, unless it runs a function of the user's."""
     environment = config.environment
     name = environment.name or ""
-    variables = without_proxy("127.0.0.1")  # the chat endpoint is there
+    endpoint = "127.0.0.1"  # the host of the chat endpoint
     try:
-        spec = WorkerSpec("megarl.environments.worker", variables, log, runs_user_code=True)
+        spec = WorkerSpec("megarl.environments.worker", log=log, runs_user_code=True, unproxied=endpoint)
         worker = await node.spawn(replace(spec, python=None if name in ENVIRONMENTS else environment.python).on(node))
         offer = await load_code(worker, files, environment.model_dump() | {"name": ENVIRONMENTS.get(name, name)})
     except WorkerDied as lost:
