@@ -5,6 +5,7 @@ import json
 import math
 import shutil
 import sys
+from functools import reduce
 from pathlib import Path
 
 import numpy as np
@@ -89,7 +90,7 @@ QUICK = {
         "recipe.value_clip=0.05 learner.lora.rank=4 learner.replay_routes=true reward.name=own:graded "
         "rollout.top_p=0.9 rollout.top_k=20 rollout.allow_truncated_sampling=true",
     ),
-    "bf16": ("qwen2", BF16),
+    "bf16": ("qwen2", f"{BF16} run.steps=2 run.keep_every=1"),
     "top_k": ("qwen2", f"{MASKED} rollout.top_k=20 learner.tensor_model_parallel_size=2 recipe.entropy_coef=0.01"),
 }
 FULL = {
@@ -245,9 +246,10 @@ def test_the_oracle_imports_nothing_of_the_package():
 
 def setting(key, value):
     def plant(run):
-        config, (section, name) = yaml.safe_load((run / "config.yaml").read_text()), key.split(".")
-        assert config[section][name] != value
-        config[section][name] = value
+        config, (*sections, name) = yaml.safe_load((run / "config.yaml").read_text()), key.split(".")
+        section = reduce(dict.get, sections, config)
+        assert section[name] != value
+        section[name] = value
         (run / "config.yaml").write_text(yaml.safe_dump(config))
 
     return plant
@@ -313,6 +315,7 @@ def in_full(*case):
         ("dapo", setting("schedule.minibatch_prompts", 4), "step 1: updates/count is 4, not 2"),
         ("dapo", weight("exports/step_000002/hf/model.safetensors", "norm.weight", 1e-4), "step 2: hf: "),
         ("bf16", setting("optim.beta1", 0.8), "step 1: the policy's first moment"),
+        ("bf16", metric(2, "optim/grad_norm", 1.5), "step 2: optim/grad_norm is"),
         in_full("dapo", weight("hf/model.safetensors", "1.mlp.up_proj.weight", 1e-3), "step 3: hf: layers.1.mlp.up"),
         in_full("dapo", metric(3, "optim/lr", 1.000001), "step 3: optim/lr is"),
         in_full("dapo", metric(2, "policy/kl_coef", 1.000001), "step 2: policy/kl_coef is"),
@@ -331,6 +334,12 @@ def in_full(*case):
         in_full("own", weight("adapter/adapter_model.safetensors", "lora_A.weight", 1e-3), "step 3: adapter: "),
         in_full("stale", setting("schedule.max_staleness", 0), "step 2: sample"),
         in_full("bf16", setting("recipe.aggregation", "seq_mean_token_sum"), "step 1: optim/"),
+        in_full("bf16", setting("optim.beta2", 0.99), "step 1: the policy's second moment"),
+        in_full("bf16", setting("optim.weight_decay", 0.02), "step 1: the policy's master weights"),
+        in_full("bf16", logprob(2, 0.5), "step 2: the engine's log-prob of token 0"),
+        in_full("tasks", setting("tasks.other.weight", 1), "step 1: sums has 1 of 4 prompts, for a share of 0.5"),
+        in_full("tasks", setting("tasks.sums.weight", 0), "step 1: sums/sourced.jsonl:"),
+        in_full("remax", setting("data.train.arithmetic", 3), "step 1: arithmetic has 2 of 4 prompts"),
     ],
 )
 def test_the_oracle_reports_a_planted_difference(run_of, tmp_path, name, plant, line):

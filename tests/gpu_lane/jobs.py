@@ -129,7 +129,7 @@ def faults_of(job, folder, cache, **variables):
     if FP8_WEIGHTS.keys() <= variables.keys():
         yield from wrongly_scaled(sorted(folder.glob("node/fp8*.pt")), folder / "models/policy")
     with contextlib.chdir(folder):
-        report = oracle.replay(folder / "run")
+        report = oracle.replay(folder / "run", last=1)  # generated configs compare every step
     yield from report.differences
     yield from (line for line in report.unchecked if not re.search(job.undecided, line))
 

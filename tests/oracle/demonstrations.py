@@ -7,7 +7,7 @@ from functools import cached_property
 from os.path import commonprefix
 
 from oracle.drawn import Drawn
-from oracle.prompts import Prompts, rows_in, stable_hash
+from oracle.prompts import Prompts, rows_in, sources_of, stable_hash
 from oracle.report import Unreplayable
 
 OFF = "overlong group_filter backfill sample_filter baseline scale ratio clip mismatch rejection proximal"
@@ -50,12 +50,7 @@ class Demonstrations:
 
     @cached_property
     def _sources(self) -> list[tuple[list[Drawn], float]]:
-        data = self._config.data
-        shares = (
-            data.train
-            if isinstance(data.train, dict)
-            else {" + ".join(data.train) if isinstance(data.train, list) else data.train: 1.0}
-        )
+        data, shares = self._config.data, sources_of(self._config.data)
         return [(self._fitting(source, data.train_split, data.train_limit), share) for source, share in shares.items()]
 
     def _fitting(self, source: str, split: str, limit: int | None) -> list[Drawn]:

@@ -22,7 +22,7 @@ DATE = datetime(2024, 7, 26)  # for chat templates that print one
 
 class Prompts:
     def __init__(self, data, model: Path) -> None:
-        self._data, self._model = data, model
+        self.data, self._model = data, model
         self._rows: dict[str, dict[str, dict]] = {}
         self._tokens: dict[tuple[str, str], list[int]] = {}
 
@@ -43,11 +43,11 @@ class Prompts:
 
     @cached_property
     def _images(self) -> Images:
-        return Images(self._model, self._data.image_processor)
+        return Images(self._model, self.data.image_processor)
 
     def _files(self, row: dict) -> list[Path]:
         """Those of a column `images` of absolute paths. They begin the first message of the user."""
-        given = row.get("images") if getattr(self._data, "images", False) else None
+        given = row.get("images") if getattr(self.data, "images", False) else None
         return [*map(Path, json.loads(given) if isinstance(given, str) else given or ())]
 
     def reads_as(self, tokens: list[int], text: str) -> bool:
@@ -61,7 +61,7 @@ class Prompts:
         return {*self.tokenizer.added_tokens_decoder, *self.tokenizer.all_special_ids}
 
     def chat(self, row: dict) -> list[dict]:
-        data, given = self._data, row[self._data.prompt_key]
+        data, given = self.data, row[self.data.prompt_key]
         chat = [dict(turn) for turn in given] if isinstance(given, list) else [{"role": "user", "content": str(given)}]
         asked = [turn for turn in chat if turn["role"] == "user"][-1]
         asked["content"] = with_columns(data.prompt_template, row).replace("{problem}", asked["content"])
@@ -72,10 +72,10 @@ class Prompts:
     def encoded(self, row: dict, answer: str | None = None) -> list[int]:
         """The row's prompt; or, with a chat template, its conversation with this answer."""
         chat, is_prompt = self.chat(row), answer is None
-        if not self._data.chat_template:
+        if not self.data.chat_template:
             return self.tokenizer("\n".join(turn["content"] for turn in chat))["input_ids"]
         chat += [] if is_prompt else [{"role": "assistant", "content": answer}]
-        options = self._data.chat_template_kwargs | ({"tools": row["tools"]} if row.get("tools") else {})
+        options = self.data.chat_template_kwargs | ({"tools": row["tools"]} if row.get("tools") else {})
         if files := self._files(row):
             first = next(turn for turn in chat if turn["role"] == "user")
             first["content"] = [*({"type": "image"} for _ in files), {"type": "text", "text": first["content"]}]
@@ -86,12 +86,21 @@ class Prompts:
 
     def _row(self, problem: str, source: str) -> dict:
         """The row in a local file, for its messages and tools: samples/ has only what the messages say."""
-        key = self._data.prompt_key
+        return self.problems(source).get(problem, {self.data.prompt_key: problem})
+
+    def problems(self, source: str) -> dict[str, dict]:
+        """What each row of a local file says -> the row."""
         if source not in self._rows:
-            self._rows[source] = {
-                said_in(row.get(key)): row for row in rows_in(source or self._data.train, self._data.train_split)
-            }
-        return self._rows[source].get(problem, {key: problem})
+            rows = rows_in(source or self.data.train, self.data.train_split)
+            self._rows[source] = {said_in(row.get(self.data.prompt_key)): row for row in rows}
+        return self._rows[source]
+
+
+def sources_of(data) -> dict[str, float]:
+    """Each source of data.train -> its share, relative to the others. The files of a list are one source."""
+    if isinstance(data.train, dict):
+        return data.train
+    return {" + ".join(data.train) if isinstance(data.train, list) else data.train: 1.0}
 
 
 def with_columns(template: str, row: dict) -> str:

@@ -29,7 +29,7 @@ class Run:
         self.folder = folder
         file = file if (file := folder / "config.megarl.yaml").is_file() else folder / "config.yaml"
         values = yaml.safe_load(file.read_text())
-        self._tasks, sections = values.pop("tasks", None) or {"": {"data": {}}}, values.items()
+        self.tasks, sections = values.pop("tasks", None) or {"": {"data": {}}}, values.items()
         self.config = SimpleNamespace(
             **{name: SimpleNamespace(**keys) for name, keys in sections if type(keys) is dict}
         )
@@ -42,9 +42,9 @@ class Run:
         self.end = max(self.metrics, default=self.start - 1) + 1
         self.model = model_folder(self.config.model.path)
         self._prompts = Prompts(self.config.data, self.model)
-        self._of_tasks = {
+        self.of_tasks = {
             name: Prompts(SimpleNamespace(**values["data"] | task["data"]), self.model)
-            for name, task in self._tasks.items()
+            for name, task in self.tasks.items()
         }
         self.reference = (values.get("teacher") or {}).get("model") or self.config.model.reference
         self.config.recipe.kl_top_k = values["recipe"].get("kl_top_k")
@@ -64,10 +64,14 @@ class Run:
             raise Inconsistent("it has no metrics")
         if self.demonstrations:
             return [[one] for one in self.demonstrations.at_step(step)]
+        groups, journal = self.groups(step), self._journal(step)
+        return [[self._drawn(step, row, journal) for row in rows] for rows in groups]
+
+    def groups(self, step: int) -> list[list[dict]]:
+        """The rows of samples/, prompt by prompt."""
         if not (file := self.folder / "samples" / f"step_{step + 1:06d}.jsonl").is_file():
             raise Inconsistent("it has no samples")
-        journal, by_prompt = self._journal(step), groupby(rows_of(file), lambda row: row["prompt_id"])
-        return [[self._drawn(step, row, journal) for row in rows] for _, rows in by_prompt]
+        return [[*rows] for _, rows in groupby(rows_of(file), lambda row: row["prompt_id"])]
 
     def _drawn(self, step: int, row: dict, journal: dict[int, dict]) -> Drawn:
         name, index = f"sample {row['sample']} of {row['prompt_id']}", row["sample"]
@@ -79,17 +83,17 @@ class Run:
         if [len(tokens), [versions[0], versions[-1]]] != [row["tokens"], row["weight_versions"]]:
             raise Inconsistent(f"{name} has another length or other weight versions in the journal than in samples/")
         task = row.get("task", "")
-        limit = self._tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
-        environment = vars(self.config.environment) | (self._tasks[task].get("environment") or {})
+        limit = self.tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
+        environment = vars(self.config.environment) | (self.tasks[task].get("environment") or {})
         limit = environment.get("max_tokens") or limit
         if len(tokens) > limit:
             raise Inconsistent(f"{name} has {len(tokens)} tokens, more than its max_response_tokens")
         if not self._prompts.reads_as(tokens, row["response"]):
             raise Inconsistent(f"{name} has other tokens in the journal than its text in samples/")
         asked = row["prompt"], row["set"].removeprefix(task).removeprefix("/" * bool(task))
-        context = response.get("context_ids") or self._of_tasks[task].tokens(*asked) + tokens
-        if images := self._of_tasks[task].images(*asked) if getattr(self.config.data, "images", False) else ():
-            context, images = with_images(context, self._of_tasks[task].tokens(*asked), images, response)
+        context = response.get("context_ids") or self.of_tasks[task].tokens(*asked) + tokens
+        if images := self.of_tasks[task].images(*asked) if getattr(self.config.data, "images", False) else ():
+            context, images = with_images(context, self.of_tasks[task].tokens(*asked), images, response)
         return Drawn(
             name,
             index,

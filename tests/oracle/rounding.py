@@ -24,16 +24,25 @@ class Rounding:
         self.exact: list[Trace] = []  # of the replay in float64, up to the step in question
         self._replays: list[tuple[Iterator[Trace], list[Trace]]] = []
 
-    def allowed(self, tight: float, error: Callable[[Trace], float], suffices: Callable[[float], bool]) -> float:
+    def allowed(
+        self, tight: float, error: Callable[[Trace], float], suffices: Callable[[float], bool], of_engine: bool = False
+    ) -> float:
         """The first tolerance that suffices, else the widest. `error`: of a replay of the step."""
         allowed = tight
         for number in range(REPLAYS):
             if suffices(allowed):
                 break
             trace = self._replay(number)[-1]
-            if trace.exact.get("tokens/kept") == self.exact[-1].exact.get("tokens/kept"):  # else it has rejected others
+            if of_engine or self._keeps_the_same(trace):
                 allowed = max(allowed, tight + TIMES[self._dtype] * error(trace))
         return allowed
+
+    def is_unknown(self) -> bool:
+        """Whether every replay has rejected other samples in this step, so that none shows its rounding."""
+        return not any(self._keeps_the_same(self._replay(number)[-1]) for number in range(REPLAYS))
+
+    def _keeps_the_same(self, trace: Trace) -> bool:
+        return trace.exact.get("tokens/kept") == self.exact[-1].exact.get("tokens/kept")
 
     def near(self, kinds: tuple[str, ...] = (), before: bool = False) -> str | None:
         """The first discontinuity, of these kinds or any, that the run may have crossed up to this step or before."""
@@ -72,8 +81,9 @@ class Rounding:
 
 
 def extend(traces: list[Trace], trace: Trace) -> None:
-    """Of earlier steps, only the margins are needed."""
-    traces[-1:] = [*(Trace(margins=last.margins) for last in traces[-1:]), trace]
+    """Of earlier steps, only the margins are needed, and only since the replay has restarted from a checkpoint."""
+    has_restarted = bool(traces and traces[-1].saved)
+    traces[:] = [*(Trace() if has_restarted else Trace(margins=earlier.margins) for earlier in traces), trace]
 
 
 def is_near(exact: list[Tensor], rounded: list[Tensor], times: float = NEAR) -> bool:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from oracle.network import Weights
+from oracle.trainable import Saved
 
 EXPERTS = "a choice of experts"  # a kind of margin, and the only one without a sign
 
@@ -35,7 +36,7 @@ class Trace:
     margins: dict[str, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
     weights: Weights = field(default_factory=dict)  # of the policy after the step
     adapters: Weights = field(default_factory=dict)
-    moments: dict[str, Weights] = field(default_factory=dict)  # Adam's first, of the policy and the critic
+    saved: dict[str, Saved] = field(default_factory=dict)  # in bf16, if the step has a checkpoint: policy and critic
 
     def near(self, margins: dict[str, list[float]]) -> None:
         for kind, values in margins.items():

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from oracle import critic, engine, loss, margins
 from oracle.balance import balance_loss, micro_batch
+from oracle.checkpoints import has_state, state_in
 from oracle.credit import credit
 from oracle.drawn import Drawn
 from oracle.dual import Dual, chain
@@ -90,10 +91,12 @@ class Stage:
         counts = [len(response.tokens) for batch in batches for response in batch.responses if response.tokens]
         self._summarise(measured, counts, len(batches) * config.schedule.epochs)
 
-        if r.kl_target and batches:
+        if r.kl_target and recorded.get("updates/count"):
             trace.exact["policy/kl_coef"] = r.kl_coef
             if step >= self.head_start:  # by the run's own KL, which is compared: no rounding carries over
                 r.kl_coef = loss.next_kl_coef(r, r.kl_coef, recorded.get("policy/kl_k3", float("nan")))
+        if config.model.precision != "fp32":
+            self._restart(step, int(recorded.get("updates/count", 0)))
         trace.weights = self.versions[step + 1] = self.policy.snapshot()
         self.versions.pop(step - config.schedule.max_staleness, None)
         if "validation/loss" in recorded:
@@ -102,13 +105,19 @@ class Stage:
             )[0]
             trace.metrics["validation/loss"] = Estimate(float(losses.mean()), losses.double() / len(losses))
         trace.adapters = self.policy.adapters()
-        if config.model.precision != "fp32":
-            trace.moments = {"policy": self.policy.moments()} | (
-                {"critic": self.critic.moments()} if self.critic else {}
-            )
         if self.reference and config.schedule.reference_every and (step + 1) % config.schedule.reference_every == 0:
             self.teacher, self.reference = self.network, trace.weights
         return trace
+
+    def _restart(self, step: int, updates: int) -> None:
+        """From the step's checkpoint, if it has one: in bf16, a replay would soon drift away from the run."""
+        checkpoint = self.run.folder / f"checkpoints/step_{step + 1:06d}"
+        models = {"policy": (self.policy, checkpoint, updates * (step >= self.head_start))}
+        models |= {"critic": (self.critic, checkpoint / "critic", updates)} if self.critic else {}
+        for name, (model, folder, count) in models.items():
+            model.updates += count
+            if has_state(checkpoint):
+                self.trace.saved[name] = model.restart(state_in(folder, model.trained, self.network))
 
     def _mini_batches(self, sampled: list[list[Drawn]]) -> list[MiniBatch]:
         """By whole prompts, in order. Filtered prompts take their place in one, except with DPO."""
