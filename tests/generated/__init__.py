@@ -8,5 +8,7 @@ settings.py     turns a case into settings that megarl accepts
 advice.py       follows the advice of a refusal
 trial.py        runs a case, and reduces one that fails
 properties.py   what must hold for its runs
+coverage.py     which pairs the records of passed cases cover
+planted.py      faults that must fail a case
 __main__.py     make pairs, make soak
 """

@@ -1,6 +1,6 @@
 """Run generated configs, two at a time. A case that fails is reduced, and its folder stays in build/generated/.
 
-pairs          every valid pair of levels; on an unchanged tree it goes on with those that have not passed
+pairs          every valid pair of levels; on an unchanged tree it goes on with those that are not covered
 soak MINUTES   random cases with a new seed
 case CASE ...  these, as a failure names them
 """
@@ -25,11 +25,13 @@ import conftest  # noqa: F401, for the variables of tests
 import forks
 from transformers.utils.logging import disable_progress_bar
 
-from generated.cases import Case, cases_with, covering_array, pairs_of, random_case, valid_pairs
+from generated.cases import Case, cases_with, covering_array, random_case, valid_pairs
+from generated.conflicts import UNDECIDABLE
+from generated.coverage import covered, trained
 from generated.trial import Trial, Violation, describe, reduced
 
 ROOT = Path(__file__).parents[2]
-TURNS = 4  # after the array come cases for the pairs that following advice has changed
+TURNS = 4  # after the array come cases for the pairs that following advice has changed, or that were left unchecked
 OUT = ROOT / "build/generated"
 
 
@@ -70,12 +72,6 @@ def try_all(cases, options):
                 yield record
 
 
-def covered_by(record):
-    """Its pairs, without the factors that following advice has changed. A factor added since then was plain."""
-    levels = Case.parse(record["case"]).levels
-    return pairs_of({factor: level for factor, level in levels.items() if factor not in record["changed"]})
-
-
 def tree():
     """A digest of the code that decides a case's result."""
     folders = ("megarl", "tests/generated", "tests/oracle", "tests/support")
@@ -87,23 +83,21 @@ def pairs(options):
     file = options.results or OUT / f"pairs-{tree()}.jsonl"
     stored = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
     valid, records = valid_pairs(), [record for record in stored if not record["failure"]]
-
-    def not_passed():
-        return valid.difference(*(covered_by(record) for record in records if not record["failure"]))
-
-    for turn in range(1, TURNS + 1):
-        if not (missing := not_passed()) or any(record["failure"] for record in records):
+    for turn in range(1, options.turns + 1):
+        missing = valid - covered(records) - (UNDECIDABLE & trained(records))
+        if not missing or any(record["failure"] for record in records):
             break
         seed = options.seed or 0
         cases = cases_with(missing, 1000 * (seed + len(records)) + 200 * turn) if records else covering_array(seed)
-        print(f"{len(missing):,} pairs have yet to pass, in {len(cases)} cases", flush=True)
+        print(f"{len(missing):,} pairs have yet to be covered, in {len(cases)} cases", flush=True)
         for record in try_all(cases, options):
             with file.open("a") as results:
                 print(json.dumps(record), file=results)
             records.append(record)
-    missing = not_passed()
-    print(f"{len(valid) - len(missing):,} of {len(valid):,} valid pairs have passed")
-    for pair in sorted(map(sorted, missing))[:20]:
+    passed, compared = valid & trained(records), valid & covered(records)
+    print(f"{len(compared):,} of {len(valid):,} valid pairs are covered")
+    print(f"{len(passed - compared):,} more have passed only in cases that the oracle left a part of unchecked")
+    for pair in sorted(map(sorted, missing := valid - compared - (UNDECIDABLE & passed)))[:20]:
         print("  not yet:", ",".join(f"{factor}={level}" for factor, level in pair))
     return records, not missing
 
@@ -127,6 +121,7 @@ def main():
     parser.add_argument("--seed", type=int, help="of the covering array, or of a soak's first case")
     parser.add_argument("--jobs", type=int, default=min(os.cpu_count(), 2))
     parser.add_argument("--results", type=Path, help="pairs: keep the results here, whatever has changed since")
+    parser.add_argument("--turns", type=int, default=TURNS, help="pairs: rounds of cases; 0 only counts the results")
     parser.add_argument("--no-reduce", action="store_true", help="report failing cases as they are")
     options = parser.parse_intermixed_args()
     disable_progress_bar()

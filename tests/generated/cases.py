@@ -7,7 +7,7 @@ from itertools import combinations, count, islice
 
 import covertable
 
-from generated.conflicts import CONFLICTS, HYBRID, RULES
+from generated.conflicts import CONFLICTS, HYBRID, RULES, UNDECIDABLE
 from generated.factors import FACTORS
 from generated.on_gpus import LATENT
 
@@ -76,7 +76,7 @@ def cases_with(pairs, seed):
     rng, cases = random.Random(seed), []
     slow = [{pair} for pair in sorted(pairs, key=sorted) if GPU in pair and pair & SLOW_ON_GPUS]  # get nothing else
     on_gpus = {pair for pair in pairs if GPU in pair and not pair & SLOW_ON_GPUS}
-    for left in ({pair for pair in pairs if GPU not in pair}, on_gpus, *slow):
+    for left in ({pair for pair in pairs - UNDECIDABLE if GPU not in pair}, pairs & UNDECIDABLE, on_gpus, *slow):
         while left:
             kinds = Counter(frozenset(factor for factor, _ in pair) for pair in left)
             first = max(sorted(left, key=sorted), key=lambda pair: kinds[frozenset(factor for factor, _ in pair)])
@@ -90,7 +90,7 @@ def cases_with(pairs, seed):
 def _packed(row, wanted, rng):
     """The row with as many whole pairs as fit: better than `_filled` alone when few are left."""
     for pair in map(dict, rng.sample(sorted(wanted, key=sorted), len(wanted))):
-        if pair | row == row | pair != row and _is_valid(row | pair):
+        if pair | row == row | pair != row and _is_useful(row | pair, wanted):
             row |= pair
     return row
 
@@ -99,11 +99,16 @@ def _filled(row, wanted, rng):
     """The row with a level of each further factor, in a random order; None at a dead end."""
     row = {"device": "cpu"} | row
     for factor in rng.sample([factor for factor in FACTORS if factor not in row], len(FACTORS) - len(row)):
-        levels = [level for level in FACTORS[factor] if _is_valid(row | {factor: level})]
+        levels = [level for level in FACTORS[factor] if _is_useful(row | {factor: level}, wanted)]
         if not levels:
             return None
         row[factor] = max(levels, key=lambda level: sum(frozenset({(factor, level), x}) in wanted for x in row.items()))
     return PLAIN | row
+
+
+def _is_useful(levels, wanted):
+    """A pair that the oracle can't replay would keep the case from covering any other."""
+    return _is_valid(levels) and not any(pair <= levels.items() for pair in UNDECIDABLE - wanted)
 
 
 def _is_valid(levels):

@@ -39,6 +39,11 @@ RULES = [  # each level of the first factor, with each of the second
 CONFLICTS = {
     frozenset(zip(rule, levels, strict=True)) for rule in RULES for levels in product(*rule.values())
 }  # of two (factor, level)
+# megarl accepts these, but the oracle can't replay them: the router's loss depends on what each micro-batch holds.
+UNDECIDABLE = {
+    frozenset({("experts", "aux_loss"), level})
+    for level in (("layout", "DP"), ("micro_batches", "several"), ("environment", "branching"))
+}
 
 
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.

@@ -1,6 +1,9 @@
 """Generated configs, as whole runs: a few fixed cases, and a fixed random sample. `make pairs` has all pairs."""
 
+import re
+
 import pytest
+from model_families import FAMILIES
 
 from generated.advice import keys_in
 from generated.cases import Case, random_case
@@ -17,7 +20,8 @@ FIXED = [
     "recipe=critic,lora=on,kl=in_loss,teacher=other_vocabulary,staleness=drain,environment=scoring,"
     "boundary=empty_evaluation_set,interruption=SIGKILL_in_checkpoint,seed=2",
 ]
-SAMPLE = [pytest.param(str(random_case(seed)), marks=pytest.mark.full, id=f"random {seed}") for seed in range(4)]
+RANDOM = [str(random_case(seed)) for seed in range(4)]
+SAMPLE = [pytest.param(case, marks=pytest.mark.full, id=f"random {seed}") for seed, case in enumerate(RANDOM)]
 WITH_IMAGES = {
     "llama": "recipe=critic,kl=in_loss,teacher=other_vocabulary,evaluation=plain,data=other_files,seed=4",
     "qwen3": "layout=PP,lora=other_serving,engines=tensor_parallel,retention=exports,seed=5",
@@ -44,6 +48,16 @@ def cache(tmp_path_factory):
     return tmp_path_factory.mktemp("cache")
 
 
+def may_be_unchecked(trial):
+    """A pattern for the oracle's lines. The random cases change with the table of factors, and so may meet a tie."""
+    if str(trial.case) in RANDOM:
+        return "is within rounding|rounding alone can explain|router_aux_loss"
+    family, settings = FAMILIES[trial.case.levels["family"]], trial.settings.stages()["whole"]
+    chooses_experts = family.experts and "all_experts" not in settings["+policy"]
+    is_noisy = settings.get("model.precision") == "bf16" and (family.hybrid or chooses_experts)
+    return "rounding alone can explain" if is_noisy else "$^"
+
+
 @pytest.mark.needs("bwrap")
 @pytest.mark.parametrize("case", [*(pytest.param(case, id=f"fixed {i}") for i, case in enumerate(FIXED)), *SAMPLE])
 def test_a_generated_config_trains_correctly(case, tmp_path, cache):
@@ -52,6 +66,8 @@ def test_a_generated_config_trains_correctly(case, tmp_path, cache):
         trial.run()
     except Violation as violation:
         pytest.fail(describe(*reduced(trial, violation)), pytrace=False)
+    if unexpected := [line for line in trial.unchecked if not re.search(may_be_unchecked(trial), line)]:
+        pytest.fail(describe(trial, "unchecked: " + "\n  ".join(unexpected)), pytrace=False)
 
 
 @pytest.mark.full

@@ -6,6 +6,8 @@ import pytest
 
 from generated import advice
 from generated.cases import Case, cases_with, pairs_of, random_case, valid_pairs
+from generated.conflicts import UNDECIDABLE
+from generated.coverage import covered, trained
 from generated.factors import BASE, FACTORS, NOT_FACTORS
 from megarl.algorithms import RECIPES
 
@@ -28,8 +30,19 @@ def test_every_recipe_is_a_variant():
 
 def test_few_valid_cases_have_the_pairs_that_are_left():
     left = set(random.Random(0).sample(sorted(valid_pairs(), key=sorted), 150))
-    covered = [pairs_of(case.levels) for case in cases_with(left, seed=0)]
-    assert left <= set().union(*covered) <= valid_pairs() and len(covered) < 25
+    left |= UNDECIDABLE
+    cases = [pairs_of(case.levels) for case in cases_with(left, seed=0)]
+    assert left <= set().union(*cases) <= valid_pairs() and len(cases) < 25
+    assert left - UNDECIDABLE <= set().union(*(pairs for pairs in cases if not pairs & UNDECIDABLE))
+
+
+def test_a_pair_is_covered_only_by_a_case_that_has_passed_with_it_and_with_nothing_unchecked():
+    pair = frozenset({("lora", "on"), ("precision", "bf16")})
+    record = {"case": "lora=on,precision=bf16,seed=0", "failure": None, "changed": [], "unchecked": []}
+    unchecked = record | {"unchecked": ["from step 1 on: ..."]}
+    others = [record | {"failure": "oracle: ..."}, record | {"changed": ["lora"]}]
+    assert pair in covered([record]) and pair not in covered([unchecked, *others])
+    assert pair in trained([unchecked]) and pair not in trained(others)
 
 
 def test_a_case_is_named_by_a_text_that_gives_it_again():

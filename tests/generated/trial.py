@@ -28,6 +28,7 @@ from megarl.types import UserError
 
 CHECKS = ("refusal", "finishing", "health", "outputs", "epochs", "leftovers", "oracle", "resume")  # in their order
 NEW_ORDER = ("data.train", "run.seed")
+KEPT = {"run.keep_every": 1, "run.checkpoint_format": "auto", "run.profile_steps": None}
 HOOKS = Path(__file__).parents[1] / "support/without_torchvision"
 
 
@@ -160,16 +161,23 @@ class Trial:
             self._check(name or "epochs", properties.sees_each_prompt_once_an_epoch(stages, inputs.sizes(run.config)))
         self._check(name or "leftovers", properties.leaves_nothing(run, temporary))
 
-    def _replay(self, run):
-        settings, folder = self.settings.stages()["whole"], run.folder
-        has_gradients = run.config.run.keep_every == 1 and run.config.run.checkpoint_format == "auto"
-        if run.config.model.precision == "bf16" and not has_gradients and "+first" not in settings:
-            kept = {"run.keep_every": 1, "run.checkpoint_format": "auto", "run.profile_steps": None}
-            done, folder = self._launch("gradients", settings | kept), self.folder / "gradients"
-            if done.returncode:
-                yield f"the run with every checkpoint ended with {done.stderr[-1500:]}"
-                return
-        yield from self._differences_from_oracle(folder)
+    def _replay(self, run, failpoint=""):
+        """In bf16 the oracle needs every checkpoint, so a run that keeps fewer is repeated, with its interruption."""
+        stages, asked, name = self.settings.stages(), run.config.run, f"{run.folder.name}_kept"
+        if run.config.model.precision != "bf16" or (asked.keep_every, asked.checkpoint_format) == (1, "auto"):
+            yield from self._differences_from_oracle(run.folder)
+            return
+        settings = stages["whole"] | KEPT
+        if "first" in stages and asked.checkpoint_format != "auto":
+            settings["run.init_from"] = "first_kept"
+            if not (self.folder / "first_kept").exists():
+                self._launch("first_kept", stages["first"] | KEPT)
+        if failpoint:  # the resume reads the case's own format
+            self._launch(name, settings | {"run.checkpoint_format": asked.checkpoint_format}, failpoint=failpoint)
+        if (done := self._launch(name, settings, *["--resume"] * bool(failpoint))).returncode:
+            yield f"the run with every checkpoint ended with {done.stderr[-1500:]}"
+        else:
+            yield from self._differences_from_oracle(self.folder / name)
 
     def _differences_from_oracle(self, folder):
         report = oracle.replay(folder)
@@ -180,7 +188,8 @@ class Trial:
         settings = self.settings.stages()["whole"]
         signal, phase = settings["+interrupt"]
         is_asked_to_stop = signal == "SIGTERM"
-        ended = self._launch("resumed", settings, failpoint=self._failpoint(whole, phase) + " term" * is_asked_to_stop)
+        failpoint = self._failpoint(whole, phase) + " term" * is_asked_to_stop
+        ended = self._launch("resumed", settings, failpoint=failpoint)
         # Before the first step SIGTERM ends its rank at once, which the others report; in the last export it is late.
         is_early = is_asked_to_stop and ended.returncode == 1 and not any(self.folder.glob("resumed/samples/step_*"))
         if is_early:
@@ -198,7 +207,7 @@ class Trial:
         self._check_run(first, resumed, self._temporary if ended.returncode != 1 else None, "resume")
         yield from properties.is_as_uninterrupted(resumed, whole)
         if not resumed.is_reproducible:
-            yield from self._differences_from_oracle(resumed.folder)
+            yield from self._replay(resumed, failpoint)
 
     def _failpoint(self, whole, phase):
         """A random rank, and a random one of the times that it reaches this phase; else one of its updates."""
