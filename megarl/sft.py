@@ -51,7 +51,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
                 shares = learner.updates(scatter(learner, batch))
                 updates = [learner.update(share, step, job.alarms.max_norm) for share in shares]
             metrics = update_metrics(SFT, updates, mesh, job.alarms.max_norm)
-            metrics |= job.alarms.look(metrics, updates, bool(learner.arch.experts))
+            metrics |= job.alarms.look(metrics, updates, bool(learner.arch.experts), step + 1)
             job.done = step + 1
             if validates and job.is_due(config.run.evaluate_every):
                 metrics |= _validate(job, learner, held_out)

@@ -153,12 +153,12 @@ class Trainer:
                 self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
             metrics |= probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
             metrics |= step_agreement(config, mesh, step, scattered, annotated, updates, check=False)
-            metrics |= alarms.look(metrics, updates, bool(learner.arch.experts))
+            if rollout and batch is not None:
+                metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
+            metrics |= alarms.look(metrics, updates, bool(learner.arch.experts), step + 1)
         if what := unusual(metrics, updates):
             self.log.say(f"alarm: step {step + 1} had {what}{self.evidence.keep(rollout, what, metrics)}")
         record_tokens(learner, self._tokenizer, batch, updates)
-        if rollout and batch is not None:
-            metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
         return metrics, updates
 
     def sync_weights(self) -> None:

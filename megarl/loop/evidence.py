@@ -16,7 +16,8 @@ from megarl.learner.agreement import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.loop.job import Job
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
-from megarl.monitoring.alarms import WINDOW, Spike
+from megarl.monitoring.alarms import Spike
+from megarl.monitoring.baseline import MOVEMENT, WINDOW
 from megarl.rollout import journal
 from megarl.rollout.graded import files_of, write_graded
 from megarl.rollout.source import RolloutSource
@@ -74,7 +75,10 @@ class Evidence:
                 f"them all with a run.checkpoint_every below {journal.MOST_STEPS}"
             )
             return ""
-        rows = [row for row in job.log.recorded() if row["step"] > start - WINDOW]
+        rows = [
+            row if row["step"] > start - WINDOW else {name: row[name] for name in MOVEMENT if name in row}
+            for row in job.log.recorded()
+        ]
         rows += [metrics | {"step": step + 1}] if metrics else []
         incident = Incident(step + 1, start if checkpoint else 0, start + 1, what, job.config.run.on_spike, spare, rows)
         incident.remove(run)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import socket
 import time
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -17,6 +17,8 @@ from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
+from megarl.monitoring.baseline import WINDOW as WINDOW
+from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
@@ -25,8 +27,11 @@ from megarl.types import Metrics
 if TYPE_CHECKING:
     from megarl.learner.mesh import Mesh
 
-WINDOW = 30  # earlier steps that a metric is compared with
-ENOUGH = 15  # of them that must have the metric before anything counts as a jump
+ENOUGH = 15  # of the recent steps must have a metric before anything counts as a jump
+FEW, FAR_OF_FEW = (
+    5,
+    10.0,
+)  # if fewer of them are comparable, but so many, a jump must also be so many times their largest
 FAR = 15.0  # median absolute deviations: ten standard deviations of a normal distribution
 FAR_FACTORS = 10  # median absolute deviations of a norm's logarithm
 TIMES = 2.0  # times the median: a metric that hardly varies must change by this much to count as a jump
@@ -65,20 +70,24 @@ class Alarms:
         """`settle` finishes pending work before an alarm ends the run. Collective."""
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log
-        self._past = deque(log.recorded(), maxlen=WINDOW)
+        self._past = Baseline(config, log.recorded())
         self._work: list[list[Work]] = []
         self._patience = SLOW_STEPS
         self._held: dict[str, list[float]] = defaultdict(list)  # GiB held on each machine, one value per step
         self._leaking: set[str] = set()  # machines whose leak has been reported
         self.max_norm: float = ranks.broadcast(self._max_norm())
 
-    def look(self, metrics: Metrics, updates: list[Update], has_experts: bool = False) -> Metrics:
-        """Return alarms/spikes, how many metrics jumped in this step. Collective. Raises Spike if that ends the run."""
+    def look(self, metrics: Metrics, updates: list[Update], has_experts: bool = False, step: int = 0) -> Metrics:
+        """Return alarms/spikes, how many metrics jumped in this step, which counts from 1 and is by default the next.
+
+        Collective. Raises Spike if that ends the run.
+        """
         reports = self._ranks.collect(_report(self._ranks.dp_rank, updates))
         found = None
         if reports is not None:
-            jumps = list(spikes(metrics, self._past, has_experts))
-            self._past.append(metrics)
+            row = metrics | {"step": step or self._past.next_step}
+            jumps = list(spikes(row, self._past.recent, has_experts, self._past.peers(row)))
+            self._past.add(row)
             for line in [*jumps, *self._slow_ranks(reports), *self._leaks(reports)]:
                 self._log.say(f"alarm: {line}")
             found = len(jumps), self._max_norm(), bool(jumps) and self._run.on_spike == "stop"
@@ -90,7 +99,9 @@ class Alarms:
 
     def _max_norm(self) -> float:
         """Return the gradient norm from which on updates of the next step are skipped; infinite if none are."""
-        return spiking_norm(self._past) if self._run.on_spike == "skip" else math.inf
+        if self._run.on_spike != "skip":
+            return math.inf
+        return spiking_norm(self._past.recent, self._past.peers({"step": self._past.next_step}))
 
     def _way_on(self) -> str:
         checkpoint = latest_checkpoint(Path(self._run.dir) / "checkpoints")
@@ -158,21 +169,37 @@ def _memory(period: int) -> tuple[float, float]:
     return resident(), memory_left() / GIB
 
 
-def spikes(metrics: Metrics, past: Iterable[Metrics], has_experts: bool = False) -> Iterable[str]:
+Peers = Mapping[str, Iterable[Metrics]]  # metric -> those of the past steps that are comparable
+
+
+def spikes(
+    metrics: Metrics, past: Iterable[Metrics], has_experts: bool = False, peers: Peers | None = None
+) -> Iterable[str]:
     """Yield a line for each watched metric that is far from its values in the steps before."""
     for name, jump in JUMPS.items():
-        before = _values(name, past)
-        expected = usual(before, max(jump.least, jump.least_with_experts * has_experts), name == GRAD_NORM)
+        before = _values(name, peers[name] if peers else past)
+        expected = _expected(name, _values(name, past), before, max(jump.least, jump.least_with_experts * has_experts))
         is_noise = jump.witness in metrics and metrics[jump.witness] < jump.least
         if expected and name in metrics and not expected[0] < metrics[name] < expected[1] and not is_noise:
             tenths = quantiles(before, n=10)
             yield f"{name} is {metrics[name]:.3g}, usually {tenths[0]:.3g} to {tenths[-1]:.3g}; {jump.try_this}"
 
 
-def spiking_norm(past: Iterable[Metrics]) -> float:
+def spiking_norm(past: Iterable[Metrics], peers: Peers | None = None) -> float:
     """Return the gradient norm from which on the step after these has a spike; infinite if they are too few."""
-    expected = usual(_values(GRAD_NORM, past), JUMPS[GRAD_NORM].least, is_norm=True)
+    comparable = _values(GRAD_NORM, peers[GRAD_NORM] if peers else past)
+    expected = _expected(GRAD_NORM, _values(GRAD_NORM, past), comparable, JUMPS[GRAD_NORM].least)
     return expected[1] if expected else math.inf
+
+
+def _expected(name: str, past: list[float], comparable: list[float], least: float) -> tuple[float, float] | None:
+    """Return the range of a metric's normal values, if it is known. `comparable` are some of its `past` values."""
+    if len(comparable) >= ENOUGH:
+        return usual(comparable, least, name == GRAD_NORM)
+    if len(comparable) < FEW or not (of_all := usual(past, least, name == GRAD_NORM)):
+        return None
+    far = FAR_OF_FEW * max(map(abs, comparable))
+    return min(of_all[0], -far), max(of_all[1], far)
 
 
 def usual(past: Sequence[float], least: float, is_norm: bool = False) -> tuple[float, float] | None:

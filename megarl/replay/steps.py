@@ -24,13 +24,14 @@ from megarl.learner.scatter import scatter
 from megarl.loop.state import TrainState
 from megarl.models.family import read_hf_config
 from megarl.monitoring.alarm_rules import GRAD_NORM
-from megarl.monitoring.alarms import WINDOW, spikes, spiking_norm
+from megarl.monitoring.alarms import spikes, spiking_norm
+from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.metrics import update_metrics
 from megarl.replay.results import Gradient, Replayed, Traced
 from megarl.replay.source import Steps
 from megarl.rollout.graded import read_graded
 from megarl.run.stages import inherited
-from megarl.types import Metrics, Rollout, SampleGroup, UserError
+from megarl.types import Rollout, SampleGroup, UserError
 
 DOMINANT, FEW = 0.8, 4  # a share of the gradient that at most one in so many prompts have
 # Without enough earlier steps for the alarms' rule, a gradient is unusual if its prompts have such a log-ratio, or so
@@ -54,8 +55,10 @@ def replayed(config: Config, steps: Steps, mesh: Mesh) -> Iterator[Replayed]:
     rows = steps.incident.metrics
     for number in steps.numbers:
         result = Replayed(number, next((row for row in rows if row["step"] == number), {}))
-        past = [row for row in rows if row["step"] < number][-WINDOW:]
-        lines = spikes(result.recorded, past, bool(learner.arch.experts))
+        past = Baseline(config, (row for row in rows if row["step"] < number))
+        lines = spikes(
+            result.recorded, past.recent, bool(learner.arch.experts), past.peers(result.recorded | {"step": number})
+        )
         result.spikes = {line.split()[0]: line for line in lines if GRAD_NORM not in line}
         StepReplay(learner, result, past).run(_read(steps, number, mesh), steps.incident.on_spike == "skip")
         learner.end_step(number, result.metrics)
@@ -74,9 +77,10 @@ def _read(steps: Steps, number: int, mesh: Mesh) -> Rollout | None:
 
 
 class StepReplay:
-    def __init__(self, learner: InspectedLearner, result: Replayed, past: list[Metrics]) -> None:
+    def __init__(self, learner: InspectedLearner, result: Replayed, past: Baseline) -> None:
         self._learner, self._mesh, self._result = learner, learner.mesh, result
-        self._spike, self._norms = spiking_norm(past), [row[GRAD_NORM] for row in past if row.get(GRAD_NORM)]
+        self._spike = spiking_norm(past.recent, past.peers({"step": result.step}))
+        self._norms = [row[GRAD_NORM] for row in past.recent if row.get(GRAD_NORM)]
         self._traced: dict[int, Traced] = {}  # by the id of its sample
         self._batch: Kept | None = None
 
