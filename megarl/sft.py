@@ -37,6 +37,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
         ends, validates = mesh.broadcast((ends or set(), held_out is not None))
         learner = Learner(_without_reference(config), SFT, read_hf_config(config.model.path), mesh)
         job.restore(learner)
+        job.check_disk(learner)
         if validates and not job.checkpoint:
             before = _validate(job, learner, held_out)
             log.step(0, before)

@@ -104,6 +104,7 @@ class Trainer:
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
         job.restore(self.learner)
+        job.check_disk(self.learner)
         self.source.retired = state.retired
         if state.kl_coef is not None:
             self.learner.kl_coef = state.kl_coef

@@ -104,6 +104,11 @@ FAULTS = [
         "test_the_learner_goes_on_while_a_checkpoint_is_written_and_until_then_the_one_before_counts",
     ),
     Fault(
+        "a slow disk",
+        "steps go on during a write, and the watchdog counts every rank's bytes as progress",
+        "tests/e2e/test_slow_disk.py",
+    ),
+    Fault(
         "a corrupt or missing shard",
         "its hash fails, and the previous checkpoint is used",
         "tests/learner/test_checkpoint.py::test_a_checkpoint_that_is_not_as_it_was_written_is_passed_over_by_name",

@@ -54,7 +54,7 @@ def main(arguments: list[str], program: str) -> None:
     config = load_config(options.config, settings)
     whole, killed = options.out / "whole", options.out / "killed"
     console = PlainConsole()
-    first, second = (kill.format(2 * options.steps) for kill in KILLS)
+    first, second = (kill.format(2 * options.steps + 1) for kill in KILLS)  # the first checkpoint is whole by then
     for folder, resume, kill in (
         (whole, False, ""),
         (killed, False, first),

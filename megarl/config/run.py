@@ -21,7 +21,10 @@ class RunConfig(Section):
     epochs: Runtime[float | None] = Field(
         None, gt=0, description="passes over the training prompts, in place of steps; the run records the steps"
     )
-    checkpoint_every: Runtime[int] = Field(50, ge=0, description="steps between checkpoints; 0: only at the end")
+    checkpoint_every: Runtime[int] = Field(50, ge=0, description="steps between checkpoints; 0: off")
+    checkpoint_minutes: Runtime[float] = Field(
+        0, ge=0, description="also save this long after the last checkpoint began, once that is written; 0: off"
+    )
     keep_checkpoints: Runtime[int] = Field(2, ge=1, description="latest checkpoints to keep")
     keep_best: Runtime[str | None] = Field(
         None,

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from multiprocessing import dummy
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -132,3 +133,11 @@ def sum_balance_over_tokens(router: Any) -> None:
 def tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
     """Return an async save request's own lists of the tensors that this rank writes, one for each file."""
     return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []
+
+
+def write_request(request: Any, feed: Callable[[Path, list[tuple[Any, Tensor]]], Iterator[tuple[Any, Tensor]]]) -> None:
+    """Write this rank's files of an async save request. Each file's tensors come from `feed(file, them)`."""
+    if request.async_fn:
+        rank, buckets, results = request.async_fn_args
+        fed = [(file, key, (objects, feed(Path(file), tensors))) for file, key, (objects, tensors) in buckets]
+        request.async_fn(rank, fed, results, **request.async_fn_kwargs)

@@ -17,9 +17,11 @@ from torch import Tensor
 
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, is_value_head, name_in_chunk
+from megarl.learner.shared_progress import shared_progress
 from megarl.models.family import Architecture
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import Weight, join, split, weight_table
+from megarl.runtime.phases import get_on
 from megarl.types import UserError
 
 BUCKET_BYTES = 256 * 2**20
@@ -30,10 +32,10 @@ Row = tuple[Weight, torch.Size, torch.dtype]  # row of the weight table; shape a
 
 
 def load_hf_weights(model: Stage, arch: Architecture, mesh: Mesh, folder: str | Path) -> None:
-    """Fill this rank's parameters. Raises UserError on unknown or missing names and on wrong shapes."""
+    """Fill this rank's parameters. Collective. Raises UserError on unknown or missing names and on wrong shapes."""
     files = HuggingFaceFiles(folder)
     files.check_names(arch, folder)
-    with torch.no_grad():
+    with torch.no_grad(), shared_progress(mesh):
         for weight, param in named_weights(model, arch):
             group = mesh.etp_group if _is_expert(weight) else mesh.tp_group
             shard = split(weight.layout, [files[name] for name in weight.hf], arch, group.size())[group.rank()]
@@ -43,6 +45,7 @@ def load_hf_weights(model: Stage, arch: Architecture, mesh: Mesh, folder: str | 
                     f"config.json implies {list(param.shape)}"
                 )
             param.copy_(shard)
+            get_on()
 
 
 def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor]]:

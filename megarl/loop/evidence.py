@@ -14,7 +14,7 @@ from pathlib import Path
 from megarl.data.batching import Update
 from megarl.learner.agreement import MismatchError
 from megarl.learner.trainable import Diverged
-from megarl.loop.job import Job
+from megarl.loop.job import QUICK_WRITE_SECONDS, Job
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
 from megarl.monitoring.alarms import Spike
 from megarl.monitoring.baseline import MOVEMENT, WINDOW
@@ -22,6 +22,7 @@ from megarl.rollout import journal
 from megarl.rollout.graded import files_of, write_graded
 from megarl.rollout.source import RolloutSource
 from megarl.run.incidents import Incident, incidents_of
+from megarl.runtime.phases import get_on
 from megarl.types import Metrics, Rollout
 
 
@@ -35,7 +36,7 @@ class Evidence:
     def keep(self, rollout: Rollout | None, what: str, metrics: Metrics | None = None, spare: bool = True) -> str:
         """Keep the step after `job.done`, with its metrics so far. Return the end of a message: the command that
         replays it, or nothing if that can't be done. `spare`: whether it is worth a checkpoint's disk space."""
-        self._job.store.commit(wait=True)
+        self._job.store.commit(grace=QUICK_WRITE_SECONDS)
         words = ""
         if rollout and self.is_kept:
             try:
@@ -59,6 +60,7 @@ class Evidence:
         try:
             yield
         except (Diverged, Spike, MismatchError) as error:
+            self._job.store.commit(wait=True)
             raise type(error)(f"{error}{self.keep(rollout, str(error), metrics)}") from None
 
     def _write(self, rollout: Rollout, what: str, metrics: Metrics, spare: bool) -> str:
@@ -72,7 +74,7 @@ class Evidence:
         if not all(file.is_file() for file in files):
             job.log.say(
                 f"step {step + 1} can't be replayed: the journal lacks some steps since the last checkpoint; it keeps "
-                f"them all with a run.checkpoint_every below {journal.MOST_STEPS}"
+                f"them all with run.checkpoint_minutes, or a run.checkpoint_every below {journal.MOST_STEPS}"
             )
             return ""
         rows = [
@@ -86,6 +88,7 @@ class Evidence:
         try:
             for file in files:
                 _link(file, incident.folder(run) / file.name)
+                get_on()
             write_graded(incident.folder(run), step, rollout)
             incident.write(run)
         except OSError:

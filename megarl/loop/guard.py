@@ -84,6 +84,7 @@ class EngineGuard:
         if len(wrong) > 1 or self._restarted.intersection(wrong):
             cause = "several engines are wrong" if len(wrong) > 1 else "a restart has not helped"
             adapters = "try rollout.lora=merged, " * serves_adapters(job.config)
+            job.store.commit(wait=True)
             raise MismatchError(
                 f"{what}; {cause}. The weights had the learner's checksums at the sync, so the two compute different "
                 f"things: {adapters}compare them with {diff_command(job.config)}, and test the GPUs{command}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -16,6 +17,7 @@ from megarl.data.prompts import Splits
 from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.checkpoints.checkpoint import open_verified
+from megarl.learner.checkpoints.disk import free_bytes
 from megarl.learner.learner import Learner
 from megarl.learner.nodes import join_run
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
@@ -28,12 +30,14 @@ from megarl.run.epochs import counted_epochs
 from megarl.run.incidents import forget_incidents
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
-from megarl.run.retention import best_step, spared_steps
+from megarl.run.retention import best_step, most_checkpoints, spared_steps
 from megarl.run.stages import find_origin, inherited, record_origin
 from megarl.run.stopping import Stop
 from megarl.runtime.garbage import full_collections_deferred
-from megarl.runtime.memory import limit_kernel_caches, memory_of_ranks
-from megarl.types import Metrics, Rollout
+from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
+from megarl.types import Metrics, Rollout, UserError
+
+QUICK_WRITE_SECONDS = 3.0  # the step after a checkpoint waits for its write until that is so old
 
 
 def resolved(config: Config, command: str, resume: bool) -> Config:
@@ -66,13 +70,14 @@ class Job:
             torch.set_num_threads(config.learner.cpu_threads)
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
         self.config = config = config.with_steps(self.mesh.broadcast(config.run.steps))  # rank 0 has counted epochs
-        self.store.spared = partial(spared_steps, config)
+        self.store.spared, self.store.patience = partial(spared_steps, config), 60 * config.run.stall_minutes
         self.origin: Path | None = None  # another run's checkpoint, until this run has its own
         if config.run.init_from and not self.checkpoint:
             self.origin = self.mesh.broadcast(find_origin(config) if self.mesh.rank == 0 else None)
         first = self.checkpoint or self.origin
         self.start = step_of(first) if first else 0
         self.done = self._saved = self.start
+        self._saved_at = self._step_seconds = 0.0
 
     def __enter__(self) -> Job:
         with ExitStack() as held:
@@ -104,12 +109,30 @@ class Job:
             open_verified(self.origin, self.mesh)
             self.store.load(self.origin, inherited(self.origin, learner.stored))
 
+    def check_disk(self, learner: Learner) -> None:
+        """Before the first step: raise UserError if no checkpoint fits, and under a time limit measure the disk."""
+        if self.done == self.config.run.steps:
+            return
+        store, models = self.store, learner.stored
+        if refusal := store.lacks_room(models, self.config.model.path):
+            raise UserError(refusal)
+        size = store.size_of(models)
+        if self.mesh.rank == 0:
+            more = most_checkpoints(self.config.run) - len(complete_checkpoints(store.folder))
+            if (free := free_bytes(store.folder)) < more * size:
+                self.log.say(
+                    f"warning: {store.folder} has {free / GIB:,.1f} GiB left, and the run may need {more} more "
+                    f"checkpoints of {size / GIB:,.1f} GiB at a time; make room, or keep fewer"
+                )
+        if self.mesh.broadcast(self.stop.has_time_limit):
+            store.measure_disk(models)
+
     def steps(self, save: Callable[[], None], profile: Callable[[bool], None] = lambda on: None) -> Iterator[int]:
         """Yield the remaining steps, from 0, until one is to stop; then checkpoint the last complete one.
 
         `save` writes a checkpoint of step `done`; `profile` switches the engines' profiler.
         """
-        self._write = save
+        self._write, self._saved_at = save, time.monotonic()
         self.log.take_times()
         self.alarms = Alarms(self.config, self.mesh, self.log, settle=partial(self.store.commit, wait=True))
         profiler = Profiler(self.config, self.mesh.rank, profile)
@@ -138,8 +161,22 @@ class Job:
         return is_due and not self.mesh.broadcast(self._export_folder.is_dir())
 
     def checkpoint_if_due(self) -> None:
-        if self.is_due(self.config.run.checkpoint_every) or self.is_due(self.config.run.keep_every):
+        """A checkpoint of a certain step waits for the write before it; one by time is put off instead."""
+        run = self.config.run
+        if self.is_due(run.checkpoint_every) or self.is_due(run.keep_every):
             self._save()
+        elif run.checkpoint_minutes and self.mesh.broadcast(self._is_time_to_save()):
+            self.store.commit(grace=QUICK_WRITE_SECONDS)
+            if self.store.writing_seconds is None:
+                self._save()
+
+    def _is_time_to_save(self) -> bool:
+        """Not if the write would hold up the next checkpoint of a certain step."""
+        run = self.config.run
+        ahead = [every - self.done % every for every in (run.checkpoint_every, run.keep_every) if every]
+        seconds = min([run.steps - self.done, *ahead]) * self._step_seconds + QUICK_WRITE_SECONDS
+        is_time = time.monotonic() - self._saved_at >= 60 * run.checkpoint_minutes
+        return is_time and (self.store.write_seconds or 0.0) <= seconds
 
     def record(self, learner: Learner, updates: list[Update], metrics: Metrics, rollout: Rollout | None = None) -> None:
         """End the step: log it, and decide whether another follows."""
@@ -149,11 +186,13 @@ class Job:
             self._export(learner)
         metrics = metrics | memory_of_ranks(self.mesh, learner.offload.size) | self.log.take_times()
         self.log.step(self.done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
-        # Commit after the step's record: a resumed run begins after both. The checkpoint takes effect a step later.
+        self._step_seconds = metrics["time/step"]
+        # Commit after the step's record: a resumed run begins after both.
         if self._saved == self.done:
             self.log.flush()
-        self.store.commit(wait=self._saved < self.done)
-        self.stop.after_step(metrics, self.done == self.config.run.steps)
+        self.store.commit(grace=QUICK_WRITE_SECONDS * (self._saved < self.done))
+        is_last = self.done == self.config.run.steps
+        self.stop.after_step(metrics, is_last, self.store.write_seconds, self.store.writing_seconds)
 
     def _is_best(self, metrics: Metrics) -> bool:
         """Whether this step beats all checkpoints by run.keep_best. Only rank 0 has the evaluation."""
@@ -180,4 +219,4 @@ class Job:
             self._write()
             if self.mesh.rank == 0:
                 forget_incidents(self.log.folder)
-        self._saved = self.done
+        self._saved, self._saved_at = self.done, time.monotonic()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +13,7 @@ from rich.table import Table
 from megarl.config import Config
 from megarl.rehearsal.meter import PhaseUsage
 from megarl.rehearsal.plan import PHASES, Hardware, PhasePlan
+from megarl.rollout.journal import MOST_BYTES, MOST_STEPS
 from megarl.run.retention import most_checkpoints
 from megarl.runtime.memory import GIB
 from megarl.types import Metrics
@@ -41,14 +43,38 @@ def phase_table(usage: Mapping[str, PhaseUsage], plan: PhasePlan, hardware: Hard
 def projected_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics]) -> float:
     """Return the duration of the config's run, if every step were like the rehearsal's last. `steps`: their metrics."""
     run, took = config.run, {name: usage[name].seconds if name in usage else 0.0 for name in PHASES}
-    step = took["weight sync"] + took["rollout"] + took["update"]
-    if config.schedule.max_staleness:  # the last rollout was generated ahead, and hardly waited for
-        step = max(step, sum(row["time/engines"] for row in steps) / len(steps))
+    step = _step_seconds(config, usage, steps)
     evaluation = took["evaluation"] + took["weight sync"] * config.engines_sleep
-    saves = _times(run.steps, run.checkpoint_every, run.keep_every)
+    saves = _times(run.steps, run.checkpoint_every, run.keep_every, _steps_by_time(config, usage, step))
     once = took["start"] + took["checkpoint write"]  # earlier checkpoints are written in the background
     rest = _evaluations(config) * evaluation + saves * took["checkpoint"] + _exports(config) * took["export"]
     return once + run.steps * step + rest
+
+
+def _step_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics]) -> float:
+    step = sum(usage[name].seconds for name in ("weight sync", "rollout", "update") if name in usage)
+    if config.schedule.max_staleness:  # the last rollout was generated ahead, and hardly waited for
+        return max(step, sum(row["time/engines"] for row in steps) / len(steps))
+    return step
+
+
+def _write_steps(usage: Mapping[str, PhaseUsage], step: float) -> int:
+    """Return the steps that the write of a checkpoint overlaps."""
+    return max(math.ceil(usage["checkpoint write"].seconds / step), 1) if "checkpoint write" in usage else 1
+
+
+def _steps_by_time(config: Config, usage: Mapping[str, PhaseUsage], step: float) -> int:
+    """Return the steps between the checkpoints of run.checkpoint_minutes; 0 without it."""
+    minutes = config.run.checkpoint_minutes
+    return max(math.ceil(60 * minutes / step), _write_steps(usage, step)) if minutes else 0
+
+
+def journal_steps(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics], step_bytes: int) -> int:
+    """Return the most steps that the journal holds: from one checkpoint until the next is written."""
+    run, step = config.run, _step_seconds(config, usage, steps)
+    limit = min(max(MOST_BYTES // max(step_bytes, 1), MOST_STEPS), 10 * MOST_STEPS)
+    between = min(filter(None, (run.checkpoint_every, run.keep_every, _steps_by_time(config, usage, step) or limit)))
+    return min(between + _write_steps(usage, step) + config.schedule.max_staleness + 1, run.steps)
 
 
 def projected_bytes(config: Config, folder: Path) -> dict[str, int]:
@@ -64,8 +90,12 @@ def projected_bytes(config: Config, folder: Path) -> dict[str, int]:
     }
 
 
-def conclusions(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics], folder: Path) -> list[str]:
-    uses, free = projected_bytes(config, folder), shutil.disk_usage(folder).free + _size(folder)
+def conclusions(
+    config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics], folder: Path, journal_bytes: int = 0
+) -> list[str]:
+    """`journal_bytes`: of one step."""
+    journal = journal_bytes * journal_steps(config, usage, steps, journal_bytes)
+    uses, free = projected_bytes(config, folder) | {"journal": journal}, shutil.disk_usage(folder).free + _size(folder)
     minutes = projected_seconds(config, usage, steps) / 60
     duration = f"{minutes / 60:,.1f} hours" if minutes > 120 else f"{minutes:.1f} minutes"
     cache, preemptions = (max(row[f"engines/{name}"] for row in steps) for name in ("kv_cache_max", "preemptions"))

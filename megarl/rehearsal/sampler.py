@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 
 from megarl.data.prompts import stable_hash
 from megarl.rollout.engines.messages import FIRST, Request, Sampling
+from megarl.rollout.journal import record_of
 from megarl.rollout.sampler import Sampler
 from megarl.types import Prompt, RewardStatus, SampleGroup
 
@@ -18,6 +20,10 @@ from megarl.types import Prompt, RewardStatus, SampleGroup
 class WorstCaseSampler(Sampler):
     """Prompts are repeated up to data.max_prompt_tokens, and responses run to their limit. Neither the reward nor an
     environment sees them: they count as correct and wrong in turns, so that no recipe filters their group."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.journal_bytes = Counter[int]()  # step -> what a run would write to its journal
 
     async def sample(
         self,
@@ -43,6 +49,8 @@ class WorstCaseSampler(Sampler):
         ]
         endless = replace(sampling, stop=(), ignore_eos=True)
         responses = await self.pool.generate(requests, endless, n, lambda *_: on_response())
+        if due != FIRST:
+            self.journal_bytes[due] += len(requests) * len(record_of(requests[0].seed, responses[0]))
         texts = await asyncio.to_thread(self._reader.read, [response.token_ids for response in responses])
         for place, (one, text) in enumerate(zip(responses, texts, strict=True)):
             index = first + place % n

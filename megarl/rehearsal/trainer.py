@@ -51,20 +51,22 @@ def rehearse(config: Config, problems: Splits) -> None:
             usage = {name: _highest([of[name] for of in of_ranks]) for name in of_ranks[0]}
             hardware, steps = Hardware.of_job(config), [row for row in job.log.recorded() if row["step"]]
             job.log.show(phase_table(usage, PhasePlan(config, trainer.learner.arch, hardware), hardware))
-            job.log.say("\n".join([*conclusions(config, usage, steps, job.log.folder), "The rehearsal passed."]))
+            lines = conclusions(config, usage, steps, job.log.folder, trainer.journal_bytes)
+            job.log.say("\n".join([*lines, "The rehearsal passed."]))
 
 
 def worst_case(config: Config) -> Config:
     """Return the config of a few steps in which happens all that the run ever does, and nothing is published."""
     run = config.run
-    saves_early = run.keep_best or any(0 < every < run.steps for every in (run.checkpoint_every, run.keep_every))
+    periods = (run.checkpoint_every, run.keep_every)
+    saves_early = run.keep_best or run.checkpoint_minutes or any(0 < every < run.steps for every in periods)
     changes = {
         "run": {
             "steps": max(STEPS, config.schedule.max_staleness + 1),  # so many batches are in flight
             "checkpoint_every": int(bool(saves_early)),  # then the second step overlaps the writing
             "export": run.export or run.export_every > 0,
             "on_spike": "warn",
-            **dict.fromkeys(("keep_every", "export_every", "evaluate_every"), 0),
+            **dict.fromkeys(("checkpoint_minutes", "keep_every", "export_every", "evaluate_every"), 0),
             **dict.fromkeys(("keep_best", "init_from", "profile_steps", "prometheus_port", "wandb_project")),
         },
         "schedule": {"reference_every": min(config.schedule.reference_every, 1)},
@@ -80,6 +82,12 @@ class RehearsalTrainer(Trainer):
         self._meter = meter
         super().__init__(job, TrainState(), problems, WorstCaseSampler)
         self.evidence.is_kept = False
+
+    @property
+    def journal_bytes(self) -> int:
+        """Of one step. For rank 0."""
+        assert self.source.controller and isinstance(sampler := self.source.controller.sampler, WorstCaseSampler)
+        return max(sampler.journal_bytes.values(), default=0)
 
     def mark(self, name: str) -> AbstractContextManager[None]:
         return self._phase(MARKED[name]) if name in MARKED else nullcontext()

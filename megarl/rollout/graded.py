@@ -1,19 +1,23 @@
 """A step's rollout as a file, from which it is learned again without the data set, the engines or the reward.
 
 graded_000041 begins with a line of JSON: the groups with their prompts, and the verdict of each sample with the seed by
-which step_000041 has its response. Responses that the journal lacks, those of probes, follow as its records do.
+which step_000041 has its response. Responses that the journal lacks, those of probes, follow as its records do. The
+line's "verdicts" are what a resumed run takes instead of grading again; earlier releases didn't write them.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import xxhash
 
-from megarl.rollout.engines.messages import OF_SAMPLES, Response
+from megarl.rewards.pool import Verdict
+from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.journal import record_of, responses_in
 from megarl.runtime.lease import fence
 from megarl.types import Image, Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
@@ -43,10 +47,46 @@ def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
         return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
+    graded = (one for group in (*rollout.groups, *rollout.replaced) for one in (*group.drawn, group.greedy) if one)
+    verdicts = [
+        [one.seed, _digest(one.response_ids), one.status, one.extracted, one.reason, one.score, one.parts, one.extra]
+        for one in graded
+    ]
+    line = json.dumps(
+        groups | {"verdicts": verdicts}, default=lambda x: x.item() if isinstance(x, np.generic) else str(x)
+    )
     file = files_of(folder, step)[0]
     fence()
     file.unlink(missing_ok=True)  # an incident may hold a link to it
-    file.write_bytes(b"".join([json.dumps(groups, default=float).encode(), b"\n", *records]))
+    file.write_bytes(b"".join([line.encode(), b"\n", *records]))
+
+
+def recorded_verdicts(
+    folder: Path, requests: Sequence[Request], responses: Mapping[int, Response], group: int
+) -> dict[int, Verdict]:
+    """Return place -> verdict, for each `group` of these responses that a complete step has graded.
+
+    Time-outs and errors count too, since the later steps follow from them. Only if they are most of the step's, the
+    verifier was down, and everything is graded again.
+    """
+    try:
+        with files_of(folder, requests[0].due)[0].open("rb") as file:
+            known = {
+                (seed, digest): Verdict(RewardStatus(status), extracted, reason or "recorded", *rest)
+                for seed, digest, status, extracted, reason, *rest in json.loads(file.readline())["verdicts"]
+            }
+    except (OSError, ValueError, LookupError, TypeError):
+        return {}
+    if sum(verdict.status.failed for verdict in known.values()) > len(known) / 2:
+        return {}
+    keys = {place: (requests[place].seed, _digest(response.token_ids)) for place, response in responses.items()}
+    groups = (range(first, first + group) for first in range(0, len(requests), group))
+    whole = (places for places in groups if all(keys.get(place) in known for place in places))
+    return {place: known[keys[place]] for places in whole for place in places}
+
+
+def _digest(token_ids: np.ndarray) -> int:
+    return xxhash.xxh3_64_intdigest(token_ids.astype(np.int32).tobytes())
 
 
 def read_graded(folder: Path, step: int) -> Rollout:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 
@@ -20,6 +20,7 @@ class Grading:
     """Grades one response to each of these prompts; every `group` consecutive ones share their prompt.
 
     `thread` decodes, and waits for no verdict. With `only_answered`, prompts without a ground truth aren't graded.
+    Nor are the groups whose verdicts are `recorded`, by place.
     """
 
     def __init__(
@@ -31,7 +32,9 @@ class Grading:
         group: int = 1,
         state: TrainerState | None = None,
         only_answered: bool = False,
+        recorded: Mapping[int, Verdict] | None = None,
     ) -> None:
+        self._recorded = recorded or {}
         self._reader, self._rewards, self._size, self._only_answered = reader, rewards, group, only_answered
         self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
         self._decoding = Batcher(thread, self._submit_all)
@@ -63,6 +66,10 @@ class Grading:
             self._submitted[place] = text, self._submit(self._groups[place // self._size], place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
+        verdict = Future[Verdict]()
+        if place in self._recorded:
+            verdict.set_result(self._recorded[place])
+            return verdict
         is_graded = group.prompt.answer or not self._only_answered
         if response.failure is None and response.score is None and is_graded:
             # Judge the policy's last turn only: what an environment has said is no answer.
@@ -71,7 +78,6 @@ class Grading:
                 judged, messages = _judged(self._reader, response), response.messages or ()
                 completion = replace(completion, text=judged, whole=text, messages=messages)
             return self._rewards.submit(group, place, completion)
-        verdict = Future[Verdict]()
         if response.failure is not None:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
         elif response.score is not None:

@@ -3,7 +3,7 @@
 rollouts/step_000041 has the responses that the 41st training step learns from. It is deleted after a later checkpoint,
 or many steps later. Each record is the size of its content, the hash of it, and the content: a line of JSON, then the
 bytes of the arrays that it lists. rollouts/whole_000041 says that the step's responses are complete, and
-rollouts/graded_000041 has their prompts and verdicts, for `megarl replay` (graded.py).
+rollouts/graded_000041 has their prompts and verdicts, for a resume and for `megarl replay` (graded.py).
 
 A resumed run has the same weights again only as long as it learns from the same responses: up to the first step that
 is incomplete, or in which the environment failed for most prompts (these are requested again). Responses sampled by
@@ -17,7 +17,7 @@ import json
 import os
 import re
 import struct
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import astuple
 from functools import partial
@@ -32,10 +32,14 @@ from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle,
 from megarl.rollout.engines.messages import FIRST, Request, Response
 from megarl.runtime.lease import BEAT_SECONDS, fence
 from megarl.runtime.outputs import remove_own
+from megarl.runtime.phases import get_on
 from megarl.types import Image
 
 FOLDER = "rollouts"
-MOST_STEPS, MOST_BYTES = 50, 2**31  # while it is smaller, the journal keeps ten times as many steps
+MOST_STEPS, MOST_BYTES = (
+    50,
+    2**31,
+)  # since a checkpoint began; while it is smaller, the journal keeps ten times the steps
 HEAD = struct.Struct("<QQ")  # size of the content in bytes, its xxh3_64
 NAMES = r"(step|whole|graded)_\d{6,}"  # other files in the folder are the user's
 PICKLED = b"\x80"  # the first byte of the records of earlier versions
@@ -47,13 +51,22 @@ class KeptResponses:
     step learns from are kept: a resumed run requests the same ones, as its config and inputs are the same."""
 
     def __init__(
-        self, run: Path, say: Callable[[str], object], *, learns_from_spikes: bool = True, skipped: Sequence[str] = ()
+        self,
+        run: Path,
+        say: Callable[[str], object],
+        *,
+        learns_from_spikes: bool = True,
+        skipped: Sequence[str] = (),
+        more_steps: float = 0,
     ) -> None:
-        """`learns_from_spikes` and the `skipped` prompts may have changed when a run is resumed."""
+        """`learns_from_spikes` and the `skipped` prompts may have changed when a run is resumed. The journal keeps
+        `more_steps` beyond its limit."""
+        self._more_steps = more_steps
         self._say, self._way = say, f"{learns_from_spikes=}" + (f" {sorted(skipped)!a}" if skipped else "")
         self._folder, self._checkpoints = run / FOLDER, run / "checkpoints"
         self._files: dict[int, IO[bytes]] = {}  # training step -> its open file
         self._found: dict[int, dict[int, Response]] = {}  # step -> seed -> response, of an earlier process
+        self._were_complete: set[int] = set()  # open steps that an earlier process has learned from
 
     def is_open(self, step: int) -> bool:
         """Whether `of` would answer for this step from memory; else it first reads and tidies the folder."""
@@ -73,6 +86,8 @@ class KeptResponses:
         if lost := [places for places in whole if any(_lacks_image(found[requests[place].seed]) for place in places)]:
             whole = [places for places in whole if places not in lost]
             self._forget_beyond(requests[0].due)
+        if len(whole) < len(groups) and requests[0].due in self._were_complete:  # damaged: new responses may differ
+            self._forget_beyond(requests[0].due)
         return {place: found[requests[place].seed] for places in whole for place in places}
 
     def keep(self, request: Request, response: Response) -> None:
@@ -81,6 +96,7 @@ class KeptResponses:
         fence(unless_within=BEAT_SECONDS)  # no successor reaches its journal sooner
         try:
             file.write(record_of(request.seed, response))
+            get_on()
         except OSError as error:
             del self._files[request.due]
             self._say(f"{file.name}: {error.strerror}; the step's responses aren't kept")
@@ -96,7 +112,8 @@ class KeptResponses:
         with suppress(OSError):
             if mark.is_file() and mark.read_text() != learned:
                 self._forget_beyond(step)
-            mark.write_text(learned)
+            if not mark.is_file():
+                mark.write_text(learned)
 
     def forget_engines(self, engines: Set[int], step: int) -> None:
         """Delete what these engines have sampled for this step and later ones, which will be requested again."""
@@ -122,14 +139,26 @@ class KeptResponses:
                 self._forget_unchecked(step)
                 self._forget_beyond(self._last_common(step))
             self._let_go(before=step - MOST_STEPS)
-            is_large = sum(file.stat().st_size for file in self._own("*")) > MOST_BYTES
-            self._forget(before=step - MOST_STEPS * (1 if is_large else 10))
+            self._forget(before=self._first_kept(step))
             self._folder.mkdir(parents=True, exist_ok=True)
             path = self._folder / f"step_{step + 1:06d}"
             with path.open("a+b", buffering=0) as file:
                 found = _read(file)
             self._files[step], self._found[step] = path.open("ab", buffering=0), found
+            if self._mark(step).is_file():
+                self._were_complete.add(step)
         return self._found[step]
+
+    def _first_kept(self, step: int) -> int:
+        """Return the first step that the journal has room for. While a checkpoint is being written, a resume still
+        needs the steps before it, and a resumed run needs those that it catches up on."""
+        is_large = sum(file.stat().st_size for file in self._own("*")) > MOST_BYTES
+        first = int(max(step - MOST_STEPS * (1 if is_large else 10) - self._more_steps, 0))
+        begun = (
+            re.fullmatch(r"step_(\d+)(\.\d+)?\.partial", path.name) for path in self._checkpoints.glob("*.partial")
+        )
+        is_kept = self._mark(step).is_file() or any(found and int(found[1]) >= first for found in begun)
+        return 0 if is_kept else first
 
     def _last_common(self, step: int) -> int:
         """Return the last version of the weights that this process, beginning with `step`, shares with earlier ones."""
@@ -140,25 +169,29 @@ class KeptResponses:
     def _forget_unchecked(self, step: int) -> None:
         """Delete what the last weights have sampled, unless a later step shows that their engines passed the check, or
         their own step will check those responses."""
-        files = [file for file in self._own("step_*") if _step_of(file) >= step]
-        last = max(map(_newest, files), default=-1)
+        files, last = sorted(self._own("step_*"), key=_step_of, reverse=True), -1
+        for file in files:  # no step has responses of later weights than its own, so only the last few are read
+            if _step_of(file) >= max(step, last + 1):
+                last = max(last, max(_versions(file), default=0))
         for file in files if last >= step and not self._mark(last + 1).is_file() else ():
-            is_due = _step_of(file) == last
-            _remove_responses(file, partial(_is_unchecked, last, is_due))
+            if _step_of(file) >= last:
+                _remove_responses(file, partial(_is_unchecked, last, _step_of(file) == last))
 
     def _forget_beyond(self, version: int) -> None:
         """Delete what later weights have sampled and learned from: this process has other weights."""
         fence()
+        self._were_complete = {step for step in self._were_complete if step < version}
         for file in (*self._own("whole_*"), *self._own("graded_*")):
             if _step_of(file) >= version:
                 file.unlink()
         for file in self._own("step_*"):
             step = _step_of(file)
-            if step > version and _newest(file) > version:
+            if step > version and any(newest > version for newest in _versions(file)):
                 if step in self._files:  # already requested, and maybe learned from in part
                     self._found[step].clear()
                 else:
                     file.unlink()
+                    get_on()
 
     def _own(self, pattern: str) -> list[Path]:
         return [file for file in self._folder.glob(pattern) if re.fullmatch(NAMES, file.name) and file.is_file()]
@@ -179,6 +212,7 @@ class KeptResponses:
         for file in (behind := [file for file in files if _step_of(file) < done]):
             fence()
             file.unlink()
+            get_on()
         if files and len(behind) == len(files):
             with suppress(OSError):  # it holds other files
                 self._folder.rmdir()
@@ -193,10 +227,11 @@ def _step_of(file: Path) -> int:
     return int(file.name.rpartition("_")[2]) - 1
 
 
-def _newest(file: Path) -> int:
-    """Return the last version of the weights that sampled any of the file's responses."""
-    with file.open("r+b") as opened:
-        return max((int(response.weight_versions.max(initial=0)) for response in _read(opened).values()), default=0)
+def _versions(file: Path) -> Iterator[int]:
+    """Yield, for each of the file's responses, the last version of the weights that sampled it."""
+    with file.open("rb") as opened:
+        for _, response in _records(opened):
+            yield int(response.weight_versions.max(initial=0))
 
 
 def _is_unchecked(version: int, is_due: bool, response: Response) -> bool:
@@ -209,8 +244,10 @@ def _remove_responses(path: Path, is_chosen: Callable[[Response], bool]) -> None
         found = responses_in(file)
     if len(kept := {seed: one for seed, one in found.items() if not is_chosen(one)}) < len(found):
         path.unlink()  # an incident may hold a link to it
-        with suppress(OSError):
-            path.write_bytes(b"".join(record_of(*one) for one in kept.items()))
+        with suppress(OSError), path.open("wb") as file:
+            for seed, response in kept.items():
+                file.write(record_of(seed, response))
+                get_on()
 
 
 def _read(file: IO[bytes]) -> dict[int, Response]:
@@ -223,7 +260,10 @@ def _read(file: IO[bytes]) -> dict[int, Response]:
 
 def responses_in(file: IO[bytes]) -> dict[int, Response]:
     """Return the complete records from the file's position on, by their seeds, and leave it behind the last."""
-    found: dict[int, Response] = {}
+    return dict(_records(file))
+
+
+def _records(file: IO[bytes]) -> Iterator[tuple[int, Response]]:
     start, length = file.tell(), file.seek(0, os.SEEK_END)
     file.seek(start)
     while True:
@@ -234,8 +274,9 @@ def responses_in(file: IO[bytes]) -> dict[int, Response]:
         record = _decode(content) if content and xxhash.xxh3_64_intdigest(content) == digest else None
         if record is None:
             file.seek(end)
-            return found
-        seed, found[seed] = record
+            return
+        get_on()
+        yield record
 
 
 def record_of(seed: int, response: Response) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
@@ -29,7 +30,7 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
-from megarl.rollout.graded import write_graded
+from megarl.rollout.graded import recorded_verdicts, write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import FOLDER, KeptResponses
 from megarl.rollout.multi_turn.episodes import Episodes
@@ -65,7 +66,8 @@ class Sampler:
         self._first = next(iter(self.tasks.values()))
         self.epochs_per_step, self.first_step = 0.0, 0  # for rewards; whoever has the training prompts sets them
         warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
-        self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped)
+        more = math.inf if config.run.checkpoint_minutes else config.schedule.max_staleness  # then time limits its size
+        self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped, more_steps=more)
         self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
 
@@ -138,7 +140,6 @@ class Sampler:
         step = (self.pool.version or 0) if due == FIRST else due
         state = TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
         each = [prompt for prompt in prompts for _ in range(n)]
-        grading = Grading(task.reader, task.rewards, self._grader, each, n, state, task.only_answered)
         requests = [
             Request(token_ids, stable_hash(self.config.run.seed, *seed, prompt.id, i), due, images=prompt.images)
             for prompt in prompts
@@ -151,6 +152,11 @@ class Sampler:
             responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
         if len(responses) < len(requests) and is_bitwise(self.config):
             responses = {}  # the rest alone would be another batch, with other rounding
+        recorded: dict[int, Verdict] = {}
+        if responses:
+            reading = self._journal.submit(recorded_verdicts, self.log.folder / FOLDER, requests, responses, n)
+            recorded = await asyncio.wrap_future(reading)
+        grading = Grading(task.reader, task.rewards, self._grader, each, n, state, task.only_answered, recorded)
         writes = Batcher(self._journal, partial(self._keep, self._discards))
         teacher = task.teacher if due != FIRST and sampling.temperature else None  # not for a greedy baseline
         teaching: dict[int, asyncio.Task[Response]] = {}
@@ -160,7 +166,8 @@ class Sampler:
             on_response()
             if task.episodes and got_sigterm():  # which may have killed the episode's tools
                 is_new = False
-            if teacher and response.teacher_logprobs is None and response.failure is None:
+            is_masked = response.failure is not None or (place in recorded and recorded[place].status.failed)
+            if teacher and response.teacher_logprobs is None and not is_masked:
                 teaching[place] = asyncio.create_task(teacher.taught(requests[place], response))
             if is_new:
                 writes.put((requests[place], response))
@@ -229,7 +236,7 @@ class Sampler:
         """Mark a step complete in the journal, and have its verdicts written there."""
 
         def write() -> None:
-            with suppress(OSError):  # only a replay needs them
+            with suppress(OSError):  # a resume can grade again
                 write_graded(self.log.folder / FOLDER, step, rollout)
 
         self.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])

@@ -38,6 +38,7 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
 def most_checkpoints(run: RunConfig) -> int:
     """Return how many checkpoints a run may have on disk at a time, with the one that is being written."""
     written = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1
+    written = run.steps if run.checkpoint_minutes else written
     spared = bool(run.keep_best) + (run.keep_every and run.steps // run.keep_every)
     return min(run.keep_checkpoints + 1, written) + spared
 

@@ -24,10 +24,10 @@ STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per
 END_TIME = "SLURM_JOB_END_TIME"
 TIME_IS_UP, TERMINATED = 75, 130  # exit statuses; 75 is EX_TEMPFAIL
 RECENT_STEPS = 10  # the slowest of them predicts the next
-STEP_FACTOR, SAVE_FACTOR = 1.25, 2.0  # safety factors on measured times; a save is also hashed and flushed
+STEP_FACTOR, SAVE_FACTOR = 1.25, 2.0  # safety factors on measured times; a trial of the disk hashes nothing
 EXIT_SECONDS = 30.0  # for all processes to end and the job to be requeued
-# Until a save has been measured: weights and Adam moments are 7 times a bf16 model, written at 500 MB/s.
-SECONDS_PER_MODEL_BYTE, LONGEST_GUESS = 7 / 500e6, 900.0
+# If the disk couldn't be measured: weights and Adam moments are 7 times a bf16 model, written at 500 MB/s.
+SECONDS_PER_MODEL_BYTE = 7 / 500e6
 _sigterms: list[int] = []  # not an Event, whose lock a second signal could deadlock on
 
 
@@ -65,6 +65,11 @@ class Stop:
         self._budget = TimeBudget(run / "checkpoints", model) if ranks.rank == 0 else None
         self._handler: Any = None
 
+    @property
+    def has_time_limit(self) -> bool:
+        """Only rank 0 knows it."""
+        return self._budget is not None and self._budget.is_limited
+
     def catch_sigterm(self) -> None:
         """Take SIGTERM as a request to save. Until this call, it ends the process at once."""
         if threading.current_thread() is threading.main_thread():
@@ -75,12 +80,17 @@ class Stop:
         late = self._budget is not None and not self._budget.fits_update()
         return self._agree(Reason.TIME_LIMIT if late else Reason.NONE)
 
-    def after_step(self, metrics: Metrics, last: bool) -> bool:
-        """Return whether to stop instead of going on to the next step, or after the `last` to the export. `metrics` has
-        this step's times. Collective."""
+    def after_step(
+        self, metrics: Metrics, last: bool, write: float | None = None, writing: float | None = None
+    ) -> bool:
+        """Return whether to stop instead of going on to the next step, or after the `last` to the export. Collective.
+
+        `metrics` has this step's times. In seconds, `write` is what a checkpoint's write was measured to take, and
+        `writing` the age of one that is under way.
+        """
         reason = Reason.NONE
         if self._budget:
-            self._budget.record(metrics)
+            self._budget.record(metrics, write, writing)
             if not last and any(refresh(file).exists() for file in self._files):
                 reason = Reason.FILE
             elif not (self._budget.fits_update() if last else self._budget.fits_step()):
@@ -124,14 +134,21 @@ class TimeBudget:
         self._checkpoints, self._end = checkpoints, job_end()
         self._steps: deque[Metrics] = deque(maxlen=RECENT_STEPS)
         size = sum(file.stat().st_size for file in model.glob("*.safetensors"))
-        self._guess = min(size * SECONDS_PER_MODEL_BYTE, LONGEST_GUESS)
+        self._guess = size * SECONDS_PER_MODEL_BYTE
         self._blocked = self._save = 0.0  # seconds that a save has blocked the loop, and that all of it takes
+        self._written = 0.0  # when the write that is under way should end; another can't begin before
 
-    def record(self, metrics: Metrics) -> None:
+    @property
+    def is_limited(self) -> bool:
+        return self._end < math.inf
+
+    def record(self, metrics: Metrics, write: float | None = None, writing: float | None = None) -> None:
         self._steps.append(metrics)
         self._blocked = max(self._blocked, metrics.get("time/checkpoint", 0.0))
-        if self._end < math.inf:
-            self._save = max(self._blocked, write_seconds(self._checkpoints) or self._guess)
+        if self.is_limited:
+            measured = max(write_seconds(self._checkpoints) or 0.0, write or 0.0) or self._guess
+            self._save = max(self._blocked, measured, writing or 0.0)
+            self._written = 0.0 if writing is None else time.time() - writing + SAVE_FACTOR * self._save
 
     def fits_step(self) -> bool:
         """Return whether another step and a save fit."""
@@ -145,7 +162,7 @@ class TimeBudget:
         if not self._steps:
             return True
         work = max(step["time/step"] - sum(step.get(name, 0.0) for name in without) for step in self._steps)
-        needed = STEP_FACTOR * work + SAVE_FACTOR * self._save + EXIT_SECONDS
+        needed = max(STEP_FACTOR * work, self._written - time.time()) + SAVE_FACTOR * self._save + EXIT_SECONDS
         if time.time() + needed > self._end:  # the limit may have been extended
             self._end = _ask_slurm() or self._end
         return time.time() + needed <= self._end

@@ -15,6 +15,8 @@ def full_collections_deferred() -> Iterator[Callable[[], None]]:
     young, middle, full = gc.get_threshold()
 
     def collect_if_due() -> None:
+        if not gc.isenabled():  # as by Megatron, for all the steps that the write of a checkpoint overlaps
+            gc.collect(1)
         if gc.get_count()[2] > full:
             gc.collect()
 

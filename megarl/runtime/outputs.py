@@ -24,6 +24,7 @@ from pathlib import Path
 
 from megarl.runtime.holders import kernel_lock
 from megarl.runtime.lease import fence, is_leased
+from megarl.runtime.phases import get_on
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
@@ -155,6 +156,7 @@ def remove_own(folder: Path, pattern: str) -> None:
                 with suppress(OSError):
                     file.unlink()
                     emptied.add(here)
+                    get_on()
         if here in emptied or here == folder:
             with suppress(OSError):
                 here.rmdir()

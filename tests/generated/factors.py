@@ -359,7 +359,11 @@ FACTORS = {
     },
     "retention": {
         "plain": [{}],
-        "every": [run(keep_every=3, keep_checkpoints=1, checkpoint_every=1), run(keep_every=2, checkpoint_every=0)],
+        "every": [
+            run(keep_every=3, keep_checkpoints=1, checkpoint_every=1),
+            run(keep_every=2, checkpoint_every=0),
+            run(keep_every=3, checkpoint_every=0, checkpoint_minutes=1e-6),
+        ],
         "best": [run(keep_best="BEST", keep_checkpoints=1), run(keep_best="BEST", checkpoint_every=0)],
         "exports": [run(export_every=1), run(export_every=2, checkpoint_every=3), run(export_every=1, export=False)],
     },

@@ -288,6 +288,22 @@ def test_what_will_not_fit_the_disk_is_refused_before_it_is_written(qwen2, mesh,
     assert sorted(path.name for path in tmp_path.iterdir()) == ["LATEST", one.name] and store.latest() == one
 
 
+@pytest.mark.parametrize("recipe", ["reinforce", "ppo"])
+def test_size_and_write_time_are_known_before_the_first_checkpoint(qwen2, mesh, tmp_path, monkeypatch, recipe):
+    learner = Learner(config_for(str(qwen2), LAYOUT), RECIPES[recipe], read_hf_config(qwen2), mesh)
+    store = CheckpointStore(tmp_path / "checkpoints", mesh, keep=2)
+    size = store.size_of(learner.stored)
+    store.measure_disk(learner.stored)
+    assert store.write_seconds > 0 and not any(store.folder.iterdir())
+    with monkeypatch.context() as patch, pytest.raises(NotWritten, match="make room and continue with --resume$"):
+        patch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=size - 1))
+        save(store, 1, learner, qwen2)
+    monkeypatch.setattr("shutil.disk_usage", lambda folder: (0, 0, 0))  # a file system that doesn't say
+    shards = save(store, 1, learner, qwen2).rglob("*.distcp")
+    overhead = sum(file.stat().st_size for file in shards) - size
+    assert 0 < overhead < 0.25 * size  # each tensor has a header of 1.5 kB
+
+
 def test_a_damaged_checkpoint_has_the_others_named_and_is_not_counted_among_those_that_stay(qwen2, mesh, tmp_path):
     learner = Learner(config_for(str(qwen2), LAYOUT), RECIPE, read_hf_config(qwen2), mesh)
     store = CheckpointStore(tmp_path, mesh, keep=2)

@@ -18,7 +18,7 @@ from megarl.rehearsal.diagnosis import PHASE, RehearsalFailed, exhausted, neares
 from megarl.rehearsal.folder import MARKER, rehearsal_folder
 from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
-from megarl.rehearsal.report import phase_table, projected_bytes, projected_seconds
+from megarl.rehearsal.report import journal_steps, phase_table, projected_bytes, projected_seconds
 from megarl.run.launcher import RunFailed
 from megarl.runtime.cgroups import memory_kills
 from megarl.runtime.processes import describe_exit
@@ -139,6 +139,21 @@ def test_the_duration_counts_each_phase_as_often_as_the_run_has_it():
     assert projected_seconds(quickstart(*run), usage, []) == others + 10 * 321 + 4
     ahead = quickstart(*run, "recipe=grpo", "recipe.old_policy=rollout", "schedule.max_staleness=1")
     assert projected_seconds(ahead, usage, [{"time/engines": 700}, {"time/engines": 100}]) == others + 10 * 400
+
+
+@pytest.mark.parametrize(
+    ("settings", "step_bytes", "steps"),
+    [
+        ("run.checkpoint_every=10", 10**9, 10 + 4),
+        ("run.checkpoint_every=0", 10**9, 50 + 4),
+        ("run.checkpoint_every=0", 10**3, 500 + 4),
+        ("run.checkpoint_every=0 run.checkpoint_minutes=100", 10**9, 60 + 4),
+        ("run.checkpoint_minutes=1", 10**9, 3 + 4),
+    ],
+)
+def test_the_journal_holds_the_steps_until_the_next_checkpoint_is_written(settings, step_bytes, steps):
+    usage = {"rollout": PhaseUsage(seconds=100), "checkpoint write": PhaseUsage(seconds=250)}
+    assert journal_steps(quickstart("run.steps=1000", *settings.split()), usage, [], step_bytes) == steps
 
 
 def test_the_disk_holds_the_checkpoints_that_are_kept_and_all_exports_and_samples(tmp_path):

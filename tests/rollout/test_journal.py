@@ -1,5 +1,6 @@
 """What was generated before a run was killed isn't generated again, and nothing that was damaged is learned from."""
 
+import math
 import pickle
 import shutil
 from dataclasses import replace
@@ -8,8 +9,11 @@ import numpy as np
 import pytest
 import xxhash
 
+from megarl.rollout import journal
 from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.rollout.graded import recorded_verdicts, write_graded
 from megarl.rollout.journal import HEAD, KeptResponses
+from megarl.types import Prompt, RewardStatus, Rollout, SampleGroup
 
 GROUP = 2
 REQUESTS = [Request([1, 2, i // GROUP], seed=100 + i, due=4) for i in range(6)]
@@ -162,6 +166,73 @@ def test_only_a_large_journal_drops_steps_before_a_checkpoint(tmp_path, monkeypa
     monkeypatch.setattr("megarl.rollout.journal.MOST_BYTES", most_bytes)
     learn(KeptResponses(tmp_path, print), range(60))
     assert len([*tmp_path.glob("rollouts/step_*")]) == kept_steps
+
+
+@pytest.mark.parametrize("why", ["saves by time", "a checkpoint is being written", "samples ahead"])
+def test_a_large_journal_stays_whole_until_the_next_checkpoint_is_there(tmp_path, monkeypatch, why):
+    monkeypatch.setattr("megarl.rollout.journal.MOST_BYTES", 100)
+    more = {"saves by time": math.inf, "samples ahead": 9}.get(why, 0)
+    if not more:
+        (tmp_path / "checkpoints/step_000050.partial").mkdir(parents=True)
+    learn(KeptResponses(tmp_path, print, more_steps=more), range(60))
+    shutil.rmtree(tmp_path / "checkpoints", ignore_errors=True)
+    assert all(learn(KeptResponses(tmp_path, print), range(60)).values())
+    assert (tmp_path / "rollouts/step_000001").exists()
+
+
+def test_a_complete_step_that_has_lost_responses_gives_other_weights(tmp_path):
+    learn(KeptResponses(tmp_path, print), range(5, 9))
+    (tmp_path / "rollouts/step_000007").write_bytes(b"")  # the same verdicts may follow
+    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: False, 7: False, 8: False}
+
+
+@pytest.mark.parametrize("learns_from_spikes", [True, False])
+def test_a_resume_reads_its_first_step_and_the_last_whatever_lies_between(tmp_path, monkeypatch, learns_from_spikes):
+    decode, read, counts = journal._decode, [], []
+    monkeypatch.setattr(journal, "_decode", lambda content: read.append(content) or decode(content))
+    for steps in (3, 30):
+        kept = KeptResponses(tmp_path / str(steps), print)
+        for step in range(steps):
+            request, answer = sampled(step, step)
+            kept.of([request], 1)
+            for seed in range(100):
+                kept.keep(replace(request, seed=seed), answer)
+            kept.complete(step)
+        read.clear()
+        assert KeptResponses(tmp_path / str(steps), print, learns_from_spikes=learns_from_spikes).of(
+            [sampled(0, 0)[0]], 1
+        )
+        counts.append(len(read))
+    assert counts[1] < 1.1 * counts[0]
+
+
+def graded(folder, statuses):
+    """Record a step of REQUESTS with these statuses; return its responses."""
+    samples = [
+        response(i).as_sample(i, status=RewardStatus(status), seed=REQUESTS[i].seed, extra={"n": np.int64(i)})
+        for i, status in enumerate(statuses.split())
+    ]
+    samples[0].score, samples[0].parts, samples[0].extracted = 0.1, {"a": 0.1}, "7"
+    prompt = Prompt("p", "", np.array([1, 2], np.int32), "", "set")
+    groups = [SampleGroup(prompt, samples[:1], samples[1:2]), SampleGroup(prompt, samples[2:3], greedy=samples[3])]
+    write_graded(folder, 4, Rollout(groups, [SampleGroup(prompt, samples[4:])]))
+    return {i: response(i) for i in range(6)}
+
+
+def test_recorded_verdicts_are_those_of_the_same_responses_with_their_time_outs(tmp_path):
+    statuses = "correct wrong timeout wrong error truncated"
+    responses = graded(tmp_path, statuses)
+    found = recorded_verdicts(tmp_path, REQUESTS, responses, GROUP)
+    assert " ".join(str(found[place].status) for place in range(6)) == statuses
+    assert (found[0].score, found[0].parts, found[0].extracted, found[3].extra) == (0.1, {"a": 0.1}, "7", {"n": 3})
+    assert sorted(recorded_verdicts(tmp_path, REQUESTS, responses | {2: response(7)}, GROUP)) == [0, 1, 4, 5]
+
+
+def test_a_step_is_graded_again_if_the_verifier_was_down_or_its_record_is_cut_off(tmp_path):
+    assert not recorded_verdicts(tmp_path, REQUESTS, graded(tmp_path, "correct wrong error error error error"), GROUP)
+    responses, file = graded(tmp_path, "correct " * 6), tmp_path / "graded_000005"
+    file.write_bytes(file.read_bytes()[:-9])
+    assert not recorded_verdicts(tmp_path, REQUESTS, responses, GROUP)
 
 
 def test_an_evaluation_keeps_nothing(tmp_path):

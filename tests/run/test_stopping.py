@@ -60,6 +60,14 @@ def test_a_step_starts_only_if_it_and_a_save_fit_the_job(stop_with, tmp_path, le
         assert stopped.value.status == 75 and "time limit after step 3" in stop.message(3)
 
 
+@pytest.mark.parametrize(
+    ("write", "writing", "stops"),
+    [(3000, None, False), (4500, None, True), (3000, 100, True), (3000, 2900, False), (100, 5000, True)],
+)
+def test_a_measured_write_is_reserved_whole_and_behind_the_one_under_way(stop_with, write, writing, stops):
+    assert stop_with(10_000).after_step(STEP, False, write, writing) is stops
+
+
 def test_before_the_first_save_its_time_is_guessed_from_the_model(stop_with, tmp_path):
     (tmp_path / "model").mkdir()
     with (tmp_path / "model/model.safetensors").open("wb") as sparse:

@@ -14,12 +14,13 @@ checkpoint that a run resumes from.
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
-import shutil
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
@@ -28,6 +29,7 @@ import torch
 
 from megarl.config.checkpoint_format import GATHERED, PER_RANK, Format
 from megarl.learner.checkpoints import optimizer_checkpoint
+from megarl.learner.checkpoints.disk import free_bytes, stored_bytes, write_rate
 from megarl.learner.checkpoints.integrity import digest, find_damage, record, recorded
 from megarl.learner.checkpoints.optimizer_checkpoint import INDEX, OtherLayout
 from megarl.learner.checkpoints.saving import METADATA, Saving
@@ -35,6 +37,7 @@ from megarl.learner.checkpoints.shards import Shards, Unreadable, pieces, tensor
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.lora import trained_state
+from megarl.learner.shared_progress import shared_progress
 from megarl.learner.trainable import Trainable
 from megarl.models.storage.carried import CARRIED, save_carried
 from megarl.models.storage.find_checkpoint import (
@@ -50,9 +53,10 @@ from megarl.models.storage.hugging_face import copy_model_files, model_files
 from megarl.models.weights import FLOAT32
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.files import NotWritten, write_whole
+from megarl.runtime.io_progress import fsync, writes_are_progress
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import move_into, remove_own
-from megarl.runtime.phases import phase
+from megarl.runtime.phases import get_on, phase
 from megarl.runtime.shared import catch_up, listing
 from megarl.types import UserError
 
@@ -76,6 +80,10 @@ class CheckpointStore:
         self._writing: tuple[int, Path, Saving] | None = None  # step and folder of the checkpoint being written
         self.spared: Callable[[list[int]], set[int]] = lambda steps: set()  # those that stay besides the latest
         self._hf_files: list[str] = []  # what a checkpoint's hf/ holds
+        self._size: int | None = None
+        self.write_seconds: float | None = None  # that the last checkpoint took in the background, or that one would
+        self.patience = math.inf  # see `commit`
+        self._advanced = 0.0  # when this rank's writer was last seen to have made progress
 
     def latest(self) -> Path | None:
         """Return the best of `candidates` whose files are as they were written, and print which others are passed over.
@@ -101,14 +109,7 @@ class CheckpointStore:
         `state` must be JSON; hf_folder and ends are as for `copy_model_files`.
         """
         self.commit(wait=True)
-        fence()
-        if self.mesh.rank == 0:
-            names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
-            self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
-            for left in self.folder.glob("step_*.partial"):  # of a run that ended while it was writing
-                if PARTIAL.fullmatch(left.name):
-                    self._remove(left)
-        if refused := self.mesh.broadcast(self._lacks_room() if self.mesh.rank == 0 else None):
+        if refused := self.lacks_room(models, hf_folder):
             raise NotWritten(refused)
         partial = self.mesh.broadcast(self._new_partial(step) if self.mesh.rank == 0 else None)
         if self.mesh.rank == 0:
@@ -123,9 +124,11 @@ class CheckpointStore:
         shards = f"__{self.mesh.rank}_*"  # torch's names for this rank's files
         needs_base = any(not isinstance(model, Stage) and model.frozen for model in models.values())  # adapters
 
-        def complete() -> dict[Path, list[Any]]:
+        def complete(advance: Callable[[], None]) -> dict[Path, list[Any]]:
             carried = save_carried(hf_folder, partial / "hf") if self.mesh.rank == 0 and not needs_base else []
-            return {file: digest(file) for file in (*partial.rglob(shards), *carried)}
+            for file in carried:
+                fsync(file)
+            return {file: digest(file, advance) for file in (*partial.rglob(shards), *carried)}
 
         self._writing = step, partial, Saving(states, complete, format=format)
 
@@ -163,50 +166,105 @@ class CheckpointStore:
             with suppress(OSError):
                 (checkpoint / name).rmdir()
 
-    def _lacks_room(self) -> str | None:
-        """Return an error message if the disk has less space left than the last checkpoint takes. For rank 0."""
-        last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
-        if last is None or not (written := recorded(last)):
-            return None
-        needed = sum(size for size, _ in written.values())
-        free = shutil.disk_usage(self.folder).free
-        if free >= needed:
-            return None
-        return (
-            f"{self.folder} has {free >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make room "
-            f"and continue with --resume, from {last.name}"
-        )
+    def _remove_partials(self, hf_folder: str | Path) -> None:
+        """Remove what a run has left that ended while it was writing."""
+        with shared_progress(self.mesh):
+            if self.mesh.rank == 0:
+                names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
+                self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
+                for left in self.folder.glob("step_*.partial"):
+                    if PARTIAL.fullmatch(left.name):
+                        self._remove(left)
 
-    def commit(self, wait: bool = False) -> None:
-        """Make the checkpoint being written the latest, if all ranks are done with it; `wait` waits for them. Of the
-        complete checkpoints before it, `keep` - 1 stay, and the `spared` ones."""
+    def size_of(self, models: Models) -> int:
+        """Return the bytes of a checkpoint of these models, or a little less."""
+        if self._size is None:
+            parts = ((tensors_of(_model_state(one)), not isinstance(one, Stage)) for one in models.values())
+            self._size = sum(self.mesh.gather(sum(stored_bytes(*part) for part in parts)))
+        return self._size
+
+    def lacks_room(self, models: Models, hf_folder: str | Path) -> str | None:
+        """Return an error message if the disk has no room for another checkpoint. None may be being written."""
+        fence()
+        self._remove_partials(hf_folder)
+        needed, refusal = self.size_of(models), None
+        if self.mesh.rank == 0:
+            last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
+            needed = max(needed, sum(size for size, _ in (last and recorded(last) or {}).values()))
+            if (free := free_bytes(self.folder)) < needed:
+                refusal = (
+                    f"{self.folder} has {int(free) >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make "
+                    f"room and continue with --resume{f', from {last.name}' if last else ''}"
+                )
+        return self.mesh.broadcast(refusal)
+
+    def measure_disk(self, models: Models) -> None:
+        """Set `write_seconds` by a short trial, in which the ranks write that would write most of a checkpoint."""
+        size, writes = self.size_of(models), self.format == PER_RANK or self.mesh.copy == 0
+        share = size // sum(self.mesh.gather(writes))
+        partial = self.mesh.broadcast(self._new_partial(0) if self.mesh.rank == 0 else None)
+        with suppress(OSError):
+            partial.mkdir(parents=True, exist_ok=True)
+        if rate := write_rate(partial / f"__{self.mesh.rank}_0.distcp", share * writes, self.mesh):
+            self.write_seconds = size / rate
+        with shared_progress(self.mesh):
+            if self.mesh.rank == 0:
+                self._remove(partial)
+
+    @property
+    def writing_seconds(self) -> float | None:
+        """For how long a checkpoint has been being written; None if none is. Not collective."""
+        return time.monotonic() - self._writing[2].began if self._writing else None
+
+    def commit(self, wait: bool = False, grace: float = 0.0) -> None:
+        """Make the checkpoint being written the latest, if all ranks are done with it. Of the complete checkpoints
+        before it, `keep` - 1 stay, and the `spared` ones.
+
+        Waits for the ranks with `wait`, else until the write is `grace` seconds old. Also waits for a write that has
+        stood still for `patience` seconds, so that the watchdog sees it: the run would never save again.
+        """
         if self._writing is None:
             return
         step, partial, saving = self._writing
-        if not wait and not all(self.mesh.gather(saving.is_done())):
-            return
+        if not wait:
+            is_done = saving.is_done(saving.began + grace - time.monotonic())
+            if saving.has_advanced():
+                self._advanced = time.monotonic()
+            is_quiet = time.monotonic() - self._advanced > self.patience
+            done, quiet = zip(*self.mesh.gather((is_done, is_quiet)), strict=True)
+            if not all(done) and not all(quiet):
+                return
         self._writing = None
         with phase("saving"):
+            with shared_progress(self.mesh):
+                saving.wait()
             fence()
-            found = self.mesh.gather(saving.finish())
-        if self.mesh.rank == 0:
-            target = self.folder / f"step_{step:06d}"
-            fence()
-            record(partial, {file: known for of_rank in found for file, known in of_rank.items()})
-            _make_durable(partial)
-            move_into(partial, target)
-            _sync(self.folder)  # before LATEST, which might otherwise outlive the renaming
-            write_whole(self.folder / "LATEST", target.name + "\n")
-            _sync(self.folder)
-            self._remove(partial)
-            complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
-            kept, spared = complete[-self.keep :], self.spared([step_of(path) for path in complete])
-            for other in step_folders(self.folder):
-                half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
-                is_old = step_of(other) < step_of(kept[0]) and step_of(other) not in spared
-                if is_old and (other in complete or half_removed):
-                    self._remove(other)
+            with writes_are_progress(partial) if self.mesh.rank == 0 else nullcontext():  # of .metadata
+                found, seconds = zip(*self.mesh.gather((saving.finish(), saving.seconds)), strict=True)
+            self.write_seconds = max(seconds)
+            with shared_progress(self.mesh):
+                if self.mesh.rank == 0:
+                    self._publish(step, partial, {file: known for of_rank in found for file, known in of_rank.items()})
         self.mesh.barrier()
+
+    def _publish(self, step: int, partial: Path, digests: dict[Path, list[Any]]) -> None:
+        """Make a written checkpoint the latest, and remove old ones. For rank 0."""
+        target = self.folder / f"step_{step:06d}"
+        fence()
+        record(partial, digests)
+        _make_durable(partial)
+        move_into(partial, target)
+        fsync(self.folder)  # before LATEST, which might otherwise outlive the renaming
+        write_whole(self.folder / "LATEST", target.name + "\n")
+        fsync(self.folder)
+        self._remove(partial)
+        complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
+        kept, spared = complete[-self.keep :], self.spared([step_of(path) for path in complete])
+        for other in step_folders(self.folder):
+            half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
+            is_old = step_of(other) < step_of(kept[0]) and step_of(other) not in spared
+            if is_old and (other in complete or half_removed):
+                self._remove(other)
 
     def load(self, path: Path, models: Models) -> dict[str, Any]:
         """Restore models and optimizers in place from a checkpoint that `latest` has verified; return the saved state.
@@ -243,10 +301,11 @@ def _on_all_ranks(mesh: Mesh, work: Callable[[], T]) -> list[T]:
     """Return every rank's result of `work`; if it raises UserError on any rank, raise the first one on all."""
     result: Any = None
     refusal = None
-    try:
-        result = work()
-    except UserError as error:
-        refusal = str(error)
+    with shared_progress(mesh):
+        try:
+            result = work()
+        except UserError as error:
+            refusal = str(error)
     results, refusals = zip(*mesh.gather((result, refusal)), strict=True)
     if any(refusals):
         raise UserError(next(filter(None, refusals)))
@@ -258,11 +317,15 @@ def save_model(model: Any, mesh: Mesh, folder: Path, hf_folder: str | Path) -> N
     if mesh.rank == 0:
         folder.mkdir(parents=True, exist_ok=True)
     mesh.barrier()
-    Saving({folder: {"model": model.sharded_state_dict(metadata=dict(METADATA))}}, copies=False).finish()
-    if mesh.rank == 0:
-        save_carried(hf_folder, folder / "hf")
-        record(folder, {})
-        copy_model_files(hf_folder, folder / "hf")
+    saving = Saving({folder: {"model": model.sharded_state_dict(metadata=dict(METADATA))}}, copies=False)
+    with shared_progress(mesh):
+        saving.wait()
+    saving.finish()
+    with shared_progress(mesh):
+        if mesh.rank == 0:
+            save_carried(hf_folder, folder / "hf")
+            record(folder, {})
+            copy_model_files(hf_folder, folder / "hf")
     mesh.barrier()
 
 
@@ -338,14 +401,6 @@ def _fixed_layout(model: Trainable) -> dict[str, int]:
 
 def _make_durable(path: Path) -> None:
     """Flush a file, or a folder with all it holds, to disk."""
-    for entry in [path, *path.rglob("*")]:
-        _sync(entry)
-    _sync(path.parent)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    for entry in [path, *path.rglob("*"), path.parent]:
+        fsync(entry)
+        get_on()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,20 +13,26 @@ import xxhash
 
 from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import Mesh
+from megarl.learner.shared_progress import shared_progress
+from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import get_on
 from megarl.runtime.shared import catch_up, listing
 
 FILES = "files.json"
-READ_BYTES = 2**24  # bytes at a time
+READ_BYTES = 2**24  # at a time, at most
 
 
-def digest(file: Path) -> list[Any]:
+def digest(file: Path, advance: Callable[[], None] = get_on) -> list[Any]:
     """Return the file's size and hash, or None and why it can't be read."""
-    hashed, size = xxhash.xxh3_64(), 0
+    hashed, size, pace = xxhash.xxh3_64(), 0, Pace(READ_BYTES)
     try:
         with file.open("rb") as opened:
-            while part := opened.read(READ_BYTES):
-                get_on()
+            while True:
+                with pace.timed():
+                    part = opened.read(pace.size)
+                if not part:
+                    break
+                advance()
                 hashed.update(part)
                 size += len(part)
     except OSError as error:
@@ -62,7 +68,8 @@ def find_damage(checkpoint: Path, mesh: Mesh) -> str | None:
     written = mesh.broadcast(recorded(checkpoint) if mesh.rank == 0 else None)
     if written is None:
         return f"{FILES} can't be read"
-    own = _hash_damage(checkpoint, written, mesh) if written else _crc_damage(checkpoint, mesh)
+    with shared_progress(mesh):
+        own = _hash_damage(checkpoint, written, mesh) if written else _crc_damage(checkpoint, mesh)
     return next(filter(None, mesh.gather(own)), None)
 
 

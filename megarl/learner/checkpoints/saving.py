@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import time
 import warnings
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
 from textwrap import shorten
@@ -19,10 +20,13 @@ from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
 from megarl.config.checkpoint_format import GATHERED, Format
-from megarl.learner.megatron_patches import tensor_lists
+from megarl.learner.megatron_patches import tensor_lists, write_request
 from megarl.runtime.files import NotWritten, refusal
+from megarl.runtime.io_progress import Pace, footprint, fsync
+from megarl.runtime.phases import LOOK_SECONDS, get_on
 
 CAUSE_LENGTH = 300
+UNFLUSHED_BYTES = 1 << 32  # at most, in one file
 # Passed as a copy: Megatron adds the current layout's process group to it.
 METADATA = {
     "distrib_optim_sharding_type": "fully_reshardable",
@@ -40,14 +44,14 @@ class Saving:
 
     The constructor and `finish` are collective; both raise NotWritten, in one line, if a rank can't write. Between them
     the tensors may change, unless `copies` is false: then they are written from where they are. Each rank's writer
-    thread calls `then` when the rank's part is written, and `finish` returns the result. Data-parallel ranks
-    divide the writing of the weights among them.
+    thread calls `then`, with a function by which that reports progress, when the rank's part is written, and `finish`
+    returns the result. Data-parallel ranks divide the writing of the weights among them.
     """
 
     def __init__(
         self,
         states: dict[Path, dict[str, Any]],
-        then: Callable[[], Any] = lambda: None,
+        then: Callable[[Callable[[], None]], Any] = lambda advance: None,
         copies: bool = True,
         format: Format = GATHERED,
     ) -> None:
@@ -68,14 +72,31 @@ class Saving:
                 for i, (item, tensor) in enumerate(tensors):
                     # Not Megatron's preloading: torch rounds pinned memory up to powers of two, and never frees it.
                     tensors[i] = item, tensor.to("cpu", copy=tensor.untyped_storage().data_ptr() in changing)
+                    get_on()
             self._requests[folder] = request
+        self.began = time.monotonic()
+        self.seconds = 0.0  # that this rank's part has taken, once it is done
+        self._files: list[Path] = []  # begun so far
+        self._advances = 0
+        self._seen: object = None
         writer = ThreadPoolExecutor(1, "saving")
         self._written: Future[Any] = writer.submit(self._write, then)
         writer.shutdown(wait=False)
 
-    def is_done(self) -> bool:
-        """Return whether this rank's part is written."""
-        return self._written.done()
+    def is_done(self, timeout: float = 0.0) -> bool:
+        """Return whether this rank's part is written, by now or within `timeout` seconds."""
+        return bool(wait([self._written], max(timeout, 0.0)).done)
+
+    def has_advanced(self) -> bool:
+        """Return whether this rank's writer has made progress since the last call."""
+        before, self._seen = self._seen, (self._advances, footprint(self._files))
+        return self._seen != before
+
+    def wait(self) -> None:
+        """Wait for this rank's part. Only now is the writer's progress the run's: before, it would hide a hang."""
+        while not self.is_done(LOOK_SECONDS):
+            if self.has_advanced():
+                get_on()
 
     def finish(self) -> Any:
         found = self._written.result()
@@ -85,13 +106,30 @@ class Saving:
                     finalize()
         return found
 
-    def _write(self, then: Callable[[], Any]) -> Any:
+    def _write(self, then: Callable[[Callable[[], None]], Any]) -> Any:
         for request in self._requests.values():
-            if request.async_fn:
-                request.async_fn(*request.async_fn_args, **request.async_fn_kwargs)
+            write_request(request, self._feed)
             for tensors in tensor_lists(request):
                 tensors.clear()
-        return then()
+        found = then(self._advance)
+        self.seconds = time.monotonic() - self.began
+        return found
+
+    def _feed(self, file: Path, tensors: list[tuple[Any, Tensor]]) -> Iterator[tuple[Any, Tensor]]:
+        """Yield a file's tensors to its writer, and flush it in between. A node's page cache can take all of its
+        shards, and one fsync at the end would then be as long as the whole save, without any sign of progress."""
+        self._files.append(file)
+        pace, unflushed = Pace(UNFLUSHED_BYTES), 0
+        for item, tensor in tensors:
+            yield item, tensor
+            if (unflushed := unflushed + tensor.nbytes) >= pace.size:
+                with pace.timed():
+                    fsync(file)
+                unflushed = 0
+            self._advance()
+
+    def _advance(self) -> None:
+        self._advances += 1
 
 
 def _storages(state: dict[str, Any]) -> set[int]:

@@ -12,8 +12,10 @@ from pathlib import Path
 from safetensors.torch import save_file
 from torch import Tensor
 
+from megarl.runtime.io_progress import writes_are_progress
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import is_own, keep_beside, move_into, scratch_for
+from megarl.runtime.phases import get_on
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
 LOADED = (".safetensors", ".json", ".jinja", ".model", "merges.txt", "vocab.txt")  # files that define a model
@@ -23,7 +25,8 @@ def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
     """Write a new safetensors file with the permissions of any new file; the library ignores the umask."""
     file.touch(exist_ok=False)
     mode = file.stat().st_mode
-    save_file(dict(tensors), file, metadata={"format": "pt"})
+    with writes_are_progress(file.parent):
+        save_file(dict(tensors), file, metadata={"format": "pt"})
     if file.stat().st_mode != mode:
         file.chmod(mode)
 
@@ -37,6 +40,7 @@ def remove_weights(folder: Path, stem: str = "model") -> None:
     for file, signature in (signatures | {index: r'\{\s*"metadata"'}).items():
         if is_own(file, signature) and not file.is_symlink():
             file.unlink(missing_ok=True)
+            get_on()
         else:
             keep_beside(file)
 

@@ -1,0 +1,50 @@
+"""Work that each rank does by itself, and for as long as its bytes take: any rank's progress counts on all."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import torch
+
+from megarl.learner.mesh import Mesh
+from megarl.runtime.phases import LOOK_SECONDS, get_on, silence
+
+
+@contextmanager
+def shared_progress(mesh: Mesh) -> Iterator[None]:
+    """Collective; ends when all ranks have left the block, or one has failed. The block must run no collective.
+
+    A rank that is done early would otherwise see no progress, and wait in one collective until that times out.
+    """
+    if mesh.world_size == 1:
+        yield
+        return
+    ended, failed = threading.Event(), threading.Event()
+
+    def exchange() -> None:
+        heard = time.monotonic()
+        while True:
+            is_busy = not ended.wait(LOOK_SECONDS)
+            has_moved = time.monotonic() - silence()[1] > heard
+            own = torch.tensor([is_busy, has_moved, failed.is_set()], dtype=torch.int32)
+            any_is_busy, any_has_moved, any_has_failed = mesh.max(own).tolist()
+            if any_has_moved:
+                get_on()
+                heard = time.monotonic()  # after it, or the ranks would echo each other's progress forever
+            if any_has_failed or not any_is_busy:
+                return
+
+    with ThreadPoolExecutor(1, "progress") as thread:
+        exchanged = thread.submit(exchange)
+        try:
+            yield
+        except BaseException:
+            failed.set()
+            raise
+        finally:
+            ended.set()
+    exchanged.result()

@@ -1,0 +1,70 @@
+"""Progress of reads and writes that grow with bytes, so that the watchdog tells a slow disk from a hung one."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from megarl.runtime.phases import LOOK_SECONDS, get_on
+
+FIRST_BYTES = 1 << 17
+QUICK_SECONDS = 2.0
+
+
+class Pace:
+    """The bytes to read or flush in one system call, which shows no progress: a few seconds' worth."""
+
+    def __init__(self, most: int) -> None:
+        self.size, self._most = min(FIRST_BYTES, most), most
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        began = time.monotonic()
+        yield
+        took = time.monotonic() - began
+        if took < QUICK_SECONDS:
+            self.size = min(2 * self.size, self._most)
+        elif took > 4 * QUICK_SECONDS:
+            self.size = max(self.size // 2, 1)
+
+
+def fsync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def footprint(files: Iterable[Path]) -> list[tuple[int, ...]]:
+    """Return something that changes whenever these files are written to, also if their size was set beforehand."""
+    found: list[tuple[int, ...]] = []
+    with suppress(OSError):  # the folder is gone
+        for file in files:
+            with suppress(OSError):
+                status = file.stat()
+                found.append((status.st_size, status.st_blocks, status.st_mtime_ns))
+    return found
+
+
+@contextmanager
+def writes_are_progress(folder: Path) -> Iterator[None]:
+    """Within the block, record progress whenever a file in the folder changes: for writers that report none."""
+    ended = threading.Event()
+
+    def look() -> None:
+        before = None
+        while not ended.wait(LOOK_SECONDS):
+            if (now := footprint(folder.glob("*"))) != before:
+                get_on()
+            before = now
+
+    threading.Thread(target=look, name="writes", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
