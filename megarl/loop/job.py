@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -26,13 +27,15 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
+from megarl.run.attempts import AttemptLog, note_failure
 from megarl.run.epochs import counted_epochs
 from megarl.run.incidents import forget_incidents
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
 from megarl.run.retention import best_step, most_checkpoints, spared_steps
 from megarl.run.stages import find_origin, inherited, record_origin
-from megarl.run.stopping import Stop
+from megarl.run.stopping import Reason, Stop
+from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
 from megarl.types import Metrics, Rollout, UserError
@@ -65,6 +68,7 @@ class Job:
     alarms: Alarms
 
     def __init__(self, config: Config, resume: bool) -> None:
+        self._began, self._resumes = time.time(), resume
         limit_kernel_caches()
         if config.learner.cpu_threads:
             torch.set_num_threads(config.learner.cpu_threads)
@@ -84,18 +88,35 @@ class Job:
             self.stop = held.enter_context(Stop(Path(self.config.run.dir), Path(self.config.model.path), self.mesh))
             if self.origin and self.mesh.rank == 0:
                 record_origin(self.config, self.origin)
+            self._attempt: AttemptLog | None = None
+            if self.mesh.rank == 0:
+                self._attempt = AttemptLog(Path(self.config.run.dir), self.start, self._began, self._resumes)
+            self._attempt_number = self.mesh.broadcast(self._attempt.number if self._attempt else None)
             recorded = self.start if self.checkpoint else 0
             self.log = held.enter_context(RunLog(self.config, leads=self.mesh.rank == 0, start=recorded))
             self._collect_garbage = held.enter_context(full_collections_deferred())
             self._held = held.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        self._held.__exit__(kind, *error)  # type: ignore[arg-type]
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+        self._record_end(error)
+        self._held.__exit__(kind, error, trace)
         if kind is None:
             self.mesh.barrier()  # a rank that exits with a status ends the others
             self.mesh.close()
             self.stop.exit()
+
+    def _record_end(self, error: BaseException | None) -> None:
+        cause, is_pause = self.stop.cause, error is None and self.stop.reason <= Reason.FILE
+        if isinstance(error, KeyboardInterrupt):
+            cause, is_pause = "interrupted", True
+        elif error and is_loss_of_a_rank(error):
+            cause = "another rank was killed, or its node was lost"
+        elif error:
+            cause = f"rank {self.mesh.rank}: {type(error).__name__}: {error}"
+            note_failure(self.log.folder, self._attempt_number, f"rank_{self.mesh.rank}", cause)
+        if self._attempt:
+            self._attempt.end(cause, is_pause)
 
     def restore(self, learner: Learner) -> None:
         """Load the checkpoint to resume from, if there is one, and write the export that a stop there has skipped."""
@@ -187,6 +208,8 @@ class Job:
         metrics = metrics | memory_of_ranks(self.mesh, learner.offload.size) | self.log.take_times()
         self.log.step(self.done, metrics | speed_metrics(learner, updates, metrics["time/update"]), rollout)
         self._step_seconds = metrics["time/step"]
+        if self._attempt:
+            self._attempt.step(self.done, metrics)
         # Commit after the step's record: a resumed run begins after both.
         if self._saved == self.done:
             self.log.flush()

@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 
 from megarl.monitoring.pass_at_k import Estimate, estimate, mean_estimate
-from megarl.report.runs import Run, read_lines
+from megarl.report.runs import WHOLE_BYTES, Run, read_lines
 from megarl.study.statistics import Interval, difference
+from megarl.types import Metrics
 
 Answers = dict[str, np.ndarray]  # set -> bool[problems, k]: which samples are right, in order of the problems' ids
 
@@ -30,9 +31,8 @@ class Result:
 def add_intervals(run: Run) -> list[Result]:
     """Add METRIC/low and METRIC/high to the avg@k and pass@k of the run's evaluations; return each set's result."""
     evaluations = []
-    for metrics in run.rows:
-        file = run.folder / f"samples/eval_{int(metrics['step']):06d}.jsonl"
-        if "eval/prompts" not in metrics or not file.is_file() or not (answers := _read(file)):
+    for metrics, file in _worth_reading(run):
+        if not (answers := _read(file)):
             continue
         evaluations.append(answers)
         for metric, value in _estimates(answers).items():
@@ -40,6 +40,18 @@ def add_intervals(run: Run) -> list[Result]:
             if isclose(metrics.get(metric, -1), value.value, abs_tol=1e-6) and value.over_problems:
                 metrics[f"{metric}/low"], metrics[f"{metric}/high"] = value.over_problems
     return _results(evaluations[0], evaluations[-1]) if len(evaluations) > 1 else []
+
+
+def _worth_reading(run: Run) -> list[tuple[Metrics, Path]]:
+    """Return the evaluations with their samples: of large ones only the first, the best and the last."""
+    files = (
+        (row, run.folder / f"samples/eval_{int(row['step']):06d}.jsonl") for row in run.rows if "eval/prompts" in row
+    )
+    found = [(row, file) for row, file in files if file.is_file()]
+    if sum(file.stat().st_size for _, file in found) <= WHOLE_BYTES:
+        return found
+    best = {int(np.argmax([row.get(name, -1) for row, _ in found])) for name in run.measured(r"eval/avg@\d+")}
+    return [found[i] for i in sorted({0, *best, len(found) - 1})]
 
 
 def _read(file: Path) -> Answers:

@@ -17,6 +17,7 @@ from megarl.report.charts import charts
 from megarl.report.held_out import Result, add_intervals
 from megarl.report.runs import Run
 from megarl.report.samples import choose_samples
+from megarl.run.attempts import read_attempts
 
 FILES = Path(__file__).parent / "browser"
 BROWSER = ("page.html", "page.css", "page.js", "charts.js", "episodes.js", "samples.js")
@@ -49,6 +50,7 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
     data = dict.fromkeys(key.split(".")[1] for key in run.settings if key.startswith("tasks.")) or run.settings.get(
         "data.train"
     )
+    attempts = read_attempts(run.folder)
     return {
         "name": name,
         "recipe": "sft" if is_sft(run) else run.settings.get("recipe.name"),
@@ -59,6 +61,9 @@ def _summary(run: Run, results: list[Result], name: str) -> dict[str, Any]:
         "seconds": [metrics.get("time/step", 0) for metrics in run.rows],
         "generated": [metrics.get("samples/generated", 0) for metrics in run.rows],
         "alarms": alarms(run),
+        "restarts": [*map(str, attempts.restarts)],
+        "goodput": attempts.goodput,
+        "wall": attempts.wall_seconds,
         "results": [
             {
                 "set": result.name,

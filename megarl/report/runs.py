@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Iterator
@@ -11,15 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config.load import read_yaml
+from megarl.report.sample_files import parse_row
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
-from megarl.runtime.formats import migrate_sample
 from megarl.runtime.records import config_file
 from megarl.runtime.versions import package_versions
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
 
+WHOLE_BYTES = 64_000_000  # sample files of one kind are read whole up to this size in all
 PHASES = ("rollout", "scatter", "annotate", "update", "weight_sync", "evaluate", "checkpoint")
 
 
@@ -65,11 +65,7 @@ def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dic
     skipped = []
     with file.open(encoding="utf-8", errors="replace") as lines:
         for number, line in enumerate(lines, 1):
-            try:
-                row = migrate_sample(json.loads(line, parse_constant=lambda _: None))  # NaN and Infinity become None
-            except ValueError:
-                row = None
-            if isinstance(row, dict) and row.keys() >= needed:
+            if (row := parse_row(line, needed)) is not None:
                 yield row
             else:
                 skipped.append(number)

@@ -6,7 +6,7 @@ import json
 import shlex
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import mean
 
@@ -17,11 +17,14 @@ from megarl.monitoring.progress import RECENT, span
 from megarl.report.eval_status import read_eval_status
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
+from megarl.run.attempts import Restart, read_attempts
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import holder
 from megarl.runtime.records import config_file
 from megarl.runtime.terminal import printable
 from megarl.types import Metrics, UserError
+
+SHOWN_RESTARTS = 5  # the latest; --json and the report have all
 
 
 @dataclass(frozen=True)
@@ -40,6 +43,10 @@ class Status:
     alarms: list[str]  # those of the report, each with what to try
     remarks: list[str]  # what couldn't be read
     go_on: str | None  # the command that resumes the run
+    restarts: list[Restart] = field(default_factory=list)
+    goodput: float | None = None  # the share of `wall_seconds` that went into steps that were kept
+    wall_seconds: float = 0.0
+    ended: str | None = None  # why a dead run did, if that is recorded
 
 
 def show_status(folder: Path, as_json: bool) -> None:
@@ -96,7 +103,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
             state = "stopped"
     seconds = [row["time/step"] for row in steps[-RECENT:] if "time/step" in row]
     since = max(time.time() - (folder / "metrics.jsonl").stat().st_mtime, 0.0) if steps else None
-    left = None
+    left, attempts = None, read_attempts(folder)
     if seconds and state == "running":  # the step under way counts as at most complete, however long it has taken
         left = max((planned - step) * mean(seconds) - min(since or 0, mean(seconds)), 0.0)
     return Status(
@@ -116,6 +123,10 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
         alarms=_alarms(run),
         remarks=[] if state == "running" else run.remarks,  # it may be in the middle of a line
         go_on=_go_on(command, run) if state in ("stopped", "dead") else None,
+        restarts=attempts.restarts,
+        goodput=attempts.goodput,
+        wall_seconds=attempts.wall_seconds,
+        ended=attempts.ended if state == "dead" else None,
     )
 
 
@@ -165,6 +176,16 @@ def _sentences(status: Status) -> Iterator[tuple[str, str]]:
     else:
         yield "evaluation", "none so far; data.eval names the held-out problems of a run"
     yield "checkpoint", status.checkpoint or "none yet"
+    if status.goodput is not None:
+        count = len(status.restarts)
+        yield (
+            "goodput",
+            f"{status.goodput:.1%} of {span(status.wall_seconds)}, with {count} restart{'s' * (count != 1)}",
+        )
+    for restart in status.restarts[-SHOWN_RESTARTS:]:
+        yield "restart", str(restart)
+    if status.ended:
+        yield "ended", status.ended
     yield "logs", status.logs
     for alarm in status.alarms:
         yield "alarm", alarm

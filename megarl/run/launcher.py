@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config, LearnerConfig
+from megarl.run.attempts import LAUNCHER, last_attempt, note_failure
 from megarl.run.stopping import TERMINATED, TIME_IS_UP, Stopped
 from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import LAST_WORDS, USER_ERROR
@@ -69,6 +70,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
             reach_ray_engines()
         for name, value in rank_environment(ranks, gpus, cores()).items():
             os.environ.setdefault(name, value)
+        earlier = last_attempt(logs.parent)
         failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])
         if not failed:
             return
@@ -83,6 +85,8 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
             raise UserError(said)
         resume = ", continue with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
         why = f": {said}" if said else f" {describe_exit(code)}"
+        if (attempt := last_attempt(logs.parent)) != earlier:
+            note_failure(logs.parent, attempt, LAUNCHER, f"rank {rank}{why}")
         raise RunFailed(f"rank {rank}{why}", f"; logs are in {logs}{resume}", was_killed=code < 0)
 
 

@@ -105,6 +105,13 @@ class Stop:
         cause = "by SIGTERM" if self.reason is Reason.SIGTERM else "before the job's time limit"
         return f"stopped {cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
 
+    @property
+    def cause(self) -> str:
+        """Why a run that hasn't failed has ended."""
+        return ("finished", "stopped by a STOP file", "stopped before the time limit", "stopped by SIGTERM")[
+            self.reason
+        ]
+
     def exit(self) -> None:
         """Raise Stopped, unless a STOP file is the reason: no scheduler should restart such a run."""
         if self.reason > Reason.FILE:

@@ -10,6 +10,7 @@ from whole_runs import megarl
 
 from megarl.commands.prove_resume import _digests
 from megarl.models.storage.find_checkpoint import complete_checkpoints, latest_checkpoint, step_of
+from megarl.report.status import read_status
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ALWAYS = ("run.checkpoint_every=0", "run.checkpoint_minutes=1e-9")
@@ -61,6 +62,9 @@ def test_a_kill_during_a_long_write_resumes_from_the_checkpoint_before(sft, tmp_
     assert len(metrics_of(tmp_path / "run")) == 6 and saved(tmp_path / "run") == [2]
     sft("run", "--resume")
     assert _digests(tmp_path / "run") == _digests(tmp_path / "whole") and not [*tmp_path.rglob("*.partial")]
+    status = read_status(tmp_path / "run")
+    assert [(one.after_step, one.from_step) for one in status.restarts] == [(2, 2), (6, 2)] and 0 < status.goodput < 1
+    assert status.restarts[0].cause == "finished" and "rank 0 was killed" in status.restarts[1].cause
 
 
 @pytest.mark.full

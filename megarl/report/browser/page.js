@@ -48,8 +48,17 @@ function showRuns() {
     return make("div", { className: "card" },
       make("h3", {}, named(i)),
       factLine([run.recipe, run.model, run.data, steps, ...work]),
+      attempts(run),
       results.length ? results : make("p", { className: "muted" }, "No two evaluations (data.eval) to compare."));
   }));
+}
+
+function attempts({ restarts, goodput, wall }) {
+  if (goodput === null) return [];
+  const times = `${count(restarts.length)} restart${restarts.length === 1 ? "" : "s"}`;
+  const facts = `goodput ${percent(goodput)} of ${duration(wall)}, ${times}`;
+  if (!restarts.length) return factLine([facts]);
+  return make("details", { className: "muted" }, make("summary", {}, facts), restarts.map((one) => make("div", {}, one)));
 }
 
 function outcome({ set, k, problems, before, after, gain }, top, color) {

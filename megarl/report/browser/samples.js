@@ -77,7 +77,8 @@ function showSamples({ step, ...others }) {
 function showPage(number) {
   page = number;
   const pages = Math.ceil(found.length / PAGE);
-  const chosen = samples.total > rows.length ? `, sampled at random from ${count(samples.total)}` : "";
+  const about = samples.is_estimate ? "about " : "";
+  const chosen = samples.total > rows.length ? `, sampled at random from ${about}${count(samples.total)}` : "";
   const prompt = fields.prompt.value ? "one prompt: " : "";
   $("count").textContent = `${prompt}${count(found.length)} of ${count(rows.length)}${chosen}`;
   $("pages").hidden = pages < 2;
