@@ -24,12 +24,14 @@ from megarl.config import Config
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import check_engine_options
 from megarl.runtime.processes import python_path
+from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 from megarl.workers.connection import Invitation
 from megarl.workers.failures import WorkerDied
 from megarl.workers.node_agent import JOIN_SECONDS, NodeAgent
 
 REACH_SECONDS = 10.0
+JOB, NOSET = "RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # variables of Ray's
 Resources = dict[str, float]
 
 
@@ -37,11 +39,16 @@ class _AgentActor:
     """Holds an agent until its placement group is removed. As a subclass, Ray would make it an async actor."""
 
     def __init__(self, invitation: Invitation, node: int) -> None:
+        if path := os.environ.get("PYTHONPATH"):  # an empty entry would mean the working folder
+            os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, path.split(os.pathsep))))
+        if gpus := ray.get_gpu_ids():  # RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES would leave it all of the node's
+            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, gpus))
         self._agent = NodeAgent(invitation, node)
 
-    def address(self) -> str:
-        """Return the node's address in the cluster. Ray raises the error here if the agent could not be started."""
-        return get_node_ip_address()
+    def describe(self) -> tuple[str, dict[str, str]]:
+        """Return the node's address in the cluster, and its packages' versions. Ray raises the error here if the agent
+        could not be started."""
+        return get_node_ip_address(), package_versions()
 
 
 class RayNodes(Nodes):
@@ -60,12 +67,15 @@ class RayNodes(Nodes):
                 "start --address=$RAY_ADDRESS --num-cpus=0 --num-gpus=0"
             ) from None
         nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-        check_own_gpus(nodes[ray.get_runtime_context().get_node_id()].get("GPU", 0))
+        own = nodes[ray.get_runtime_context().get_node_id()]
+        check_own_gpus(own.get("GPU", 0))
+        if "GPU" in own:
+            own["GPU"] = max(own["GPU"] - entrypoint_gpus(), 0.0)
         self.on_gpu = needs_gpus(list(nodes.values()))
         check_engine_options(config, self.on_gpu)
         count, self._share = shares(config, list(nodes.values()))
         super().__init__(config, count, say, here=False)
-        self._count = count
+        self._count, self._say = count, say
         self._group = placement_group([self._share] * count, strategy="STRICT_SPREAD")
         self._actors: dict[int, Any] = {}
         self._node_addresses = [""] * count
@@ -96,24 +106,51 @@ class RayNodes(Nodes):
         self._actors[node] = actor.options(
             num_cpus=self._share["CPU"],
             num_gpus=self._share.get("GPU", 0),
+            runtime_env={"env_vars": agent_variables()},  # not in ray.init, which refuses those that a job also sets
             scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=node),
         ).remote(self.invitation, node)
         seconds = JOIN_SECONDS - REACH_SECONDS  # ends before the wait for the agent's connection, which says less
         try:
-            self._node_addresses[node] = await asyncio.wait_for(self._actors[node].address.remote(), seconds)
+            address, versions = await asyncio.wait_for(self._actors[node].describe.remote(), seconds)
         except TimeoutError:
             raise WorkerDied(
                 f"the Ray cluster has not had {self._share} free on {self._count} nodes within {seconds:.0f} s"
             ) from None
         except RayError as error:
             raise WorkerDied(str(error).strip().splitlines()[-1]) from None
+        self._node_addresses[node] = address
+        if differences := other_releases(versions, package_versions()):
+            self._say(f"warning: Ray's node {address} has {differences}; install the same environment on every node")
+
+
+def agent_variables() -> dict[str, str]:
+    """Return the variables with which an agent finds megarl and the user's modules: this process's PYTHONPATH, then the
+    node's own, which Ray fills in. Add no others: whoever reaches Ray can read them."""
+    own = python_path()
+    given = own["PYTHONPATH"].split(os.pathsep) if "PYTHONPATH" in own else []
+    path = dict.fromkeys([*map(os.path.abspath, given), *given])  # a relative entry may also be in a job's working_dir
+    return own | ({"PYTHONPATH": os.pathsep.join([*path, "${PYTHONPATH}"])} if path else {})
+
+
+def other_releases(theirs: dict[str, str], ours: dict[str, str]) -> str:
+    """Describe the packages of which two nodes have different releases. Their builds, such as +cpu, may differ."""
+    both = (name for name in ours if name in theirs)
+    names = [name for name in both if theirs[name].partition("+")[0] != ours[name].partition("+")[0]]
+    return ", ".join(f"{name} {theirs[name]} instead of {ours[name]}" for name in names)
+
+
+def entrypoint_gpus() -> int:
+    """Return how many of this node's GPUs `ray job submit --entrypoint-num-gpus` holds for the learner."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    is_reserved = JOB in os.environ and not os.environ.get(NOSET)  # Ray sets that for an entrypoint without resources
+    return len(visible.split(",")) if visible and is_reserved else 0
 
 
 def connect() -> None:
     """Connect to the cluster, and keep this process's SIGTERM handler: Ray's own would exit without a checkpoint."""
     handler = signal.getsignal(signal.SIGTERM)
     try:
-        ray.init("auto", runtime_env={"env_vars": python_path()}, log_to_driver=False, logging_level=logging.ERROR)
+        ray.init("auto", log_to_driver=False, logging_level=logging.ERROR)
     finally:
         if handler is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, handler)
@@ -128,9 +165,11 @@ def check_own_gpus(offered: float) -> None:
     """Raises UserError if this machine offers the cluster GPUs that the learner's ranks use."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 0))
     if ranks and offered and not os.environ.get("CUDA_VISIBLE_DEVICES"):  # which could divide them
+        fix = "start Ray here with --num-gpus=0, or give each its own by CUDA_VISIBLE_DEVICES"
+        fix = f"submit the job with --entrypoint-num-gpus={ranks}" if JOB in os.environ else fix
         raise UserError(
             f"this machine offers {offered:g} GPUs to the Ray cluster, which may be those of the learner's {ranks} "
-            "ranks; start Ray here with --num-gpus=0, or give each its own by CUDA_VISIBLE_DEVICES"
+            f"ranks; {fix}"
         )
 
 
