@@ -121,7 +121,10 @@ class RewardConfig(Section):
     def _settings_fit_the_reward(self) -> RewardConfig:
         if self.lenient and "math" not in terms(self.name):
             raise UserError(f"reward.lenient=true is for reward.name=math, not for {self.name}; use false")
-        if self.grade_truncated and not gives_scores(self.name):
+        always_grades = self.name in REGISTRY and REGISTRY[self.name].grades_truncated
+        if always_grades and self.truncated_score is not None:
+            raise UserError(f"reward.truncated_score: reward.name={self.name} grades truncated responses; remove it")
+        if self.grade_truncated and not (always_grades or gives_scores(self.name)):
             raise UserError(f"reward.grade_truncated is for a function of yours, not for {self.name}; remove it")
         if self.correct_term not in (None, "sum", *terms(self.name)):
             raise UserError(

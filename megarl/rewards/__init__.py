@@ -34,6 +34,7 @@ class Reward:
     weights: dict[str, float] = field(default_factory=dict)  # of a sum's parts
     scorer: Callable[[Settings], Scorer] | None = None  # called by each worker once; may raise Unusable
     limits: Callable[[Limits, Settings], Limits] = lambda limits, _: limits  # those of the config -> its workers'
+    grades_truncated: bool = False  # as with reward.grade_truncated
 
     def total(self, scores: dict[str, float]) -> float:
         """Return the sum of its parts' scores, weighted."""
@@ -87,6 +88,7 @@ REWARDS = {
     "code": replace(_SCORED, scorer=code.scorer, limits=code.limits),
     "reasoning_gym": replace(_SCORED, scorer=gym.scorer, limits=gym.limits),
 }
+REWARDS["verl_math_verify"] = replace(REWARDS["math_verify"], slow_verdict=plain.verl_verdict, grades_truncated=True)
 
 
 def reward_named(name: str, lenient: bool = False) -> Reward:

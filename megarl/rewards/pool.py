@@ -104,7 +104,7 @@ class RewardPool:
             raise UserError("reward: workers, recycle_after, concurrency and cpu_seconds must be positive")
         self.workers, self.recycle_after, self.concurrency = workers, recycle_after, concurrency
         self.cpu_seconds, self.wall_seconds = cpu_seconds, wall_seconds or 30 * cpu_seconds
-        self.correct_at, self.grade_truncated = correct_at, grade_truncated
+        self.correct_at, self.grade_truncated = correct_at, grade_truncated or reward_named(reward).grades_truncated
         self.checked = 0
         self._correct_term, self._python, self._log = None if correct_term == "sum" else correct_term, python, log
         self._name, self._reward, self._parts = reward, reward_named(reward, lenient), parts_of(reward, lenient)

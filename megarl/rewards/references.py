@@ -21,7 +21,8 @@ from megarl.types import RewardStatus, UserError
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
 
-CHECKED = {"math": 5000, "math_verify": 100, "countdown": 300}  # distinct references of a split, besides plain numbers
+# How many distinct references of a split are checked, besides plain numbers.
+CHECKED = {"math": 5000, "math_verify": 100, "verl_math_verify": 100, "countdown": 300}
 MOST_NUMBERS = 4  # of a countdown problem that is searched for a solution
 
 _NUMBER = re.compile(r"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
@@ -111,5 +112,6 @@ def _reachable(numbers: list[Fraction]) -> Iterator[Fraction]:
 _REASONS: dict[str, Callable[[str, RewardPool], str | None]] = {
     "math": _of_math,
     "math_verify": _of_math_verify,
+    "verl_math_verify": _of_math_verify,
     "countdown": _of_countdown,
 }

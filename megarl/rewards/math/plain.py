@@ -32,6 +32,19 @@ def verdict(response: str, reference: str) -> bool:
     return bool(verify(gold, parse(response, parsing_timeout=None), timeout_seconds=None))
 
 
+def verl_verdict(response: str, reference: str) -> bool:
+    """Like `verdict`, with the arguments of verl's `reward_score.math_verify`, which arXiv 2504.11343 trained with.
+
+    Every reference is boxed, and read only as LaTeX.
+    """
+    from math_verify import ExprExtractionConfig, LatexExtractionConfig, parse, verify
+
+    gold = parse(rf"\boxed{{{reference}}}", [LatexExtractionConfig()], parsing_timeout=None)
+    given = parse(response, [ExprExtractionConfig(), LatexExtractionConfig()], parsing_timeout=None)
+    # Each has an expression and then its text. The library still compares the texts after a timeout; a worker can't.
+    return bool(verify(gold[::-1], given[::-1], timeout_seconds=None))
+
+
 def prepare() -> None:
     """Do the imports and set-up that the first answers would otherwise pay for."""
     verdict(r"The answer is $\sqrt{8}\sin x^2$.", r"\frac{1}{2}\log_2 x")
