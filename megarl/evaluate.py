@@ -55,7 +55,7 @@ def evaluate(config: Config) -> None:
         check_lengths(sampling, "eval", problems)
         tokenizer = load_tokenizer(model)
         prompts = checked_prompts(sampling, "eval", tokenizer, problems["eval"])
-        folder.open(prompts.prompts, model)
+        folder.open(prompts.prompts, model, problems["eval"].origins)
         if len(folder.rows) < len(prompts.prompts):
             _sample(sampling, prompts, tokenizer, folder)
         _report(config, prompts, folder)

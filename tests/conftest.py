@@ -94,6 +94,15 @@ def vision_model(shared_folder):
     return get
 
 
+@pytest.fixture
+def hub(tmp_path_factory, monkeypatch):
+    """A stand-in for the Hugging Face Hub on loopback, and empty caches, for this process and those that it starts."""
+    from stand_in_hub import serving
+
+    with serving(tmp_path_factory.mktemp("hf_home"), monkeypatch) as served:
+        yield served
+
+
 @pytest.fixture(scope="module")
 def mesh():
     """This process as the only rank."""

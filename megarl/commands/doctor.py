@@ -64,7 +64,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
         try:
             config = load_config(name, overrides)
             folder = Path(config.run.dir)
-            named, config = config, with_models(config, weights=False)
+            named, config = config, with_models(config, resume=True, weights=False)
             findings["config"] = check_config(config, weights=named == config)
             needed = checkpoints_gib(config)
         except UserError as error:

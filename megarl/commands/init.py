@@ -9,9 +9,9 @@ from os.path import expanduser
 from pathlib import Path
 
 from megarl.config import Config, load_config
-from megarl.data.benchmarks import TRAINING_SETS
+from megarl.data.benchmarks import training_set
 from megarl.data.columns import Row, has, names_of, value_of
-from megarl.data.sources import Rows, is_file_name
+from megarl.data.sources import Rows
 from megarl.data.tokenizer import load_tokenizer
 from megarl.migration.text import one_line
 from megarl.migration.translation import translate
@@ -77,7 +77,7 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
     gpus = usable_gpus() if gpus is None else gpus
     machine = f"{gpus} GPU{'s' * (gpus > 1)}" if gpus else "CPU cores"
     arch = architecture(hf_config)
-    is_known = data in TRAINING_SETS and not is_file_name(data)
+    is_known = training_set(data) is not None
     keys, found, template, notice = dict[str, str](), "its columns are known", "{problem}" + INSTRUCTION, ""
     if not is_known:
         row = _first_row(data, subset)

@@ -16,7 +16,7 @@ from megarl.commands.help import HelpFormatter
 from megarl.config import DataConfig, load_config
 from megarl.config.published import SETTINGS
 from megarl.config.sections import place
-from megarl.data.benchmarks import BOXED, EVALUATION_SETS, LIST, TRAINING_SETS, Layout, ProblemSet
+from megarl.data.benchmarks import BOXED, EVALUATION_SETS, LIST, TRAINING_SETS, Layout, ProblemSet, training_set
 from megarl.data.decontamination import NGRAM
 from megarl.data.prepare import REASONS, Preparation, prepare
 from megarl.data.sources import is_file_name
@@ -112,13 +112,13 @@ def _parser(name: str) -> argparse.ArgumentParser:
 def _job(options: argparse.Namespace) -> Preparation:
     if options.out.suffix != ".jsonl":
         raise UserError(f"--out {options.out}: should end in .jsonl")
-    named = options.source in TRAINING_SETS
+    named = training_set(options.source)
     for option in ("subset", "split"):
         if getattr(options, option) and is_file_name(options.source):
             raise UserError(
                 f"--{option} {getattr(options, option)}: {options.source} is a file; that is for hub data sets"
             )
-    preset = options.preset or (options.source if named else "generic")
+    preset = options.preset or (options.source.partition("@")[0] if named else "generic")
     columns = (options.problem_column, options.answer_column, options.answer_rule)
     if preset == "generic":
         rule = BOXED if options.answer_rule == "boxed" else options.answer_rule
@@ -134,7 +134,7 @@ def _job(options: argparse.Namespace) -> Preparation:
         problem_set = ProblemSet(known.hub, subset, options.split or known.split, known.layouts)
     prompts, tokenizer = _prompts(options)
     return Preparation(
-        source=problem_set.hub if named else options.source,
+        source=problem_set.on_hub(options.source) if named else options.source,
         out=options.out,
         problem_set=problem_set,
         limit=options.limit,

@@ -37,8 +37,8 @@ def eval_sets(value: str | list[str] | dict[str, str] | None) -> list[EvalSet]:
         name, equals, source = text.partition("=")
         if equals and re.fullmatch(r"[\w.-]+", name) and source:
             sets.append(EvalSet(name, source, True))
-        elif re.fullmatch(r"[a-z0-9]+", text):
-            sets.append(EvalSet(text, text, text not in ("arithmetic", "verifiers")))
+        elif known := re.fullmatch(r"([a-z0-9]+)(@\S+)?", text):
+            sets.append(EvalSet(known[1], text, text not in ("arithmetic", "verifiers")))
         else:
             sets.append(EvalSet(set_name(text), text, False))
     names = [one.name for one in sets]
@@ -52,7 +52,8 @@ def set_name(source: str) -> str:
         return source.removeprefix(GYM).partition("(")[0].strip()
     if VERIFIERS.fullmatch(source):
         return "verifiers"
-    path = Path(source)
+    is_pinned = re.fullmatch(r"[\w.-]+/[\w.-]+@\S+", source) and not Path(source.partition("/")[0]).exists()
+    path = Path(source.partition("@")[0] if is_pinned else source)
     name = path.name.removesuffix(".jsonl").removesuffix(".parquet")
     if not re.search(r"[*?[]", name):
         return name

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from megarl.data.columns import ArrowRow, Row, TextRow, answer_text, has, listed, scalar_of, typed, value_of
 from megarl.data.conversations import BadMessage, Turn, is_empty, messages_of, reply_of, tools_of, without_nulls
+from megarl.data.folders import is_file_name
 from megarl.data.problems import Problem
 from megarl.data.readers.limits import check_depth
 from megarl.rewards.extraction import boxed_answer
@@ -167,6 +168,10 @@ class ProblemSet:
     def columns(self) -> set[str]:
         return {column for layout in self.layouts for column in layout.columns}
 
+    def on_hub(self, source: str) -> str:
+        """Return the set's name on the hub, with the revision of `source`, which is NAME or NAME@REVISION."""
+        return self.hub + "".join(source.partition("@")[1:])
+
     def layout_of(self, row: Row) -> Layout:
         """Return the first layout that fits the row; if none does, the first of all, whose columns an error names."""
         return next((layout for layout in self.layouts if layout.fits(row)), self.layouts[0])
@@ -174,6 +179,8 @@ class ProblemSet:
 
 _GSM8K = (Layout(("question",), "answer", "#### (.*)"), Layout(("problem",), "answer", "#### (.*)"))
 _NUMBERS = (Layout(("problem",), "answer"), Layout(("question",), "answer"))
+# As in RLHFlow/numia_prompt_dpo1, ScaleML-RLHF/numina_math and AI-MO/NuminaMath-CoT.
+_NUMINA = (Layout(("problem",), "gt"), Layout(("problem",), "answer"), Layout(("problem",), "solution", BOXED))
 
 EVALUATION_SETS = {
     "math500": ProblemSet("HuggingFaceH4/MATH-500", None, "test", _NUMBERS),
@@ -200,14 +207,16 @@ EVALUATION_SETS = {
 }
 
 TRAINING_SETS = {
-    "numina": ProblemSet(  # what the paper trained on: Numina-Math problems with extracted answers
-        "RLHFlow/numia_prompt_dpo1",
-        None,
-        "train",
-        (Layout(("problem",), "gt"), Layout(("problem",), "solution", BOXED)),  # the second: AI-MO/NuminaMath-CoT
-    ),
+    "numina": ProblemSet("ScaleML-RLHF/numina_math", None, "train", _NUMINA),  # what the paper's scripts read
     "math": ProblemSet(
         "DigitalLearningGmbH/MATH-lighteval", "default", "train", (Layout(("problem",), "solution", BOXED),)
     ),
     "gsm8k": ProblemSet("openai/gsm8k", "main", "train", _GSM8K),
 }
+# What names stood for up to release edf48da. A run that began then resumes with these.
+EARLIER_SETS = {"numina": ProblemSet("RLHFlow/numia_prompt_dpo1", None, "train", _NUMINA[::2])}
+
+
+def training_set(source: str) -> ProblemSet | None:
+    """Return the training set that NAME or NAME@REVISION stands for, unless a file is called so too."""
+    return None if is_file_name(source) else TRAINING_SETS.get(source.partition("@")[0])

@@ -11,12 +11,13 @@ from megarl.config import DataConfig
 from megarl.config.environment import EnvironmentConfig
 from megarl.config.evaluation_sets import GYM, VERIFIERS, set_name
 from megarl.data import arithmetic, gym, verifiers
-from megarl.data.benchmarks import EVALUATION_SETS, TRAINING_SETS, Layout, ProblemSet, UnusableRow
+from megarl.data.benchmarks import EARLIER_SETS, EVALUATION_SETS, Layout, ProblemSet, UnusableRow, training_set
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.images import RowImages, check_places, unread_column
+from megarl.data.origins import REVISION, Origins, commit_key, split_key
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
-from megarl.data.sources import Rows, is_file_name
+from megarl.data.sources import Rows
 from megarl.runtime.terminal import shortened, warn
 from megarl.types import UserError
 
@@ -33,10 +34,12 @@ def load_splits(
     whole_rows: bool = True,
     resume: bool = False,
     environment: EnvironmentConfig | None = None,
+    begun: Origins | None = None,
 ) -> Splits:
     """Load the problems of the splits that a command uses. Raises UserError for settings that don't fit the command.
 
     A run that is resumed must go on with the problems that it began with, so doubtful answers only get a warning.
+    `begun` says where these came from; None: nothing has begun.
     """
     if command == "sft" and data.answer_pattern:
         raise UserError(
@@ -46,18 +49,19 @@ def load_splits(
     if command == "sft" and data.answer_key is None:
         raise UserError("data.answer_key=null: sft learns from written responses; name their column")
     for source in _sources(data):
-        if command == "sft" and (known := _known_set(source)):
+        if command == "sft" and (known := training_set(source)):
             raise UserError(
                 f"data.train={source} has reference answers alone, sft learns from solutions: name the hub data set "
                 f"({known.hub}) or a file, and its column in data.answer_key"
             )
-    load = partial(
-        load_problems, data, whole_rows=whole_rows, strict=command != "sft" and not resume, environment=environment
-    )
+    strict = command != "sft" and not resume
+    load = partial(load_problems, data, whole_rows=whole_rows, strict=strict, environment=environment, begun=begun)
     held_out: Splits = {"eval": load("eval")} if data.eval and command != "sft" else {}
     train: Splits = {"train": load("train")} if command != "eval" else {}
     if data.validation and command == "sft":
-        held_out = {"eval": Problems(_Loader(data, "eval", whole_rows=False, strict=False).validation(data.validation))}
+        loader = _Loader(data, "eval", whole_rows=False, strict=False, begun=begun)
+        held_out = {"eval": Problems(loader.validation(data.validation))}
+        held_out["eval"].origins = loader.origins
     return {**train, **held_out}
 
 
@@ -68,6 +72,7 @@ def load_problems(
     whole_rows: bool = True,
     strict: bool = True,
     environment: EnvironmentConfig | None = None,
+    begun: Origins | None = None,
 ) -> Problems:
     """Return all problems of a split, in the order of their source; evaluation sets follow one another.
 
@@ -75,8 +80,9 @@ def load_problems(
     `strict`, whose answer has lost a backslash.
     """
     revisions: dict[str, str] = {}
-    problems = Problems(read_problems(data, split, whole_rows, strict, revisions, environment))
-    problems.revisions = revisions
+    origins: dict[str, str] = {}
+    problems = Problems(read_problems(data, split, whole_rows, strict, revisions, environment, begun, origins))
+    problems.revisions, problems.origins = revisions, origins
     return problems
 
 
@@ -87,19 +93,16 @@ def read_problems(
     strict: bool,
     revisions: dict[str, str],
     environment: EnvironmentConfig | None = None,
+    begun: Origins | None = None,
+    origins: dict[str, str] | None = None,
 ) -> Iterator[Problem]:
-    """Yield what `load_problems` returns, and add the commits of hub data sets to `revisions`."""
-    loader = _Loader(data, split, whole_rows, strict, revisions, environment)
+    """Yield what `load_problems` returns, and fill in the `revisions` and `origins` that it has."""
+    loader = _Loader(data, split, whole_rows, strict, revisions, environment, begun, {} if origins is None else origins)
     return loader.evaluation() if split == "eval" else loader.training()
 
 
 def _sources(data: DataConfig) -> list[str]:
     return data.train if isinstance(data.train, list) else [*data.train_shares]
-
-
-def _known_set(source: str) -> ProblemSet | None:
-    """Return the training set of this name, unless a file is called so too."""
-    return None if is_file_name(source) else TRAINING_SETS.get(source)
 
 
 @dataclass
@@ -112,13 +115,17 @@ class _Loader:
     strict: bool
     revisions: dict[str, str] = field(default_factory=dict)  # source -> commit of its hub data set
     environment: EnvironmentConfig | None = None  # which may have the problems
+    begun: Origins | None = None
+    origins: dict[str, str] = field(default_factory=dict)
 
     def training(self) -> Iterator[Problem]:
         data, several = self.data, len(_sources(self.data)) > 1
         joined = next(iter(data.train_shares)) if isinstance(data.train, list) else None  # they are one source
         for number, source in enumerate(_sources(data), 1):
-            known = _known_set(source)
-            hub, subset = (known.hub, known.subset) if known else (source, data.subset)
+            known = training_set(source)
+            if known and self.begun is not None and commit_key(known.hub) not in self.begun:
+                known = EARLIER_SETS.get(source, known)
+            hub, subset = (known.on_hub(source), known.subset) if known else (source, data.subset)
             rows = Rows("data.train", hub, subset, data.train_split)
             for problem in self._problems(joined or source, rows, data.train_limit, known):
                 yield replace(problem, id=f"{number}/{problem.id}") if several else problem
@@ -128,8 +135,14 @@ class _Loader:
         for chosen in data.eval_sets:
             known = EVALUATION_SETS.get(chosen.name) if chosen.is_named else None
             subset, split = (known.subset, known.split) if known else (data.subset, data.eval_split)
-            source = known.hub if known and chosen.source == chosen.name else chosen.source
+            is_default = known and chosen.source.partition("@")[0] == chosen.name
+            source = known.on_hub(chosen.source) if known and is_default else chosen.source
             rows = Rows(f"data.eval.{chosen.name}" if chosen.is_named else "data.eval", source, subset, split)
+            if known and source.partition("@")[0] != known.hub and rows.has_splits:  # a copy may be laid out otherwise
+                rows.subsets = [known.subset, data.subset, None]
+                # Earlier releases recorded no split, and read that of the known set.
+                first = data.eval_split if self.begun is None else self.begun.get(split_key(source), known.split)
+                rows.splits = [first, data.eval_split, known.split]
             for i, problem in enumerate(self._problems(chosen.name, rows, data.eval_limit, known), 1):
                 has_own_name = chosen.is_named or chosen.name != set_name(chosen.source)
                 yield replace(problem, id=f"{chosen.name}:{i}") if has_own_name else problem
@@ -152,6 +165,7 @@ class _Loader:
         settings = (" (data.prompt_key)", " (data.answer_key)", "data.answer_pattern")
         own = Layout((data.prompt_key,), data.answer_key, data.answer_pattern, *settings)
         rows.expected = known.columns if known else own.columns
+        rows.begun_on = self._begun_on(source, rows.name)
         doubts = _Doubts(rows, self.strict and rows.is_local)
         count = unusable = 0
         pictures, unread = RowImages(data) if data.images else None, None
@@ -196,7 +210,16 @@ class _Loader:
         if not count:
             raise UserError(f"{rows.setting}={rows.name} has no rows")
         if rows.revision:
-            self.revisions[source] = rows.revision
+            self.revisions[source] = self.origins[commit_key(rows.name)] = rows.revision
+        if rows.splits:
+            self.origins[split_key(rows.name)] = rows.split
+
+    def _begun_on(self, source: str, name: str) -> str | None:
+        """Return the recorded commit of a hub data set. Earlier releases have it only beside the source's digest."""
+        keys = [commit_key(name)]
+        if " + " not in source:  # of joined sources, they kept the last commit
+            keys += [f"data.{self.split}/{shown}{REVISION}" for shown in (source, source.rpartition("/")[2])]
+        return next((self.begun[key] for key in keys if key in self.begun), None) if self.begun else None
 
 
 class _Doubts:

@@ -42,6 +42,7 @@ from megarl.data.prompts import encode_prompts, stable_hash
 from megarl.data.sources import Rows, files_of, is_file_name
 from megarl.data.token_counts import is_overlong
 from megarl.data.tokenizer import load_tokenizer
+from megarl.models.storage.hub import download, is_hub_id
 from megarl.runtime.files import sha256, writing
 from megarl.runtime.outputs import parents
 from megarl.runtime.terminal import warn
@@ -280,7 +281,8 @@ class _Checks:
 
     def _read_tokenizer(self, job: Preparation) -> None:
         assert job.tokenizer and self._prompts
-        self._tokenizer = load_tokenizer(job.tokenizer, setting="--tokenizer ")
+        folder = download(job.tokenizer, "--tokenizer ", weights=False) if is_hub_id(job.tokenizer) else job.tokenizer
+        self._tokenizer = load_tokenizer(folder, setting="--tokenizer ")
         encode_prompts(self._prompts, ["1"], self._tokenizer)  # raises if the chat template is missing
         keys = ("prompt_template", "system_prompt", "chat_template", "max_prompt_tokens")
         self.prompt = {"tokenizer": job.tokenizer, **{key: getattr(self._prompts, key) for key in keys}}

@@ -65,6 +65,7 @@ class Problems(Sequence[Problem]):
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._ends = array("q", [0])
         self.revisions: dict[str, str] = {}  # source -> commit of its hub data set
+        self.origins: dict[str, str] = {}  # for inputs.json; see origins.py
         self.derived: dict[Hashable, Any] = {}  # results of passes over all problems, so that ranks don't repeat them
         digests: dict[str, Digest] = defaultdict(Digest)
         self._tasks: dict[str, range] = {}

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import re
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -17,12 +18,16 @@ from megarl.data.folders import SPLIT_NAMES as SPLIT_NAMES
 from megarl.data.folders import data_files, saved_files, warn_of_others, warn_of_split
 from megarl.data.folders import files_of as files_of
 from megarl.data.folders import is_file_name as is_file_name
+from megarl.data.hub_sets import Subsets, builder_of, chosen_subset, commit_of
 from megarl.data.readers import format_of, rows_of
 from megarl.data.readers.arrow import row_converter
 from megarl.data.readers.streams import DataFile
+from megarl.models.storage.hub import hub_answer, remember
 from megarl.runtime.files import refuse_pointer
+from megarl.runtime.terminal import note, warn
 from megarl.types import UserError
 
+ON_THE_HUB = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@\S+)?")  # the oldest data sets have no owner
 TEXT_BUILDERS = ("json", "csv")  # of the datasets library, which guesses their types and can drop digits
 READING_OPTIONS = ("field", "column_names", "names", "skiprows")  # in a data set's README; only that library has them
 
@@ -33,6 +38,9 @@ class Rows:
     Errors call the source `setting`, e.g. data.train. With `streaming`, a hub data set is read as it downloads, without
     a copy on disk. `expected` columns help to find the header of a CSV file. Memory holds one row, or one batch of
     rows of a Parquet or Arrow file.
+
+    Before reading, a caller may set `begun_on`, the commit to read while the hub or the cache has it, and for a copy
+    whose layout isn't known, `subsets` and `splits`: the first that it has is read, else its only split.
     """
 
     def __init__(
@@ -46,6 +54,9 @@ class Rows:
     ) -> None:
         self.setting, self.name, self.subset, self.split = setting, name, subset, split
         self.streaming, self.expected = streaming, expected
+        self.begun_on: str | None = None
+        self.subsets: Subsets = [subset]
+        self.splits: Sequence[str] = ()
         self.total: int | None = None
         self.revision: str | None = None  # the commit of a hub data set, once reading has begun
         self.parsed_as: str | None = None  # one of TEXT_BUILDERS, if the datasets library has parsed the rows
@@ -64,6 +75,10 @@ class Rows:
     @cached_property
     def is_local(self) -> bool:
         return self._is_files or Path(self.name).is_dir()
+
+    @property
+    def has_splits(self) -> bool:
+        return not self._is_files
 
     def __iter__(self) -> Iterator[tuple[str, Row]]:
         self._done, self._count, self._file = 0, 0, None
@@ -117,6 +132,8 @@ class Rows:
 
     def _files_of_split(self, folder: Path) -> list[Path] | None:
         """Return the files of a folder that is laid out like a hub data set; None if `datasets` has to read them."""
+        if self.splits and (folder / "dataset_dict.json").is_file():
+            self._choose_split([path.name for path in folder.iterdir() if (path / "state.json").is_file()])
         if (saved := saved_files(self.setting, folder, self.split)) is not None:
             return saved
         inside = data_files(folder)
@@ -134,6 +151,7 @@ class Rows:
                 raise
             return files_of(self.setting, self.name)
         splits = {str(name): [*map(Path, files)] for name, files in builder.config.data_files.items()}
+        self._choose_split(splits)
         if self.split not in splits:
             return files_of(self.setting, self.name) if inside and len(splits) == 1 and not has_configs else None
         if not has_configs:
@@ -146,19 +164,44 @@ class Rows:
         from huggingface_hub.utils import logging
 
         logging.set_verbosity_error()  # hides failed attempts; our error reports the last one
-        name, _, revision = (self.name, "", "") if self.is_local else self.name.partition("@")
-        return datasets.load_dataset_builder(name, self.subset, revision=revision or None)
+        if self.is_local:
+            card = Path(self.name, "README.md")
+            subset = chosen_subset(self.subsets, card if len(self.subsets) > 1 and card.is_file() else None)
+            return datasets.load_dataset_builder(self.name, subset)
+        if not ON_THE_HUB.fullmatch(self.name):  # such as hf://datasets/..., or a mistyped path
+            name, _, revision = self.name.partition("@")
+            return datasets.load_dataset_builder(name, self.subset, revision=revision or None)
+        repo = self.name.partition("@")[0]
+        if self.begun_on:
+            try:
+                builder = builder_of(repo, self.begun_on, self.subsets)
+                self.revision = self.begun_on
+                return builder
+            except Exception as error:  # another commit will do if it has the same problems, which the run checks
+                pinned = f"{repo}@{self.begun_on}"
+                warn(f"{self.setting}: the run began with {pinned}: {hub_answer(error, pinned, 'dataset') or error}")
+        self.revision = commit_of(self.name)
+        return builder_of(repo, self.revision, self.subsets)
+
+    def _choose_split(self, names: Collection[str]) -> None:
+        if found := [split for split in self.splits if split.partition("[")[0] in names]:
+            self.split = found[0]
+        elif self.splits and len(names) == 1 and self.split not in names:
+            self.split = str(*names)
+            note(f"{self.setting}={self.name}: reading its only split, {self.split}")
 
     def _of_hub(self) -> Iterator[tuple[str, Row]]:
         with self._as_user_error():
             builder = self._builder()
-            self.revision = None if self.is_local else builder.hash
-            self.parsed_as = builder.name if builder.name in TEXT_BUILDERS else None
+            self.parsed_as = builder.info.builder_name if builder.info.builder_name in TEXT_BUILDERS else None
+            self._choose_split(builder.config.data_files or builder.info.splits or ())
             if self.streaming:
                 rows = builder.as_streaming_dataset(self.split)
             else:
                 builder.download_and_prepare()
                 rows = builder.as_dataset(self.split)
+                if self.revision and self.revision != self.begun_on:
+                    remember(self.name, self.revision, "dataset")
             if "Image(" in repr(rows.features):  # its bytes or path, not its pixels
                 rows = rows.cast(_undecoded(rows.features))
             splits = rows.info.splits or {}
@@ -175,6 +218,8 @@ class Rows:
         except UserError:
             raise
         except Exception as error:  # the hub client raises dozens of types; all mean that this name can't be had
+            if not self.is_local and (answer := hub_answer(error, self.name, "dataset")):
+                raise UserError(f"{self.setting}={self.name}: {answer}") from None
             reason, *more = str(error).splitlines() or [type(error).__name__]
             if reason.startswith("Config name is missing"):
                 names, setting = more[0].rpartition(": ")[2], "--subset "

@@ -10,20 +10,26 @@ from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
 from megarl.data.gym import check_held_out
 from megarl.data.loading import Split, Splits, load_splits, read_problems
+from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems
 from megarl.plugins.gym import EXECUTING
 from megarl.plugins.loader import terms
 from megarl.types import UserError
 
 
-def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
+def load_tasks(config: Config, command: str, resume: bool = False, begun: Origins | None = None) -> Splits:
     """Load the problems of the splits that a command uses. Raises UserError."""
     if command == "train":
         check_held_out(task.data for task in config.of_tasks.values())
     _check_gym_rewards(config)
     if not config.tasks:
         return load_splits(
-            config.data, command, whole_rows=config.reads_rows, resume=resume, environment=config.environment
+            config.data,
+            command,
+            whole_rows=config.reads_rows,
+            resume=resume,
+            environment=config.environment,
+            begun=begun,
         )
     if command == "sft":
         raise UserError("tasks are for megarl train and eval; for sft, mix the sources in data.train")
@@ -31,8 +37,9 @@ def load_tasks(config: Config, command: str, resume: bool = False) -> Splits:
     wanted: dict[Split, bool] = {"train": command != "eval", "eval": bool(config.eval_sets)}
     for split in filter(wanted.get, wanted):
         revisions: dict[str, str] = {}
-        splits[split] = Problems(_problems(config, split, not resume, revisions))
-        splits[split].revisions = revisions
+        origins: dict[str, str] = {}
+        splits[split] = Problems(_problems(config, split, not resume, revisions, begun, origins))
+        splits[split].revisions, splits[split].origins = revisions, origins
     return splits
 
 
@@ -54,14 +61,23 @@ def _check_gym_rewards(config: Config) -> None:
                     )
 
 
-def _problems(config: Config, split: Split, strict: bool, revisions: dict[str, str]) -> Iterator[Problem]:
+def _problems(
+    config: Config,
+    split: Split,
+    strict: bool,
+    revisions: dict[str, str],
+    begun: Origins | None,
+    origins: dict[str, str],
+) -> Iterator[Problem]:
     for name, task in config.of_tasks.items():
         own = [*task.data.train_shares] if split == "train" else [one.name for one in task.data.eval_sets]
         if not own or split == "train" and not config.tasks[name].weight:
             continue
         found: dict[str, str] = {}
         with naming(name):
-            for problem in read_problems(task.data, split, task.reads_rows, strict, found, task.environment):
+            for problem in read_problems(
+                task.data, split, task.reads_rows, strict, found, task.environment, begun, origins
+            ):
                 source = _source(name, problem.source, len(own))
                 yield replace(problem, id=f"{name}/{problem.id}", source=source, task=name)
         revisions |= {_source(name, source, len(own)): commit for source, commit in found.items()}

@@ -19,7 +19,7 @@ from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, first_of_each_kind, try_reward
-from megarl.run.resume import held_by
+from megarl.run.resume import begun_origins, held_by
 from megarl.runtime.terminal import findings_of, note, warn
 from megarl.types import UserError
 
@@ -31,7 +31,7 @@ def check_data(config: Config, command: str, resume: bool = False) -> Splits:
     if unused := unused_keys(config):
         words = f"{', '.join(unused)}: no task takes that from the top level; set it as tasks.NAME.{unused[0]}"
         warn(words, unused[0])
-    problems = load_tasks(config, command, resume)
+    problems = load_tasks(config, command, resume, begun_origins(config))
     if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
         raise UserError(
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "

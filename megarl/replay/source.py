@@ -7,6 +7,7 @@ from pathlib import Path
 
 from megarl.config import Config, load_config
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
+from megarl.models.storage.hub import is_read
 from megarl.rollout import journal
 from megarl.rollout.graded import files_of
 from megarl.run.incidents import Incident, checkpoint_of, incidents_of
@@ -95,6 +96,6 @@ def check_models(config: Config, run: Path) -> None:
     """Raise UserError unless the models' files are those that the run began with."""
     for name, expected in read_json(run / "inputs.json").items():
         key, _, file = name.partition("/")
-        folder = getattr(config.model, key.removeprefix("model.")) if key in FREE[:2] else None
+        folder = getattr(config.model, key.removeprefix("model.")) if key in FREE[:2] and is_read(file) else None
         if folder and not (Path(folder, file).is_file() and fingerprint(Path(folder, file)) == expected):
             raise UserError(f"{run} began with another {file} than {key}={folder} has; name the run's own model")

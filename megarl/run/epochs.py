@@ -12,7 +12,7 @@ from megarl.data.prompts import checked_prompts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
-from megarl.run.resume import held_by
+from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import read_json
 from megarl.runtime.terminal import findings_of
@@ -33,7 +33,8 @@ def counted_epochs(config: Config, command: str) -> Config:
 
 
 def _prompts(config: Config, command: str) -> int:
-    tokenizer, problems = load_tokenizer(config.model.path), load_tasks(config, command, resume=True)["train"]
+    tokenizer = load_tokenizer(config.model.path)
+    problems = load_tasks(config, command, resume=True, begun=begun_origins(config))["train"]
     if command == "sft":
         return len(Demonstrations(config, tokenizer, problems).prompts.prompts)
     return len(checked_prompts(config, "train", tokenizer, problems).prompts)

@@ -16,7 +16,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -89,7 +89,7 @@ class EvaluationFolder:
     def path(self) -> Path:
         return self.folder / "problems.jsonl"
 
-    def open(self, prompts: Sequence[Prompt], model: Path) -> None:
+    def open(self, prompts: Sequence[Prompt], model: Path, origins: Mapping[str, str] | None = None) -> None:
         """Load the results of an earlier run; `model` is the Hugging Face folder that is evaluated.
 
         Everything is checked before a byte changes. Raises UserError naming what differs, or the damaged row.
@@ -97,7 +97,10 @@ class EvaluationFolder:
         check_continues(self.config)
         lines, batch = _whole_lines(self.path), self.config.eval.problems_per_batch
         rows = [self._read(number, line) for number, line in enumerate(lines, 1)]
-        made_from, versions = inputs(self.config, model, {"data.eval": prompts}), package_versions()
+        made_from, versions = (
+            inputs(self.config, model, {"data.eval": prompts}) | {**(origins or {})},
+            package_versions(),
+        )
         if rows:
             self._check_rows(rows, prompts)
             self._check_record("inputs.json", made_from, {"model.path/config.json": _as_formerly_converted(model)})

@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config
+from megarl.data.origins import NOTES
+from megarl.data.origins import REVISION as REVISION
 from megarl.data.problems import Problem, digests, further_digests
+from megarl.models.storage.hub import is_read
 from megarl.plugins.loader import terms
 from megarl.plugins.snapshot import files_of
 from megarl.runtime.files import fingerprint
 from megarl.types import Prompt
 
 MODEL_FILES = (".safetensors", ".json", ".model", ".jinja", ".txt", ".tiktoken")  # weights, configuration, tokenizer
-REVISION = " (revision)"  # of a hub data set: recorded to name it later, but only its problems must stay the same
 NEWER = (" (messages)", " (columns)")  # the records of earlier releases lack these
 
 
@@ -33,7 +35,7 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
         f"{key}/{file.name}": file
         for key, folder in folders.items()
         for file in sorted(folder.iterdir())
-        if file.suffix in MODEL_FILES
+        if file.suffix in MODEL_FILES and is_read(file.name)
     }
     functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
     functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
@@ -53,13 +55,15 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
                     found[f"{shown} ({part})"] = of_part
             if name in revisions:
                 found[shown + REVISION] = revisions[name]
+        found |= getattr(members, "origins", {})
     return found
 
 
 def compared(now: Mapping[str, Any], record: Mapping[str, Any]) -> list[str]:
     """Return the names of the fingerprints that must be the same now as in an earlier record."""
     names = [*now, *record.keys() - now.keys() - {"command"}]
-    return [name for name in names if not name.endswith(REVISION) and (name in record or not name.endswith(NEWER))]
+    names = [name for name in names if not name.startswith("model.") or is_read(Path(name).name)]
+    return [name for name in names if not name.endswith(NOTES) and (name in record or not name.endswith(NEWER))]
 
 
 def _shown(file: Path) -> Path:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.model import ModelConfig
 from megarl.models.storage.find_model import model_folder
-from megarl.models.storage.hub import is_hub_id
+from megarl.models.storage.hub import COMMIT, is_hub_id, revisions_of
 from megarl.run.resume import held_by, recorded_config
-
-COMMIT = re.compile(r"@[0-9a-f]{40}$")
+from megarl.runtime.distributed.rank import warn_for_job
 
 
 def with_models(config: Config, resume: bool = False, *, weights: bool = True) -> Config:
@@ -34,11 +32,23 @@ def pinned_models(config: Config) -> ModelConfig:
 
 
 def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
-    """Return the models with the commits that `before` has of the same hub ids, unless they name their own."""
-    ids = _hub_ids(model)
-    pins = {key: getattr(before, key) or "" for key in ids}
-    same = {key: pin for key, pin in pins.items() if pin.partition("@")[0] == ids[key].partition("@")[0]}
-    return model.model_copy(update={key: pin for key, pin in same.items() if not COMMIT.search(ids[key])})
+    """Return the models with the commits that `before` has of the same hub ids.
+
+    A name keeps its own meaning if it has a commit, or if `before` came from another branch or tag.
+    """
+    same = {}
+    for key, name in _hub_ids(model).items():
+        repo, _, revision = name.partition("@")
+        pin = getattr(before, key) or ""
+        if pin.partition("@")[0] != repo or COMMIT.fullmatch(revision):
+            continue
+        if (asked := revisions_of(pin)) and (revision or "main") not in asked:
+            warn_for_job([f"model.{key}={name}, but the results so far are of {repo}@{asked[0]} ({pin})"])
+            continue
+        if revision and not asked:
+            warn_for_job([f"model.{key}={name} stands for the commit of the results so far, {pin}"])
+        same[key] = pin
+    return model.model_copy(update=same)
 
 
 def _hub_ids(model: ModelConfig) -> dict[str, str]:

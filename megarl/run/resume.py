@@ -20,6 +20,7 @@ from typing import Any
 from megarl.config import Config, load_config
 from megarl.config.section import Changeable, marked
 from megarl.config.tasks import SECTIONS as OF_TASKS
+from megarl.data.origins import Origins, origins_in
 from megarl.data.prompts import Splits
 from megarl.data.tasks import load_tasks
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
@@ -36,6 +37,7 @@ from megarl.types import UserError
 
 CHANGEABLE = tuple(marked(Config, Changeable))
 HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
+STUDY_ORIGINS = "MEGARL_STUDY_ORIGINS"  # environment variable: the Origins that a study has settled, as JSON
 _RECORDED = re.compile(r"(?:step|eval)_(\d+)\.jsonl")
 
 
@@ -193,6 +195,14 @@ def held_by(folder: Path) -> str | None:
     return None
 
 
+def begun_origins(config: Config) -> Origins | None:
+    """Return where the problems of the results in run.dir came from, or else those of the study that it is a row of."""
+    folder = Path(config.run.dir)
+    if held_by(folder) is not None:
+        return origins_in(_record(folder) or {})
+    return dict(json.loads(text)) if (text := os.environ.get(STUDY_ORIGINS)) else None
+
+
 def check_is_folder(folder: Path) -> None:
     for path in (folder, *folder.parents):
         if os.path.lexists(path) and not path.is_dir():
@@ -248,7 +258,7 @@ def _flat(sections: dict[str, Any]) -> dict[str, Any]:
 
 
 def _inputs(config: Config, command: str, problems: Splits | None) -> dict[str, str]:
-    problems = load_tasks(config, command, resume=True) if problems is None else problems
+    problems = load_tasks(config, command, True, begun_origins(config)) if problems is None else problems
     return inputs(config, Path(config.model.path), {f"data.{split}": members for split, members in problems.items()})
 
 

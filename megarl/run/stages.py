@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from megarl.config import Config
 from megarl.config.section import Checkpointed, marked
 from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
+from megarl.models.storage.hub import is_read
 from megarl.run.checkpoint_layout import check_layout
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
@@ -42,7 +43,8 @@ def find_origin(config: Config) -> Path | None:
     check_changes(config, recorded_config(run))
     for name, expected in read_json(run / "inputs.json").items():
         file = Path(config.model.path) / Path(name).name
-        if name.startswith("model.path/") and not (file.is_file() and fingerprint(file) == expected):
+        is_used = name.startswith("model.path/") and is_read(file.name)
+        if is_used and not (file.is_file() and fingerprint(file) == expected):
             raise UserError(
                 f"{key} began with another {file.name} than model.path has; use that run's model unchanged, or {ANEW}"
             )

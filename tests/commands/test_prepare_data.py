@@ -332,7 +332,7 @@ def test_a_preset_that_cannot_be_fetched_is_refused_by_its_hub_name(monkeypatch,
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(SystemExit):
         tool.main(["numina", "--out", f"{tmp_path}/out.jsonl"])
-    assert "SOURCE=RLHFlow/numia_prompt_dpo1: neither a file nor a data set" in capsys.readouterr().err
+    assert "SOURCE=ScaleML-RLHF/numina_math: no such file, not in the cache" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 

@@ -21,6 +21,7 @@ ROWS = [
     ("amc23", {"problem": "p", "answer": 6.0, "question": "p"}, "6"),
 ]
 TRAINING_ROWS = [
+    ("numina", {"problem": "p", "solution": SOLUTION, "answer": "6"}, "6"),
     ("numina", {"problem": "p", "gt": "6", "data_source": "fruit"}, "6"),
     ("numina", {"source": "fruit", "problem": "p", "solution": SOLUTION, "messages": []}, r"\frac{6}{1}"),
     ("math", {"problem": "p", "level": "Level 1", "solution": SOLUTION, "type": "Fruit"}, r"\frac{6}{1}"),
@@ -68,7 +69,7 @@ def test_another_file_under_the_name_of_a_set_is_refused_with_its_columns():
         ("minerva", "data.eval.minerva=math-ai/minervamath: "),
     ],
 )
-def test_a_known_set_is_looked_for_on_the_hub_in_its_own_split(monkeypatch, name, words):
+def test_a_known_set_is_looked_for_on_the_hub(monkeypatch, name, words):
     import datasets
     import huggingface_hub
 
@@ -76,8 +77,7 @@ def test_a_known_set_is_looked_for_on_the_hub_in_its_own_split(monkeypatch, name
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(UserError) as caught:
         load_problems(DataConfig(train="arithmetic", eval=name, eval_split="other"), "eval")
-    split = EVALUATION_SETS[name.partition("=")[0]].split
-    assert str(caught.value).startswith(words) and f"(split {split})" in str(caught.value)
+    assert str(caught.value).startswith(words) and "HF_HUB_OFFLINE is set" in str(caught.value)
 
 
 @pytest.fixture

@@ -100,7 +100,9 @@ def test_a_hub_data_set_that_cannot_be_had_is_refused_by_name(monkeypatch, strea
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     message = refusal(Rows("data.eval.math500", "nobody/no-such-set", split="test", streaming=streaming))
-    assert message.startswith("data.eval.math500=nobody/no-such-set: neither a file nor a data set that could be")
+    assert message.startswith(
+        "data.eval.math500=nobody/no-such-set: no such file, not in the cache, and HF_HUB_OFFLINE"
+    )
 
 
 def test_a_hub_data_set_of_several_subsets_names_them(tmp_path):

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from folders import CONFIG, finish, write_config
-from huggingface_hub import constants
 from pictures import png, write_rows
 
 from megarl.config import load_config
@@ -198,22 +197,15 @@ def test_a_scale_with_its_own_folder_leaves_the_studys_files_alone(tmp_path):
     assert own.rows[0].record is None and not own.trials
 
 
-def test_all_runs_of_a_hub_model_have_the_commit_of_the_first(tmp_path, made, monkeypatch):
-    newest = ["a" * 40]
-
-    def download(repo, revision, **_):
-        snapshot = tmp_path / "cache/models--org--name/snapshots" / (revision or newest[0])
-        return shutil.copytree(MODEL, snapshot, dirs_exist_ok=True)
-
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+def test_all_runs_of_a_hub_model_have_the_commit_of_the_first(tmp_path, made, hub):
+    first = hub.push("models/org/name", MODEL)
     file, kept = write_config(tmp_path, model="org/name"), [*SMALL, "study.results=kept"]
     study(file, None, [*SMALL, "study.seeds=[0]"], report_only=False)
-    newest[0] = "b" * 40
+    hub.push("models/org/name", MODEL)
     study(file, None, kept, report_only=False)
     shutil.rmtree("study")
     study(file, None, [*kept, "study.seeds=[0, 1, 2]"], report_only=False)
-    pinned = f"org/name@{'a' * 40}"
+    pinned = f"org/name@{first}"
     assert len(made) == 6 and {row.config.model_dump()["model"]["path"] for row in made} == {pinned}
     assert f"starts from `{pinned}`" in (text := Path("study/report.md").read_text()) and "0.3M parameters" in text
     with pytest.raises(UserError, match="model.path='org/name@b+', but kept/raft/seed_0.json was run with"):

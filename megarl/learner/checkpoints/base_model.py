@@ -7,7 +7,7 @@ from pathlib import Path
 from megarl.config import LoraConfig
 from megarl.config.load import read_yaml
 from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
-from megarl.models.storage.hub import download, is_hub_id
+from megarl.models.storage.hub import download, is_hub_id, is_read
 from megarl.runtime.files import fingerprint, read_json
 from megarl.types import UserError
 
@@ -36,7 +36,7 @@ def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConf
         base = download(path)
     for key, expected in read_json(run / "inputs.json").items():
         file = base / Path(key).name
-        is_weights = key.startswith("model.path/") and key.endswith(".safetensors")
+        is_weights = key.startswith("model.path/") and key.endswith(".safetensors") and is_read(file.name)
         if is_weights and not (file.is_file() and fingerprint(file) == expected):
             raise UserError(
                 f"{checkpoint} holds only adapters, and {file} is not the file that they were trained on; name the "

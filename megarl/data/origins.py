@@ -1,0 +1,28 @@
+"""Where a run's problems came from, as inputs.json records it, so that a resume reads the same ones."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+REVISION = " (revision)"  # of a hub data set: recorded to read it again, but only its problems must stay the same
+SPLIT = " (split)"  # likewise, of a copy of a known set
+NOTES = (REVISION, SPLIT)
+Origins = Mapping[str, str]  # has the keys below, unless an earlier release has recorded it
+
+
+def commit_key(name: str) -> str:
+    return f"data/{name}{REVISION}"
+
+
+def split_key(name: str) -> str:
+    return f"data/{name}{SPLIT}"
+
+
+def origins_in(record: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in record.items() if key.endswith(NOTES)}
+
+
+def commits_in(record: Mapping[str, str]) -> dict[str, str]:
+    """Return the name of each hub data set, as it was asked for, with its commit."""
+    keys = (key for key in record if key.startswith("data/") and key.endswith(REVISION))
+    return {key.removeprefix("data/").removesuffix(REVISION): record[key] for key in keys}
