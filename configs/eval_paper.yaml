@@ -2,6 +2,7 @@
 #   megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval   # a run's newest checkpoint
 #   megarl eval eval_paper model.path=meta-llama/Llama-3.2-3B-Instruct   # a Hugging Face folder or name
 #   megarl eval eval_paper "data.eval=[math500=math500.jsonl, minerva=minerva.jsonl]"   # local files
+# The grader of the authors' scripts is reward.name=verl_math_verify; on Minerva it accepts fewer right answers.
 # Qwen2.5-Math-7B has 4096 positions: add rollout.max_response_tokens=3072, as the released scripts did.
 setting: paper # prompt, temperature, samples and limits
 run:

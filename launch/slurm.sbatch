@@ -6,7 +6,9 @@
 # The checkout and the working directory (sbatch --chdir) must be on a file system that every node sees. Arguments are
 # megarl's own; train and sft also get --resume, so they continue from the run's latest checkpoint if there is one. The
 # run folder is run.dir from the arguments (not from the config), else runs/<job name>-<job id>; set run.dir to continue
-# the run in a later job. Environment variables, all optional, with their defaults in brackets:
+# the run in a later job. A study uses the first node and its own study.dir; if the nodes have no internet, first run
+# `megarl study CONFIG --prepare` on the login node, and submit with HF_HUB_OFFLINE=1.
+# Environment variables, all optional, with their defaults in brackets:
 #   NPROC_PER_NODE  ranks per node (its allocated GPUs, or all that it has; 1 without GPUs)
 #   MASTER_ADDR     where rank 0 listens (the allocation's first node)
 #   MASTER_PORT     its port (15000-29999, from the job id)

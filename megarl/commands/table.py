@@ -122,7 +122,7 @@ def _plan(options: argparse.Namespace) -> None:
 def _study(options: argparse.Namespace) -> None:
     from megarl.study.study import study
 
-    study(options.config, options.scale, options.overrides, report_only=options.report)
+    study(options.config, options.scale, options.overrides, report_only=options.report, prepare_only=options.prepare)
 
 
 def _init(options: argparse.Namespace) -> None:
@@ -223,7 +223,9 @@ def _plan_arguments(parser: Parser) -> None:
 def _study_arguments(parser: Parser) -> None:
     _config_arguments(parser)
     parser.add_argument("--scale", metavar="NAME", help="a size under study.scales, e.g. smoke")
-    parser.add_argument("--report", action="store_true", help="only write the report of the finished runs")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--report", action="store_true", help="only write the report of the finished runs")
+    only.add_argument("--prepare", action="store_true", help="only download data and model, and show the planned cost")
 
 
 def _doctor_arguments(parser: Parser) -> None:

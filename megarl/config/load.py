@@ -20,7 +20,7 @@ from megarl.config import yaml12
 from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.mistakes import ELSEWHERE as ELSEWHERE
 from megarl.config.mistakes import validated as validated
-from megarl.config.old_defaults import with_old_defaults
+from megarl.config.old_defaults import old_values, with_old_defaults
 from megarl.config.overrides import apply_overrides
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
@@ -48,6 +48,12 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     apply_overrides(values, overrides or [])
     run = values.get("run", {})
     folders = [Path(expanduser(str(run.get("dir", RunConfig().dir))))] if isinstance(run, dict) else []
+    for key, old in old_values(path).items():
+        section, name = key.split(".")
+        is_given = any(override.startswith((f"{key}=", f"{section}=")) for override in overrides or [])
+        with suppress(ValueError, OSError, LookupError, TypeError):  # no such run; if damaged, that is reported later
+            if not is_given and _read_config(config_file(folders[0]))[section][name] == old:
+                values[section][name] = old
     return parse_as_begun(values, folders)
 
 

@@ -1,12 +1,26 @@
-"""The defaults of release a33da4c that have changed since. A run that began with them resumes with them."""
+"""Defaults and values of built-in configs that have changed. A run that began with them resumes with them."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from megarl.algorithms.recipe import RECIPES, Recipe, compose
 from megarl.algorithms.recipes import VARIANTS
+from megarl.config.shipped import CONFIGS, find_config
 
+# Of release edf48da: built-in config -> the values that it had.
+CONFIG_VALUES: dict[str, dict[str, Any]] = {
+    "llama_3_2_3b": {"run.steps": 400},
+    "qwen2_5_math_7b": {"run.steps": 400},
+    "study_paper": {
+        "data.train": "data/numina_paper.jsonl",
+        "reward.name": "math",
+        "reward.cpu_seconds": 2.0,
+        "optim.weight_decay": 0.01,  # of iterative_dpo
+    },
+}
+# Of release a33da4c.
 RECIPE_FIELDS: dict[str, dict[str, Any]] = {
     "grpo": {"kl_coef": 0.001},
     "dapo": {"wrong_reward": 0.0},
@@ -17,8 +31,14 @@ RECIPE_FIELDS: dict[str, dict[str, Any]] = {
 }
 
 
+def old_values(config: str | Path) -> dict[str, Any]:
+    """Return section.key -> the value that a built-in config had in an earlier release; nothing for another file."""
+    file = find_config(Path(config).expanduser()).resolve()
+    return next((values for name, values in CONFIG_VALUES.items() if CONFIGS[name].resolve() == file), {})
+
+
 def with_old_defaults(values: dict[str, Any], base: str, changes: dict[str, Any]) -> dict[str, Any]:
-    """Return a config's plain values with those defaults spelled out. Its recipe is `base` with `changes`."""
+    """Return a config's plain values with RECIPE_FIELDS spelled out. Its recipe is `base` with `changes`."""
     start, old = RECIPES.get(base, Recipe()), RECIPE_FIELDS.get(base, {})
     by_scripts = values.get("setting") == "minimal_rl"
     recipe = compose(start, changes, old | (VARIANTS["minimal_rl"] | {"kl_coef": 0.001} if by_scripts else {}))

@@ -9,6 +9,7 @@ also has a trial for each learning rate: a row of its own, which is evaluated on
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,10 +20,11 @@ from megarl.algorithms.recipe import nearest
 from megarl.config import Config
 from megarl.config.load import parse_as_begun, read_yaml, validated
 from megarl.config.model import ModelConfig
+from megarl.config.old_defaults import old_values
 from megarl.config.overrides import apply_overrides
 from megarl.config.section import Controlled, marked
 from megarl.run.models import same_commits
-from megarl.run.resume import CHANGEABLE, HELD, differing, held_by
+from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, keys_of
 from megarl.study.published import SETS
 from megarl.study.records import begun_with
 from megarl.study.row import Row as Row
@@ -53,6 +55,7 @@ class Study:
     searching: frozenset[str] = frozenset()  # recipes whose rows await their rate from `search.with_rates`
     published: str | None = None
     untestable: dict[str, str] = field(default_factory=dict)  # quantity -> why its claims get no verdict
+    drop_optimizer: bool = False
 
     @property
     def all_rows(self) -> list[Row]:
@@ -78,6 +81,33 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
     Raises UserError if something in them is wrong, or if the study folder holds runs of another config.
     """
     values = _read(Path(path))
+    if old := old_values(path):
+        _keep_old_values(values, old, scale, overrides)
+    return _as_begun(_study(values, scale, overrides))
+
+
+def _keep_old_values(values: dict[str, Any], old: Settings, scale: str | None, overrides: list[str] | None) -> None:
+    """Put back the values of a built-in config that an earlier release has begun the study with."""
+    earlier = deepcopy(values)
+    _set(earlier, old)
+    for version in (values, earlier):  # the overrides may suit only one
+        with suppress(UserError):
+            rows = _study(deepcopy(version), scale, overrides, quiet=True).all_rows
+            break
+    else:
+        return
+    shipped = flatten(values)
+    for row, begun in ((row, found[1]) for row in rows if (found := begun_with(row))):
+        own, before = values["study"]["overrides"].get(row.recipe, {}), keys_of(begun)
+        for key in old:
+            is_given = any(override.startswith(f"{key}=") for override in overrides or [])
+            if key in flatten(own) and before[key] != flatten(own)[key]:
+                _set(own, {key: before[key]})
+            elif key in shipped and before[key] == old[key] and not is_given:
+                _set(values, {key: old[key], "study.drop_optimizer": False})  # it began without that too
+
+
+def _study(values: dict[str, Any], scale: str | None, overrides: list[str] | None, quiet: bool = False) -> Study:
     section = _section(values["study"])
     scale = scale or section.scale
     if scale is not None:
@@ -109,13 +139,14 @@ def load_study(path: str | Path, scale: str | None = None, overrides: list[str] 
     if (held := held_by(Path(section.dir))) not in (None, "study"):
         raise UserError(f"study.dir={section.dir} already holds {HELD[held]}; name another folder")
     _check_results(section)
-    rows = [_row(values, section, recipe, seed) for seed in section.seeds for recipe in section.recipes]
+    rows = [_row(values, section, recipe, seed, quiet=quiet) for seed in section.seeds for recipe in section.recipes]
     _check_comparable(rows)
     if section.published and sorted(one.name for one in rows[0].config.data.eval_sets) != sorted(SETS):
         raise UserError(f"study.published needs the sets of the paper in data.eval: {', '.join(SETS)}")
     trials = _trials(values, section)
     searching = frozenset(trial.recipe for trial in trials)
-    return _as_begun(Study(Path(section.dir), scale, rows, trials, searching, section.published, section.untestable))
+    options = section.published, section.untestable, section.drop_optimizer
+    return Study(Path(section.dir), scale, rows, trials, searching, *options)
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -153,14 +184,21 @@ def _check_results(section: StudySection) -> None:
             raise UserError(f"study.results={folder}: {path} is not a folder; name another")
 
 
-def _row(values: dict[str, Any], section: StudySection, recipe: str, seed: int, trial: Settings | None = None) -> Row:
+def _row(
+    values: dict[str, Any],
+    section: StudySection,
+    recipe: str,
+    seed: int,
+    trial: Settings | None = None,
+    quiet: bool = False,
+) -> Row:
     """Return the row of a seed, or of the `trial` that has these settings."""
     name = f"lr_{trial['optim.lr']}" if trial else f"seed_{seed}"
     own = deepcopy(values) | {"recipe": {"name": recipe}}
     _set(own, section.overrides.get(recipe, {}))
     _set(own, {**(trial or {}), "run.dir": str(Path(section.dir) / recipe / name), "run.seed": seed})
     begun = sorted((Path(section.dir) / recipe).glob("seed_*"))
-    config = parse_as_begun(own, begun, quiet=bool(trial) or seed != section.seeds[0])  # one row warns for its recipe
+    config = parse_as_begun(own, begun, quiet or bool(trial) or seed != section.seeds[0])  # one row warns for a recipe
     record = Path(section.results, recipe, f"{name}.json") if section.results else None
     return Row(recipe, seed, config, record, is_trial=bool(trial))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
+from megarl.data.origins import commits_in
 from megarl.runtime.versions import package_versions
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.results import Results
@@ -28,6 +29,7 @@ def method(results: Results) -> str:
         f"{usual['schedule.epochs']}. " + _exceptions(results, usual),
         f"Held out: {results.problems} problems, {results.k} samples each, at temperature {first.eval.temperature:g}."
         + (f" A quarter of the way is step {', '.join(map(str, early))}." if early else ""),
+        *_hub_data(results),
         *_probe(results),
         *_flops(results),
         "Samples learned from are those that entered the loss. Seconds are those spent in steps, evaluations included, "
@@ -72,6 +74,13 @@ def _exceptions(results: Results, usual: Settings) -> str:
         if changed:
             exceptions.append(f"`{recipe}`: " + ", ".join(f"{key}={value}" for key, value in changed.items()))
     return "Other settings of some recipes: " + "; ".join(exceptions) + "." if exceptions else "So for all recipes."
+
+
+def _hub_data(results: Results) -> list[str]:
+    """Name the commits of the hub's data sets, if there are any."""
+    commits = (pair for run in results.all_runs for pair in commits_in(run.record.inputs).items())
+    names = dict.fromkeys(f"`{name.partition('@')[0]}@{commit}`" for name, commit in commits)
+    return [f"Data from the hub: {', '.join(names)}."] if names else []
 
 
 def _probe(results: Results) -> list[str]:

@@ -1,24 +1,28 @@
-"""The main table of arXiv 2504.11343 (version 2, table 1), for a study to stand beside.
+"""The main table of arXiv 2504.11343 (table 1), for a study to stand beside.
 
-Its numbers are avg@16 in percent, at temperature 1 and with at most 4096 tokens.
+Its numbers are avg@16 in percent, at temperature 1 and with at most 4096 tokens. Those of version 1 come from a
+published summary of that version. differences.md lists how study_paper differs from the authors' scripts.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-SOURCE = "arXiv 2504.11343v2, table 1"
+SOURCE = "arXiv 2504.11343, table 1"
 SETS = {
     "math500": "MATH500",
     "minerva": "Minerva Math",
     "olympiadbench": "OlympiadBench",
 }  # by their names in data.eval
 START = "(start)"
+GRADERS = {"verl_math_verify": "the authors' grader", "math": "megarl's grader"}  # by reward.name
+Rows = dict[str, tuple[float, float, float, float]]  # recipe -> the SETS, and their mean as printed
 
 
 class Table(NamedTuple):
     model: str
-    rows: dict[str, tuple[float, float, float, float]]  # recipe -> the SETS, and their mean as printed
+    rows: Rows  # of version 2
+    first_version: Rows = {}
 
 
 TABLES = {
@@ -33,6 +37,15 @@ TABLES = {
             "grpo": (81.3, 45.5, 42.2, 56.3),
             "ppo": (79.0, 39.3, 39.1, 52.5),
             "reinforce_rej": (81.9, 44.2, 43.1, 56.4),
+        },
+        {
+            START: (41.3, 11.0, 18.6, 23.6),
+            "raft": (77.4, 34.4, 37.8, 49.9),
+            "raft_pp": (80.5, 35.8, 41.2, 52.5),
+            "iterative_dpo": (75.7, 30.5, 38.3, 48.2),
+            "reinforce": (80.6, 36.1, 42.1, 52.9),
+            "grpo": (81.6, 36.7, 43.3, 53.9),
+            "ppo": (79.6, 34.8, 41.1, 51.8),
         },
     ),
     "llama_3_2_3b": Table(

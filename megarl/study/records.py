@@ -16,11 +16,12 @@ from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
 from megarl.config import Config, parse_config
 from megarl.run.metrics_file import read_metrics
-from megarl.run.resume import recorded_config
+from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.files import read_json, write_whole
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_sample
 from megarl.runtime.records import config_file
 from megarl.study.flops import Sizes, model_sizes
+from megarl.study.regrading import Accuracies, accuracies
 from megarl.study.row import Row
 from megarl.types import UserError
 
@@ -68,6 +69,7 @@ class Record(BaseModel):
     steps: dict[str, list[Number | None]]  # metric -> its value in each step
     evaluations: list[dict[str, Number | None]]  # with total/..., the sums over the steps so far
     answers: dict[int, dict[str, Graded]]  # step -> set; before training, a quarter of the way, and at the end
+    by_grader: Accuracies | None = None  # only in a file of a study with study.published
 
     @model_validator(mode="after")
     def _is_complete(self) -> Self:
@@ -110,6 +112,15 @@ def begun_with(row: Row) -> tuple[Path, Config] | None:
     return (row.folder, _config_in(row.folder)) if (row.folder / "config.yaml").exists() else None
 
 
+def inputs_of(row: Row) -> dict[str, str] | None:
+    """Return the fingerprints that a row was begun with; None if it has no results yet."""
+    if is_stored(row):
+        return read_record(row).inputs
+    if held_by(row.folder) is None:
+        return None
+    return read_json(file) if (file := row.folder / "inputs.json").is_file() else {}
+
+
 def read_record(row: Row) -> Record:
     """Return the record of a finished row. Raises UserError."""
     if not (row.record and is_stored(row)):
@@ -123,18 +134,23 @@ def read_record(row: Row) -> Record:
         raise _unreadable(row.record, "no JSON object") from None
 
 
-def store(row: Row) -> None:
-    """Write the file of a finished row, if the study keeps such files and has none of this row."""
+def store(row: Row, regrade: bool = False) -> None:
+    """Write the file of a finished row, if the study keeps such files and has none of this row.
+
+    With `regrade`, it has the accuracies by both graders of the paper's table.
+    """
     if row.record is None or is_stored(row) or not is_finished(row):
         return
     record = _of_folder(row)
     record.sizes = model_sizes(_config_in(row.folder))
+    record.by_grader = accuracies(row, max(record.answers)) if regrade else None
     record.steps = {name: [_rounded(value) for value in values] for name, values in record.steps.items()}
     record.evaluations = [
         {name: value for name, value in metrics.items() if name.startswith(("step", "eval/", "total/"))}
         for metrics in record.evaluations
     ]
-    parts = (f'"{name}": {json.dumps(value, separators=(",", ":"))}' for name, value in record.model_dump().items())
+    values = record.model_dump(exclude=None if regrade else {"by_grader"})
+    parts = (f'"{name}": {json.dumps(value, separators=(",", ":"))}' for name, value in values.items())
     write_whole(row.record, "{\n" + ",\n".join(parts) + "\n}\n")
 
 

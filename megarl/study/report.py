@@ -13,11 +13,11 @@ import numpy as np
 from megarl.plugins.loader import gives_scores
 from megarl.runtime.files import write_whole
 from megarl.runtime.records import check_records
+from megarl.study.beside_paper import beside_paper, percentages
 from megarl.study.claims import A_THIRD, TIE_MARGIN, Claim, Judgement, judge_all, tally
-from megarl.study.method import method, model_name, model_size
+from megarl.study.method import method, model_size
 from megarl.study.plots import PLOTS, write_plots
-from megarl.study.published import SETS, SOURCE, START, TABLES
-from megarl.study.results import QUANTITIES, Answers, Results
+from megarl.study.results import QUANTITIES, Results
 from megarl.study.search import trial_scores
 from megarl.study.statistics import Interval, difference, interval
 
@@ -36,10 +36,12 @@ def write_report(results: Results) -> Path:
     first = next(iter(results.runs))
     found = {recipe: _intervals(results, recipe, first) for recipe in results.runs}
     judgements = judge_all(results)
-    write_whole(folder / "results.json", json.dumps(_numbers(results, found, judgements), indent=1) + "\n")
+    table = percentages(results)
+    numbers = _numbers(results, found, judgements) | ({"beside_the_paper": table} if table else {})
+    write_whole(folder / "results.json", json.dumps(numbers, indent=1) + "\n")
     plots = write_plots(results, folder / "plots")
-    parts = [_head(results), _published(results), _table(results, found), _claims(judgements), _search(results)]
-    parts += [_pictures(plots, folder), method(results)]
+    parts = [_head(results), beside_paper(results, table), _table(results, found), _claims(judgements)]
+    parts += [_search(results), _pictures(plots, folder), method(results)]
     report = folder / "report.md"
     write_whole(report, "\n\n".join(filter(None, parts)) + "\n")
     return report
@@ -95,39 +97,9 @@ def _head(results: Results) -> str:
     if results.unfinished:
         names = ", ".join(row.name for row in results.unfinished)
         lines.append(f"**Incomplete:** {len(results.unfinished)} of {len(study.rows)} rows have not finished: {names}.")
+    if results.unequal:
+        lines.append(f"**Not comparable:** {results.unequal}.")
     return "\n\n".join(lines)
-
-
-def _published(results: Results) -> str:
-    """Return the study's results on each set beside those of the paper, if it names a model of the paper's table."""
-    if results.study.published is None:
-        return ""
-    table, config, runs = TABLES[results.study.published], results.study.rows[0].config, results.all_runs
-
-    def percent(answers: list[Answers]) -> list[float]:
-        sets = [100 * float(np.mean([of.correct[of.sets == name] for of in answers])) for name in SETS]
-        return [*sets, float(np.mean(sets))]
-
-    here = {START: percent([run.start for run in runs])}
-    here |= {recipe: percent([run.final for run in of]) for recipe, of in results.runs.items()}
-    problems = " / ".join(str((runs[0].final.sets == name).sum()) for name in SETS)
-    limit = config.eval.max_response_tokens or config.rollout.max_response_tokens
-    lines = [
-        "## Beside the paper",
-        "",
-        f"Here: `{model_name(results)}` ({model_size(results)} parameters) after {config.run.steps} steps, "
-        f"avg@{results.k} in percent on {problems} problems, at temperature {config.eval.temperature:g} and with at "
-        f"most {limit} tokens. Paper ({SOURCE}): {table.model}, avg@16 at temperature 1 and with at most 4096 tokens.",
-        "",
-        "| | " + " | ".join(f"{title} | paper" for title in (*SETS.values(), "mean")) + " |",
-        "|---|" + "---:|" * 2 * (len(SETS) + 1),
-    ]
-    absent = [None] * (len(SETS) + 1)
-    for name in dict.fromkeys([*table.rows, *here]):
-        pairs = zip(here.get(name, absent), table.rows.get(name, absent), strict=True)
-        cells = ["–" if value is None else f"{value:.1f}" for pair in pairs for value in pair]
-        lines.append(f"| {name if name == START else f'`{name}`'} | " + " | ".join(cells) + " |")
-    return "\n".join(lines)
 
 
 def _table(results: Results, found: dict[str, dict[str, Interval]]) -> str:

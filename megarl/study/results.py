@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from megarl.run.fingerprints import REVISION
+from megarl.run.fingerprints import compared
 from megarl.study.config import Row, Study
 from megarl.study.flops import Sizes, model_sizes, step_flops
 from megarl.study.records import SUMMED, Graded, Record, begun_with, is_finished, read_record
@@ -72,6 +72,7 @@ class Results:
     runs: dict[str, list[Run]]
     unfinished: list[Row]
     sizes: Sizes | None = None  # None if the model is gone
+    unequal: str | None = None  # says which runs had different inputs, if any did
 
     @property
     def k(self) -> int:
@@ -148,7 +149,10 @@ def read_results(study: Study) -> Results:
     records = [(row, read_record(row)) for row in finished_rows(study)]
     if not records:
         raise UserError(f"study.dir={study.folder}: no row has finished yet, so there is nothing to report")
-    _check_same_inputs([(row, record) for row, record in records if row.record])
+    if found := _different_inputs([(row, record) for row, record in records if row.record]):
+        one, other, name = found  # files that several machines have written
+        raise UserError(f"{one.record} and {other.record} were made from different {name}; move one away")
+    unequal = f"{of[0].name} and {of[1].name} had different {of[2]}" if (of := _different_inputs(records)) else None
     if any(None in record.steps.get("tokens/gradient", [None]) for _, record in records):
         for _, record in records:  # a study that an earlier release began: all its runs count FLOPs by tokens/pass
             record.steps.pop("tokens/gradient", None)
@@ -157,17 +161,18 @@ def read_results(study: Study) -> Results:
     runs = {recipe: [_run(row, of, sizes) for row, of in records if row.recipe == recipe] for recipe in study.recipes}
     done = {row.name for row, _ in records}
     unfinished = [row for row in study.rows if row.name not in done]
-    return Results(study, {recipe: found for recipe, found in runs.items() if found}, unfinished, sizes)
+    return Results(study, {recipe: found for recipe, found in runs.items() if found}, unfinished, sizes, unequal)
 
 
-def _check_same_inputs(records: list[tuple[Row, Record]]) -> None:
-    """Raise UserError if files that several machines have written come from different models or problems."""
+def _different_inputs(records: list[tuple[Row, Record]]) -> tuple[Row, Row, str] | None:
+    """Return two rows that come from different models or problems, and the name of that input."""
     first: dict[str, tuple[Row, str]] = {}
     for row, record in records:
-        for name, fingerprint in record.inputs.items():
-            other, expected = first.setdefault(name, (row, fingerprint))
-            if fingerprint != expected and not name.endswith(REVISION):
-                raise UserError(f"{other.record} and {row.record} were made from different {name}; move one away")
+        for name in compared(record.inputs, record.inputs):
+            other, expected = first.setdefault(name, (row, record.inputs[name]))
+            if record.inputs[name] != expected:
+                return other, row, name
+    return None
 
 
 def _run(row: Row, record: Record, sizes: Sizes | None) -> Run:

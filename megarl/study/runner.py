@@ -23,8 +23,7 @@ from megarl.monitoring.progress import span
 from megarl.preflight import check_run
 from megarl.run import metrics_file
 from megarl.run.fingerprints import compared, inputs
-from megarl.run.models import with_models
-from megarl.run.resume import check_inputs, check_unclaimed
+from megarl.run.resume import begun_origins, check_inputs, check_unclaimed
 from megarl.run.stopping import (
     EXIT_SECONDS,
     STOP_FILES,
@@ -39,6 +38,8 @@ from megarl.runtime.files import locked, write_whole
 from megarl.runtime.processes import python_command, python_path
 from megarl.runtime.shared import refresh
 from megarl.study.config import Row, Study
+from megarl.study.fetch import fetched, settled
+from megarl.study.pruning import drop_optimizer
 from megarl.study.records import Outcome, is_finished, is_stored, read_outcome, read_record, store
 from megarl.study.search import check_validation, with_rates
 from megarl.types import UserError
@@ -61,13 +62,21 @@ def run_study(study: Study) -> list[str]:
     before = f", {skipped} finished before" if skipped else ""
     console.print(f"{len(study.all_rows)} rows in {study.folder}{trials}{before}")
     if not pending:
+        for row in study.all_rows:
+            drop_optimizer(study, row)
         return []
-    study = study.with_model(with_models(study.rows[0].config).model)  # of a hub id, one commit for all rows
+    study, origins = fetched(study, console)
+    with settled(origins):
+        return _run_rows(study, pending, console)
+
+
+def _run_rows(study: Study, pending: list[str], console: PlainConsole) -> list[str]:
     _check(study, _named(study, pending))
     failures = []
     with locked(study.folder, "study.dir", "a study") as lock:
         for row in study.all_rows:
-            store(row)
+            store(row, regrade=bool(study.published))
+            drop_optimizer(study, row)
         usual = 0.0
         for position in range(len(pending)):
             row, *later = _named(study, pending[position:])
@@ -79,7 +88,8 @@ def run_study(study: Study) -> list[str]:
             if position and _stop_file(study):
                 _stop(study, 0, console)
             outcome, status = _run(row, lock, Progress(study, [row, *later], console))
-            store(row)
+            store(row, regrade=bool(study.published))
+            drop_optimizer(study, row)
             if status in (TIME_IS_UP, TERMINATED) or (status == 0 and not outcome.finished and _stop_file(study)):
                 _stop(study, status, console)
             usual = outcome.seconds
@@ -174,7 +184,9 @@ def _check_stored(row: Row, now: dict[str, str] | None) -> dict[str, str] | None
     if not record:
         return now
     if now is None:
-        splits = load_splits(config.data, "train", resume=True, environment=config.environment)
+        splits = load_splits(
+            config.data, "train", resume=True, environment=config.environment, begun=begun_origins(config)
+        )
         now = inputs(config, Path(config.model.path), {f"data.{split}": of for split, of in splits.items()})
     for name in compared(now, record):
         if now.get(name) != record.get(name):

@@ -8,6 +8,7 @@ from statistics import fmean
 from megarl.data.decontamination import canonical
 from megarl.data.loading import Split, load_problems
 from megarl.data.problems import Problems
+from megarl.run.resume import begun_origins
 from megarl.study.config import Row, Study
 from megarl.study.records import begun_with, is_finished, read_record
 from megarl.types import UserError
@@ -60,4 +61,7 @@ def check_validation(trial: Row, row: Row) -> None:
 
 
 def _problems(row: Row, split: Split) -> Problems:
-    return load_problems(row.config.data, split, whole_rows=False, strict=False, environment=row.config.environment)
+    config, begun = row.config, begun_origins(row.config)
+    return load_problems(
+        config.data, split, whole_rows=False, strict=False, environment=config.environment, begun=begun
+    )

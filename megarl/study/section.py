@@ -62,6 +62,9 @@ class StudySection(Section):
     results: PathText | None = Field(
         None, description="folder for a small file of each finished run, which then stands for the run; null: none"
     )
+    drop_optimizer: bool = Field(
+        False, description="delete a finished run's checkpoints, with the optimizer state; its export hf/ stays"
+    )
     published: str | None = Field(None, description="a model of the paper's main table, to report beside; null: none")
     untestable: dict[str, Annotated[str, Field(min_length=1)]] = Field(
         {}, description="quantity: why this task can't test the claims about it, which then get no verdict"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib.util
 
+from megarl.runtime.console import PlainConsole
 from megarl.study.config import load_study
+from megarl.study.fetch import fetched
 from megarl.study.records import store
 from megarl.study.results import finished_rows, read_results
 from megarl.study.runner import run_study
@@ -16,7 +18,7 @@ class RowsFailed(RuntimeError):
     """Some rows failed; the others have run and are in the report."""
 
 
-def study(path: str, scale: str | None, overrides: list[str], report_only: bool) -> None:
+def study(path: str, scale: str | None, overrides: list[str], report_only: bool, prepare_only: bool = False) -> None:
     """Run a study, then report. Raises UserError before anything runs, RowsFailed after the report if rows failed."""
     if importlib.util.find_spec("matplotlib") is None:
         raise UserError("the plots of a study need matplotlib; pip install matplotlib")
@@ -24,9 +26,13 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool)
 
     chosen = load_study(path, scale, overrides)
     check_report(chosen.folder)
+    if prepare_only:
+        fetched(with_rates(chosen), PlainConsole(soft_wrap=True), trains_here=False)
+        print("the data and the model are in the cache (HF_HOME); the study now runs without the hub")
+        return
     failures = [] if report_only else run_study(chosen)
     for row in chosen.all_rows:  # those that finished before study.results was set
-        store(row)
+        store(row, regrade=bool(chosen.published))
     chosen = with_rates(chosen)
     if report_only or finished_rows(chosen):
         print(f"report: {write_report(read_results(chosen))}")

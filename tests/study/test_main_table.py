@@ -2,18 +2,24 @@
 
 import json
 import runpy
+import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from folders import finish
 from published_models import MODELS
 
 from megarl.commands import prepare_data
+from megarl.config import dump_config, load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.memory import budget
 from megarl.planner.search import refusal_of
+from megarl.study.beside_paper import DIFFERENCES
 from megarl.study.config import load_study
+from megarl.study.cost import check_room, cost_of
 from megarl.study.published import SETS, START, TABLES
+from megarl.study.records import store
 from megarl.study.report import write_report
 from megarl.study.results import read_results
 from megarl.types import UserError
@@ -23,7 +29,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples/paper/main_table.py"
 
 def test_each_published_mean_is_that_of_its_three_sets():
     for table in TABLES.values():
-        for name, (*sets, mean) in table.rows.items():
+        for name, (*sets, mean) in (*table.rows.items(), *table.first_version.items()):
             assert sum(sets) / 3 == pytest.approx(mean, abs=0.05), name
 
 
@@ -37,17 +43,97 @@ def test_every_row_of_the_table_is_run_and_fits_8_h100s(tmp_path):
     assert all(row.config.max_sequence_tokens <= arch.max_position_embeddings for row in study.rows)
 
 
-def test_the_report_has_each_set_beside_the_papers_number(tmp_path, monkeypatch):
+# Of each set: response, ground truth, finish reason, and whether the authors' grader and ours accept it.
+GRADED = {
+    "math500": (r"So it is \boxed{17}. And on and on", "17", "length", True, False),
+    "minerva": (r"The power is $\boxed{6.2 \times 10^{21}}$.", "6.2e21", "stop", False, True),
+    "olympiadbench": (r"$\boxed{\sqrt{12}}$", r"$2\sqrt{3}$", "stop", True, True),
+}
+SMALL = ["model.path=built-in", "run.steps=2", "run.evaluate_every=2", "eval.samples_per_prompt=4"]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_the_report_has_both_graders_beside_both_versions_of_the_table(tmp_path, monkeypatch):
     monkeypatch.setattr("megarl.study.report.write_plots", lambda *_: [])
-    changes = ["model.path=built-in", "run.steps=2", "run.evaluate_every=2", "eval.samples_per_prompt=4"]
-    study = load_study("study_paper", overrides=[*changes, f"study.dir={tmp_path}", "study.recipes=[grpo, rloo]"])
+    settings = [*SMALL, f"study.dir={tmp_path}/study", f"study.results={tmp_path}/kept", "study.recipes=[grpo, rloo]"]
+    study = load_study("study_paper", overrides=settings)
     for row in study.rows:
         finish(row, 0.5, problems=30, sets=tuple(SETS))
+    for step, file in enumerate(sorted(study.rows[0].folder.glob("samples/*"))):  # the other run has no responses
+        samples = [*map(json.loads, file.read_text().splitlines())]
+        for sample in samples:
+            response, answer, reason, is_right, _ = GRADED[sample["set"]]
+            sample |= {"prompt": "What is it?", "response": response if step else "No idea.", "answer": answer}
+            sample |= {"finish_reason": reason, "status": "correct" if is_right and step else "wrong"}
+        file.write_text("".join(json.dumps(sample) + "\n" for sample in samples))
     text = write_report(read_results(study)).read_text()
-    assert "| (start) | 0.0 | 41.3 | 0.0 | 11.0 | 0.0 | 18.6 | 0.0 | 23.6 |" in text
-    assert "| `grpo` | 100.0 | 81.3 | 50.0 | 45.5 | 0.0 | 42.2 | 50.0 | 56.3 |" in text
-    assert "| `ppo` | – | 79.0 |" in text and "| `rloo` | 100.0 | – |" in text
+    assert (
+        "| `grpo` | here, the authors' grader | 100.0 | 0.0 | 100.0 | 66.7 |\n"
+        "| `grpo` | here, megarl's grader | 0.0 | 100.0 | 100.0 | 66.7 |\n"
+        "| `grpo` | paper v2 | 81.3 | 45.5 | 42.2 | 56.3 |\n"
+        "| `grpo` | paper v1 | 81.6 | 36.7 | 43.3 | 53.9 |\n"
+    ) in text
+    assert (
+        "| `rloo` | here, the authors' grader | 100.0 | 50.0 | 0.0 | 50.0 |\n| `rloo` | here, megarl's grader | – "
+        in text
+    )
+    assert "| (start) | here, the authors' grader | 0.0 | 0.0 | 0.0 | 0.0 |" in text and "| `ppo` | here" not in text
     assert "`built-in` (0.3M parameters) after 2 steps, avg@4 in percent on 10 / 10 / 10 problems" in text
+    assert "evaluation code is unpublished" in text and DIFFERENCES.read_text() in text and "unlike" not in text
+
+    monkeypatch.setattr("megarl.study.regrading.reward_pool", None)  # nothing is graded twice
+    for row in study.rows:
+        store(row, regrade=True)
+        shutil.rmtree(row.folder)
+    assert write_report(read_results(study)).read_text() == text
+
+
+@pytest.mark.parametrize("own", [[], ["reward.lenient=true"], ["data.train=mine.jsonl"]])
+def test_a_study_of_an_earlier_release_keeps_its_data_grader_and_checkpoints(tmp_path, own):
+    settings = [*SMALL, f"study.dir={tmp_path}"]
+    as_it_was = [
+        "data.train=data/numina_paper.jsonl",
+        "reward={name: math, cpu_seconds: 2}",
+        "study.overrides.iterative_dpo.optim.weight_decay=0.01",
+    ]
+    earlier = load_study("study_paper", overrides=[*settings, *as_it_was, *own])
+    assert load_study("study_paper", overrides=settings).drop_optimizer
+    for row in earlier.rows[:3]:
+        finish(row, 0.5)
+    resumed = load_study("study_paper", overrides=[*settings, *own])
+    assert resumed.rows == earlier.rows and not resumed.drop_optimizer
+    with pytest.raises(UserError, match="reward.name='verl_math_verify', but .* was run with 'math'|is for reward"):
+        load_study("study_paper", overrides=[*settings, *own, "reward.name=verl_math_verify"])
+
+
+def test_a_run_of_an_earlier_release_keeps_its_steps(tmp_path):
+    settings = [f"run.dir={tmp_path}"]
+    assert load_config("qwen2_5_math_7b", settings).run.steps == 280
+    (tmp_path / "config.yaml").write_text(dump_config(load_config("qwen2_5_math_7b", [*settings, "run.steps=400"])))
+    assert load_config("qwen2_5_math_7b", settings).run.steps == 400
+    assert load_config("qwen2_5_math_7b", [*settings, "run.steps=500"]).run.steps == 500
+
+
+def test_the_planned_cost_is_that_of_the_unfinished_rows_and_is_refused_without_room(tmp_path, monkeypatch, capsys):
+    (tmp_path / "config.json").write_text(json.dumps(MODELS["qwen2_5_math_7b"][1]))
+    settings = [f"model.path={tmp_path}", f"study.dir={tmp_path}/study"]
+    study, whole = (
+        load_study("study_paper", None, [*settings, f"study.drop_optimizer={on}"]) for on in ("true", "false")
+    )
+    cost, model = cost_of(study, study.rows, {False: 1446}), 7.6156e9
+    # Five exports, and two checkpoints of PPO's policy and critic; without the setting, a checkpoint of every row.
+    assert cost.weights == pytest.approx((5 * 2 + 2 * 2 * 14) * model, rel=1e-3)
+    assert cost_of(whole, whole.rows, {False: 1446}).weights == pytest.approx((6 * 2 + 9 * 14) * model, rel=1e-3)
+    grpo = cost_of(study, study.rows[4:5], {False: 1446})
+    assert 256 < grpo.hours * 3600 / 280 < 350 and grpo.gpu_hours == pytest.approx(8 * grpo.hours)  # megarl plan's step
+    assert 5 < cost.gpu_hours / grpo.gpu_hours < 10 and "GPU-hours on H100s" in str(cost)
+
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=400 * 2**30))
+    with pytest.raises(UserError, match=r"^study.dir=.*: 400 GiB are free, and the study needs about 5\d\d GiB; make"):
+        check_room(study.folder, cost, is_begun=False)
+    check_room(study.folder, cost, is_begun=True)
+    assert "warning: study.dir=" in capsys.readouterr().err
 
 
 def test_the_data_is_prepared_once_without_the_test_problems(tmp_path, monkeypatch):

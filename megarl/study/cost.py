@@ -1,0 +1,148 @@
+"""The GPU-hours and the disk space that the unfinished rows of a study will take, calculated by the planner."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from megarl.config import Config
+from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
+from megarl.planner.flops import GPUS, Gpu, gpu_named
+from megarl.planner.memory import adapter_parameters, budget, parameters
+from megarl.planner.step_time import RANGE, Lengths, compute_seconds
+from megarl.run.launcher import rank_count
+from megarl.run.retention import most_checkpoints
+from megarl.runtime.machine import usable_gpus
+from megarl.runtime.memory import GIB
+from megarl.runtime.terminal import warn
+from megarl.study.config import Row, Study
+from megarl.study.pruning import why_kept
+from megarl.types import UserError
+
+OPTIMIZER_BYTES = 12  # of a trained parameter: its fp32 copy and two moments
+TOKEN_BYTES = 4  # of a token's text in samples/
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What the rest of a study takes. Sizes are the bytes that it will have added when it holds most."""
+
+    gpu: str
+    gpu_hours: float | None  # None: the planner covers only colocated engines
+    hours: float
+    weights: float  # checkpoints and exports
+    samples: float  # if texts have half the allowed tokens
+    download: float  # weights that the hub's cache lacks
+    model: Path
+
+    def __str__(self) -> str:
+        def spread(value: float) -> str:
+            return " to ".join(f"{factor * value:,.{0 if value >= 5 else 1}f}" for factor in RANGE)
+
+        if self.gpu_hours is None:
+            time = "no estimate of the time"
+        elif self.gpu_hours * RANGE[1] < 2:
+            time = f"under 2 GPU-hours on {self.gpu}"
+        else:
+            wall = f"{spread(self.hours / 24)} days" if self.hours > 48 else f"{spread(self.hours)} hours"
+            time = f"{spread(self.gpu_hours)} GPU-hours on {self.gpu} ({wall})"
+        download = f", and {_gib(self.download)} to download" if self.download else ""
+        disk = f"{_gib(self.weights + self.samples)} of disk{download}"
+        return f"planned: {time}, {disk}; calculated for responses of half the token limit"
+
+
+def cost_of(study: Study, pending: list[Row], held_out: Mapping[bool, int]) -> Cost:
+    """Return the cost of the `pending` rows. `held_out`: whether a row is a trial -> its evaluation problems."""
+    model, here = Path(pending[0].config.model.path), usable_gpus()
+    arch, name = architecture(read_hf_config(model)), torch.cuda.get_device_name(0) if here else ""
+    name, gpu = (name, known) if (known := gpu_named(name)) else ("H100s", GPUS["h100"])
+    hours = gpu_hours = left = most = samples = 0.0
+    for row in pending:
+        config, checkpoint = row.config, _checkpoint_step(row)
+        steps = max(config.run.steps - checkpoint, 0)
+        evaluations = math.ceil(steps / (config.run.evaluate_every or config.run.steps)) + (not checkpoint)
+        evaluation = _as_a_step(config, held_out[row.is_trial])
+        gpus = config.learner.world_size or rank_count(config.learner, here)
+        if config.rollout.placement == "colocated":
+            seconds = steps * sum(_seconds(config, arch, gpus, gpu).values())
+            seconds += evaluations * _seconds(evaluation, arch, gpus, gpu)["generation"]
+            hours, gpu_hours = hours + seconds / 3600, gpu_hours + gpus * seconds / 3600
+        samples += steps * _sample_bytes(config) + evaluations * _sample_bytes(evaluation)
+        running, finished = _weight_bytes(config, arch, study.drop_optimizer and not why_kept(row))
+        there = sum(_size(row.folder / part) for part in ("checkpoints", "exports", "hf"))
+        most, left = max(most, left + running - there), left + finished - there
+    is_planned = all(row.config.rollout.placement == "colocated" for row in pending)
+    download = 0.0 if any(model.glob("*.safetensors")) else 2 * parameters(arch).all
+    return Cost(name, gpu_hours if is_planned else None, hours, most, samples, download, model)
+
+
+def check_room(folder: Path, cost: Cost, is_begun: bool) -> None:
+    """Raise UserError if the disk can't hold the checkpoints and exports of a new study.
+
+    A study that has begun only gets a warning: its next rows may fit, and a requeued job has nobody to make room.
+    """
+    place = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
+    needed = cost.weights + cost.download * (place.stat().st_dev == cost.model.stat().st_dev)
+    if (free := shutil.disk_usage(place).free) >= needed + cost.samples:
+        return
+    words = (
+        f"study.dir={folder}: {_gib(free)} are free, and the study needs about {_gib(needed + cost.samples)}; make "
+        "room, name another folder, or use study.drop_optimizer=true and run.keep_checkpoints=1"
+    )
+    if free < needed and not is_begun:
+        raise UserError(words)
+    warn(words, "study.dir")
+
+
+def _seconds(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> dict[str, float]:
+    learner = config.learner
+    stages, chunks = learner.pipeline_model_parallel_size, learner.virtual_pipeline_model_parallel_size
+    arch.check_layout(learner.tensor_model_parallel_size, stages, learner.expert_model_parallel_size, chunks)
+    return compute_seconds(config, arch, budget(config, arch, gpus, gpus, gpu.gib, gpu.own_layers), gpus, gpu)
+
+
+def _as_a_step(config: Config, problems: int) -> Config:
+    """Return a config whose step generates what an evaluation of this one does."""
+    sizes = {"prompts_per_step": problems, "samples_per_prompt": config.eval.samples_per_prompt}
+    limit = {"max_response_tokens": config.eval.max_response_tokens or config.rollout.max_response_tokens}
+    schedule = config.schedule.model_copy(update=sizes | {"minibatch_prompts": None})
+    return config.model_copy(update={"schedule": schedule, "rollout": config.rollout.model_copy(update=limit)})
+
+
+def _sample_bytes(config: Config) -> float:
+    responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
+    return responses * Lengths.assumed(config).sequence * TOKEN_BYTES
+
+
+def _weight_bytes(config: Config, arch: Architecture, is_dropped: bool) -> tuple[float, float]:
+    """Return the most bytes of a run's checkpoints and exports, and those that stay when it has finished."""
+    run, lora, width = config.run, config.learner.lora, 4 if config.model.precision == "fp32" else 2
+    whole = parameters(arch).all
+    trained = adapter_parameters(arch, lora.rank, tuple(lora.targets)) if lora else whole
+    checkpoint = (1 + config.recipe.needs_critic) * trained * (width + OPTIMIZER_BYTES)
+    on_the_way, last = (run.export_every and run.steps // run.export_every) * whole * width, run.export * whole * width
+    most = most_checkpoints(run)
+    kept = min(most, most_checkpoints(run.model_copy(update={"keep_checkpoints": run.keep_checkpoints - 1})))
+    peak = max(most * checkpoint, kept * checkpoint + last)
+    return on_the_way + peak, on_the_way + last + (0 if is_dropped else kept * checkpoint)
+
+
+def _checkpoint_step(row: Row) -> int:
+    try:
+        return step_of(found) if (found := latest_checkpoint(row.folder / "checkpoints")) else 0
+    except UserError:  # the row's own checks report it
+        return 0
+
+
+def _size(folder: Path) -> int:
+    return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+
+
+def _gib(size: float) -> str:
+    return f"{size / GIB:,.{0 if size >= 10 * GIB else 2}f} GiB"
