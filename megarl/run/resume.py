@@ -199,7 +199,8 @@ def begun_origins(config: Config) -> Origins | None:
     """Return where the problems of the results in run.dir came from, or else those of the study that it is a row of."""
     folder = Path(config.run.dir)
     if held_by(folder) is not None:
-        return origins_in(_record(folder) or {})
+        with suppress(UserError):  # a damaged record is reported where it is compared
+            return origins_in(_record(folder) or {})
     return dict(json.loads(text)) if (text := os.environ.get(STUDY_ORIGINS)) else None
 
 

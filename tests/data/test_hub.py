@@ -13,6 +13,7 @@ from megarl.commands import prepare_data
 from megarl.config import DataConfig, dump_config, load_config
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data.loading import load_problems
+from megarl.evaluate import evaluate
 from megarl.models.storage.hub import download
 from megarl.preflight import check_data
 from megarl.run.fingerprints import compared
@@ -190,6 +191,19 @@ def test_a_run_resumes_on_the_commits_of_its_data(hub, train, as_before):
         hub.offline(is_offline)
         check_inputs(config, problems := check_data(config, "train", resume=True))
         assert {one.answer for split in problems.values() for one in split} == {"old"}
+
+
+def test_an_evaluation_continues_on_the_commit_of_its_problems(hub, monkeypatch):
+    def sample(config, prompts, tokenizer, folder):
+        folder.path.write_text("cut off")
+        raise KeyboardInterrupt(prompts.prompts[0].answer)
+
+    monkeypatch.setattr("megarl.evaluate._sample", sample)
+    config = load_config("quickstart", ["run.dir=run", "data.eval=lab/a"])
+    for text in ("1", "2"):
+        hub.push("datasets/lab/a", {"test.jsonl": lines({"question": "1+1=", "answer": text})})
+        with pytest.raises(KeyboardInterrupt, match="1"):
+            evaluate(config)
 
 
 def test_a_run_whose_commit_is_gone_resumes_if_the_problems_are_the_same(hub):

@@ -55,7 +55,8 @@ def download(name: str, key: str = "model.path=", *, weights: bool = True) -> Pa
     repo, patterns = name.partition("@")[0], SMALL_FILES + ["*.safetensors"] * weights
     try:
         commit = resolve(name, "model")
-        with _turn(repo, "model") if weights else nullcontext():
+        is_large = weights and not _has_weights(cache_folder(repo, "model") / "snapshots" / commit)
+        with _turn(repo, "model") if is_large else nullcontext():
             folder = Path(snapshot_download(repo, revision=commit, allow_patterns=patterns, ignore_patterns=OTHER))
             if weights and not _has_weights(folder):
                 ask(repo, commit, "model")  # without the hub, the client returns what another program has left there
