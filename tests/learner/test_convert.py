@@ -1,5 +1,6 @@
 """Where a conversion writes, and what it leaves when it can't."""
 
+import gc
 import json
 import os
 import resource
@@ -10,6 +11,7 @@ import torch
 from model_families import families_with
 from safetensors.torch import load_file
 
+from megarl.learner.conversion import convert as module
 from megarl.learner.conversion.convert import convert
 from megarl.runtime.files import NotWritten
 from megarl.types import UserError
@@ -66,3 +68,23 @@ def test_a_conversion_and_back_keeps_every_bit_also_of_an_mtp_layer(family, requ
     keys = json.loads((tmp_path / "out/config.json").read_text())
     routing = {"scoring_func": "sigmoid", "topk_method": "noaux_tc"}  # without them vLLM routes otherwise
     assert keys.items() >= ({"first_k_dense_replace": 1} if family == "glm4_moe_lite" else routing).items()
+
+
+def test_open_files_and_memory_maps_do_not_grow_with_the_experts(tiny_model, mesh, tmp_path, monkeypatch):
+    held, certify = [], module.certificate
+
+    def counting(*arguments, **named):  # the last step, for which everything is open
+        maps = Path("/proc/self/maps").read_text().splitlines()
+        held.append((sum(str(tmp_path) in line for line in maps), len(os.listdir("/proc/self/fd"))))
+        sizes = [(param.untyped_storage().nbytes(), param.nbytes) for param in arguments[0].parameters()]
+        assert all(stored == own for stored, own in sizes), "the checkpoint's writer would copy views into memory"
+        return certify(*arguments, **named)
+
+    monkeypatch.setattr(module, "certificate", counting)
+    for experts in (2, 32):
+        source = tiny_model("qwen3_moe", num_experts=experts, num_hidden_layers=1)
+        for command, out in (("to-megatron", tmp_path / f"there{experts}"), ("to-hf", tmp_path / f"back{experts}")):
+            gc.collect()
+            convert(command, source, out, None, mesh, certify=True)
+            source = out
+    assert all(many <= few for pair in zip(held[2:], held[:2], strict=True) for many, few in zip(*pair, strict=True))

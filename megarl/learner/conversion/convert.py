@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -39,17 +41,23 @@ from megarl.runtime.outputs import check_new_folder, check_own, new_folder, rese
 from megarl.types import UserError
 
 PRECISIONS: dict[torch.dtype, Precision] = {torch.float32: "fp32", torch.bfloat16: "bf16"}
+ALIGNMENT = 64  # bytes, of a parameter in the scratch file, as in torch's allocator
 
 
 @contextmanager
 def _on_disk(model: Any, place: Path) -> Iterator[None]:
-    """Keep the model's parameters in files in `place`, mapped into memory: the system loads what is used, and writes
-    it back when memory is short, so a model may be larger than the memory."""
+    """Keep the model's parameters in one file in `place`, mapped into memory: the system loads what is used, and
+    writes it back when memory is short, so a model may be larger than the memory."""
+    params = [param for param in model.parameters() if param.device.type == "cpu"]
+    *offsets, size = accumulate((-(-param.nbytes // ALIGNMENT) * ALIGNMENT for param in params), initial=0)
     with scratch(place, "parameters") as folder:
-        for i, param in enumerate(model.parameters()):
-            if param.device.type == "cpu":
-                reserve(file := folder / str(i), param.nbytes)
-                param.data = torch.from_file(str(file), True, param.numel(), dtype=param.dtype).view(param.shape)
+        if params:
+            reserve(file := folder / "all", size)
+            with file.open("r+b") as opened:
+                mapped = mmap.mmap(opened.fileno(), size)
+        for param, offset in zip(params, offsets, strict=True):
+            # Not views of one tensor: the checkpoint's writer would copy those into memory.
+            param.data = torch.frombuffer(mapped, dtype=param.dtype, count=param.numel(), offset=offset).view_as(param)
         yield
 
 
