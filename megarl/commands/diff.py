@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import repeat
 from pathlib import Path
 from typing import Any
@@ -24,6 +27,7 @@ from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.replica import RolloutError
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
@@ -57,7 +61,7 @@ def main(arguments: list[str] | None = None, name: str = "diff") -> None:
             model = find_model(str(path(options.model)))
             with hf_folder(model, Path(scratch), print) as folder:
                 agree = compare(folder, Path(scratch), options.prompt or PROMPTS, options.tokens, options.precision)
-    except UserError as error:
+    except (UserError, RolloutError) as error:
         print(f"{name}: error: {error}", file=sys.stderr)
         sys.exit(2)
     sys.exit(not agree)
@@ -65,6 +69,8 @@ def main(arguments: list[str] | None = None, name: str = "diff") -> None:
 
 def compare(folder: Path, scratch: Path, prompts: list[str], tokens: int, precision: str) -> bool:
     """Print what differs; return whether a training run would accept it."""
+    arch = architecture(read_hf_config(folder))
+    HuggingFaceFiles(folder).check_names(arch, folder)
     tokenizer = load_tokenizer(folder)
     prompt_ids = [tokenizer(prompt)["input_ids"] for prompt in prompts]
     if not all(prompt_ids):
@@ -94,12 +100,26 @@ def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[R
     except UserError as error:
         raise UserError(str(error).replace("model.precision=", "--precision ")) from None
     sampling = Sampling(1.0, 1.0, 0, config.rollout.max_response_tokens)
-    with RolloutPool(config, scratch, manifest(arch)) as pool:
+    with _keeping_named_logs(scratch), RolloutPool(config, scratch, manifest(arch)) as pool:
         pool.update_weights(HuggingFaceFiles(config.model.path).tensors(arch), version=0)
         responses: list[Response] = pool.run(
             pool.generate([Request(ids, seed) for seed, ids in enumerate(prompt_ids)], sampling)
         )
     return responses
+
+
+@contextmanager
+def _keeping_named_logs(scratch: Path) -> Iterator[None]:
+    """Move a log that an error names out of `scratch`, which is removed before the user reads the error."""
+    try:
+        yield
+    except Exception as error:
+        if not (logs := [log for log in scratch.glob("*.log") if str(log) in str(error)]):
+            raise
+        kept, words = tempfile.mkdtemp(prefix="megarl-diff-"), str(error)
+        for log in logs:
+            words = words.replace(str(log), str(shutil.move(log, kept)))
+        raise RolloutError(words) from error
 
 
 def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:

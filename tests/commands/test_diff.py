@@ -1,7 +1,11 @@
 """megarl diff with a real engine."""
 
+import os
+import re
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -40,3 +44,15 @@ def test_what_transformers_itself_rounds_in_bf16_is_no_disagreement(qwen3, monke
     assert report(config, load_tokenizer(qwen3), [tokens], [slice(None)], by_engine) == agrees
     said = capsys.readouterr().out
     assert "own rounding" in said and "no part of the learner's model differs" in said
+
+
+@pytest.mark.full
+def test_the_log_of_an_engine_that_fails_is_kept(qwen3, tmp_path):
+    folder = shutil.copytree(qwen3, tmp_path / "model")
+    (folder / "generation_config.json").write_text('{"max_new_tokens": -1}')  # which only vLLM reads
+    command = [sys.executable, "-m", "megarl.cli", "diff", str(folder), "--prompt", "1+2="]
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=200, env=os.environ | {"TMPDIR": str(tmp_path)}
+    )
+    assert done.returncode == 2 and "error: rollout engine 0" in done.stderr, done.stderr
+    assert "max_new_tokens" in Path(re.search(r"\(log: (.+?)\)", done.stderr)[1]).read_text()
