@@ -33,7 +33,8 @@ examples:
   megarl convert to-hf runs/x exported         # the run's latest checkpoint
 """
 DEQUANTIZE = """\
-It reads FP8 with scales per block, tensor or channel (quant_method fp8 or compressed-tensors), and gpt-oss's MXFP4.
+It reads FP8 with scales per block, tensor or channel (quant_method fp8, fbgemm_fp8 or compressed-tensors), FP8
+without scales, and gpt-oss's MXFP4.
 Memory holds one output file of up to 5 GB and one tensor. Tensors that aren't quantized are copied unchanged.
 
 example:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import base64
 import json
+import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -66,7 +67,8 @@ def _pattern(folder: Path, auto_map: Any) -> str:
     classes = auto_map["AutoTokenizer"] if isinstance(auto_map, dict) else auto_map
     file = folder / Path(classes[0].rpartition("--")[2].partition(".")[0] + ".py").name
     if not file.is_file():
-        raise UserError(f"{file} is missing; download the whole model, with hf download NAME --local-dir FOLDER")
+        fetch = f"hf download ORG/NAME {shlex.quote(file.name)} --local-dir {shlex.quote(str(folder))}"
+        raise UserError(f"{file} is missing; get it from the published model, with `{fetch}`")
     assignments = (node for node in ast.walk(ast.parse(file.read_bytes())) if isinstance(node, ast.Assign))
     with suppress(ValueError, TypeError):
         match [node.value for node in assignments if ast.unparse(node.targets[0]) == "pat_str"]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from megarl.data.tiktoken_model import needs_conversion
 from megarl.models.storage.hub import pinned_name
+from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.types import UserError
 
@@ -31,15 +32,22 @@ def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:
 
     Raises UserError, which calls the path `setting` + path.
     """
-    from transformers import AutoTokenizer
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
     folder = Path(path)
     is_local = folder.is_dir()
     if is_local:
         _check_files(folder, setting)
+    options: dict[str, Any] = {"local_files_only": is_local, "trust_remote_code": False}
+    if (folder / "tekken.json").is_file():  # Mistral's own; its tokenizer.json may split text by another regex
+        options["fix_mistral_regex"] = True
+    is_misnamed = bool(tokenizer_corrections(folder))
     try:
         with _errors_only():  # transformers logs a screenful before it fails
-            tokenizer = AutoTokenizer.from_pretrained(str(path), local_files_only=is_local, trust_remote_code=False)
+            if is_misnamed:
+                tokenizer = PreTrainedTokenizerFast.from_pretrained(str(path), **options)
+            else:  # not mistral-common's tokenizer, which has no chat template and no added tokens
+                tokenizer = AutoTokenizer.from_pretrained(str(path), mistral_format=False, **options)
     except Exception as error:  # transformers raises a different type for each kind of failure
         reason = _missing_packages(folder) or " ".join((str(error) or type(error).__name__).split())[:300]
         raise UserError(f"{setting}{path}: the tokenizer can't be loaded: {reason}") from None

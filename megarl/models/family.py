@@ -25,8 +25,8 @@ from megarl.models.families import (
     qwen3_5_moe,
     qwen3_moe,
 )
-from megarl.models.keys import check_keys, check_values
-from megarl.models.storage.quantization import refuse_quantized
+from megarl.models.keys import Family, check_keys, check_values
+from megarl.models.storage.quantization import is_quantized, refuse_quantized, without_quantization
 from megarl.models.storage.weight_files import has_own_head
 from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
@@ -47,6 +47,11 @@ MODULES = (
     glm4_moe_lite,
 )
 FAMILIES = {module.FAMILY.model_type: module.FAMILY for module in MODULES}
+_ALIASES = {alias: family for family in FAMILIES.values() for alias in family.aliases}
+
+
+def family_of(model_type: object) -> Family | None:
+    return (FAMILIES | _ALIASES).get(str(model_type))
 
 
 def layers_of_stages(layers: int, stages: int) -> list[int]:
@@ -59,10 +64,11 @@ def layers_of_stages(layers: int, stages: int) -> list[int]:
     return [fewest + (stage in outwards[:more]) for stage in range(stages)]
 
 
-def read_hf_config(path: str | Path) -> Any:
+def read_hf_config(path: str | Path, *, dequantized: bool = False) -> Any:
     """Return the transformers configuration of a Hugging Face folder; of a multimodal one, its text model's.
 
-    Raises UserError if there is none, or if it has a key that would be ignored.
+    Raises UserError if there is none, if it has a key that would be ignored, or if the model is quantized. With
+    `dequantized`, a quantized model's is returned as it would be after dequantizing.
     """
     from transformers import AutoConfig
 
@@ -77,29 +83,31 @@ def read_hf_config(path: str | Path) -> Any:
     if not (folder / "config.json").is_file():
         raise UserError(f"model.path={path} has no config.json; expected a Hugging Face model folder")
     with _unusable_config(path):
-        keys, wrapper = read_json(folder / "config.json"), wrapper_of(folder)
-    refuse_quantized(folder)
-    with _unusable_config(path):
-        family = FAMILIES.get(str(keys.get("model_type")))
+        keys, wrapper, quantized = read_json(folder / "config.json"), wrapper_of(folder), is_quantized(folder)
+        family = family_of(keys.get("model_type"))
         if keys.get("auto_map") and not (family and family.replaces(keys["auto_map"])):
             raise UserError(
                 "auto_map asks for remote code, which is never run; remove it where transformers' own class fits"
             )
         corrections = config_corrections(folder)
-        keys |= corrections
-        if wrapper:
-            hf_config = AutoConfig.for_model(**deepcopy(wrapper.text_keys(keys)))  # which edits the RoPE's keys
+        keys = without_quantization(keys | corrections)
+        if wrapper or (family and (quantized or "model_type" in corrections)):
+            own = wrapper.text_keys(keys) if wrapper else keys
+            hf_config = AutoConfig.for_model(**deepcopy(own))  # which edits the RoPE's keys
         else:
             hf_config = AutoConfig.from_pretrained(
                 folder, local_files_only=True, trust_remote_code=False, **corrections
             )
-    if family := FAMILIES.get(hf_config.model_type):
+    if family := family_of(hf_config.model_type):
         try:
             if wrapper:
                 wrapper.check_outer_keys(keys, hf_config, family)
             check_keys(wrapper.text_keys(keys) if wrapper else keys, family)
         except UserError as error:
             raise UserError(f"model.path={path}: {error}") from None
+    if quantized and not dequantized:
+        architecture(hf_config)  # dequantizing takes hours, so any other refusal comes first
+        refuse_quantized(folder)
     return hf_config
 
 
@@ -114,17 +122,21 @@ def _unusable_config(path: str | Path) -> Iterator[None]:
 def config_corrections(path: str | Path) -> dict[str, Any]:
     """Return the values that transformers loads a folder with, where they are not those of its config.json.
 
-    It loads a bare decoder, or a model of no named class, as a causal LM; and it unties an output layer that is stored
-    with other values than the embedding. A family's `implied` keys are added for vLLM.
+    It loads a bare decoder, a model of no named class, or a text model that still names its multimodal class, as a
+    causal LM; and it unties an output layer that is stored with other values than the embedding. A family's `implied`
+    keys are added for vLLM, and its aliases are replaced.
     """
     from transformers import CONFIG_MAPPING
 
     keys, corrections = read_json(Path(path) / "config.json"), dict[str, Any]()
     wrapper = wrapper_of(path)
-    if (family := wrapper or FAMILIES.get(str(keys.get("model_type")))) is None:
+    if (family := wrapper or family_of(keys.get("model_type"))) is None:
         return corrections
+    if keys["model_type"] != family.model_type:
+        corrections["model_type"] = family.model_type
     defaults = CONFIG_MAPPING[family.model_type]
-    if keys.get("architectures") in (None, [], [defaults.__name__.removesuffix("Config") + "Model"]):
+    unwrapped = [[outer.architecture] for outer in WRAPPERS.values() if outer.text_type == family.model_type]
+    if keys.get("architectures") in (None, [], [defaults.__name__.removesuffix("Config") + "Model"], *unwrapped):
         corrections["architectures"] = [family.architecture]
     if wrapper:
         return corrections | wrapper.tie_corrections(keys, lambda: has_own_head(Path(path)))
@@ -138,13 +150,13 @@ def is_recurrent(path: str | Path) -> bool:
     """Return `Architecture.recurrent` of a Hugging Face folder, without transformers."""
     config = Path(path) / "config.json"
     kind = str(read_json(config).get("model_type")) if config.is_file() else ""
-    family = FAMILIES.get(WRAPPERS[kind].text_type if kind in WRAPPERS else kind)
+    family = family_of(WRAPPERS[kind].text_type if kind in WRAPPERS else kind)
     return bool(family and family.decoder and family.decoder.recurrent)
 
 
 def architecture(hf_config: Any) -> Architecture:
     """Return what megarl needs to know of a model. Raises UserError if no family here can represent it."""
-    family = FAMILIES.get(hf_config.model_type)
+    family = family_of(hf_config.model_type)
     if family is None:
         known = [*FAMILIES, *(name for name, wrapper in WRAPPERS.items() if wrapper.text_type in FAMILIES)]
         raise UserError(

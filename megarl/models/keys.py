@@ -55,6 +55,7 @@ SILENT = {
     "max_sequence_length",
     "max_window_layers",  # use_sliding_window decides
     "model_max_length",
+    "model_name",  # Unsloth's record of the base model
     "pretraining_tp",  # only slices the same matrix products
     "sep_token_id",
     "sliding_window",  # use_sliding_window decides
@@ -140,6 +141,7 @@ class Family:
     rope_per_layer_type: bool = False  # rope_parameters has an entry for each type of layer
     implied: Mapping[str, Any] = field(default_factory=dict)  # what transformers assumes, and vLLM must be told
     remote_classes: tuple[str, ...] = ()  # in published auto_maps: transformers' own classes compute the same
+    aliases: tuple[str, ...] = ()  # other published model_types of this model, which vLLM knows and transformers not
 
     def __post_init__(self) -> None:
         if self.sinks or self.gemma:
@@ -247,6 +249,8 @@ def _fixed_of(family: Family) -> dict[str, tuple[Any, ...]]:
 
 def _refuse(family: Family, key: str, value: Any, allowed: Collection[Any]) -> None:
     wanted = " or ".join(_shown(choice) for choice in allowed)
+    if key == "sliding_window":
+        wanted += f", which computes the same if max_position_embeddings is at most {_shown(value)}"
     raise UserError(
         f"config.json: this {family.model_type} model's {key}={_shown(value)} is not supported; only {wanted}"
     )

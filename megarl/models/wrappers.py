@@ -141,6 +141,7 @@ WRAPPERS = {
             head="lm_head.",
             carried=("vision_model", "connector"),
             encoder=("vision_model", "connector"),
+            silent=("image_seq_len",),  # in SmolVLM 2.2B; the processor has its own
             in_memory="model.text_model.",
             as_family=_as_llama,
         ),
@@ -159,9 +160,12 @@ def engine_overrides(folder: str | Path, changes: dict[str, Any]) -> dict[str, A
 
     Of a wrapper, vLLM gets only the text model's configuration: it builds no vision tower and loads no processor.
     """
+    from transformers import CONFIG_MAPPING
+
     if (wrapper := wrapper_of(folder)) is None:
-        return changes
-    keys = wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
+        return {key: value for key, value in changes.items() if key != "model_type"}  # vLLM reads aliases itself
+    keys = {TIE: CONFIG_MAPPING[wrapper.text_type]().tie_word_embeddings}  # Qwen3-VL's own class has no such key
+    keys |= wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
     further = {key: value for key, value in changes.items() if key != TEXT}
     rope = ("rope_parameters",) if wrapper.as_family is _as_qwen3 else ()
     named = ("architectures", TIE, *_TOKENS, *rope)

@@ -262,3 +262,19 @@ def test_nothing_is_written_for_a_plain_model_or_onto_a_full_disk(qwen2, tmp_pat
     with pytest.raises(NotWritten, match="and its disk has 0 left"):
         dequantize(write(tmp_path / "fp8", qwen2, BLOCKS, in_fp8(qwen2)[0]), tmp_path / "out")
     assert sorted(path.name for path in tmp_path.iterdir()) == ["fp8", "plain"]
+
+
+def test_scales_without_a_quantization_config_are_never_ignored(qwen2, tmp_path):
+    source = write(tmp_path / "source", qwen2, None, in_fp8(qwen2)[0])
+    with pytest.raises(UserError, match="is stored as F8_E4M3, .* run `megarl convert dequantize"):
+        HuggingFaceFiles(source).check_names(architecture(read_hf_config(source)), source)
+    with pytest.raises(UserError, match="has quantized tensors .*_scale_inv.*, but no quantization_config; restore"):
+        dequantize(source, tmp_path / "out")
+
+
+@pytest.mark.parametrize("keys", [{"model_type": "mixtral"}, {"use_sliding_window": True}, {"novelty": 1}])
+def test_nobody_is_told_to_dequantize_a_model_that_would_be_refused_afterwards(keys, qwen2, tmp_path):
+    keys |= {"quantization_config": BLOCKS}
+    (tmp_path / "config.json").write_text(json.dumps(json.loads((qwen2 / "config.json").read_text()) | keys))
+    with pytest.raises(UserError, match=f"config.json: .*{next(iter(keys))}"):
+        read_hf_config(tmp_path)

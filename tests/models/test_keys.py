@@ -259,6 +259,7 @@ UNDERSTOOD = {
     "GLM-4.7-Flash": GLM_FLASH,
     "Moonlight": {**DEEPSEEK_V3, "q_lora_rank": None, "rope_scaling": None, "n_group": 1, "topk_group": 1},
     "a fine-tune of DeepSeek-V3": {**DEEPSEEK_V3, "auto_map": {k: f"org/base--{v}" for k, v in REMOTE_CODE.items()}},
+    "saved by Unsloth": {**LLAMA, "model_name": "unsloth/Llama-3.2-1B", "unsloth_version": "2026.4.1"},
     "keys that say the usual": {**LLAMA, "partial_rotary_factor": 1.0, "quantization_config": None, "mlp_bias": False},
 }
 # name -> (the file, the key that the refusal names)
@@ -267,7 +268,7 @@ REFUSED = {
     "no bias where the family has one": ({**QWEN2, "qkv_bias": False}, "qkv_bias=false is not supported"),
     "a shared expert": ({**QWEN3_MOE, "shared_expert_intermediate_size": 8}, "shared_expert_intermediate_size=8"),
     "some layers without experts": ({**QWEN3_MOE, "mlp_only_layers": [0]}, "mlp_only_layers=[0]"),
-    "Mistral 7B, version 0.1": ({**MISTRAL, "sliding_window": 4096}, "sliding_window=4096"),
+    "Mistral 7B, version 0.1": ({**MISTRAL, "sliding_window": 4096}, "max_position_embeddings is at most 4096"),
     "rotary part": ({**LLAMA, "partial_rotary_factor": 0.5}, "partial_rotary_factor=0.5"),
     "sequence classification": ({**LLAMA, "architectures": ["LlamaForSequenceClassification"]}, "architectures"),
     "a reward model": ({**QWEN2, "architectures": ["Qwen2ForRewardModel"]}, "architectures"),

@@ -59,9 +59,11 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
     disable_progress_bar()
     is_causal = wrapper_of(folder) is None or type(whole_config(folder)) in MODEL_FOR_CAUSAL_LM_MAPPING
     auto: Any = AutoModelForCausalLM if is_causal else AutoModelForImageTextToText
+    hf_config = read_hf_config(folder)
+    named = {} if wrapper_of(folder) else {"config": hf_config}  # transformers doesn't know a family's aliases
     with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
-        model = auto.from_pretrained(folder, dtype=dtype, local_files_only=True).eval()
-    builder, decoder = builder_of(architecture(read_hf_config(folder))), model.get_decoder()
+        model = auto.from_pretrained(folder, dtype=dtype, local_files_only=True, **named).eval()
+    builder, decoder = builder_of(architecture(hf_config)), model.get_decoder()
     parts = {"embedding": decoder.embed_tokens}
     for i, layer in enumerate(decoder.layers):
         added = builder.compared_parts(layer)

@@ -180,6 +180,7 @@ FAMILY = Family(
         "topk_method": ("noaux_tc",),
     },
     implied={"scoring_func": "sigmoid", "topk_method": "noaux_tc"},
+    aliases=("kimi_k2",),
     remote_classes=(
         "configuration_deepseek.DeepseekV3Config",
         "modeling_deepseek.DeepseekV3ForCausalLM",

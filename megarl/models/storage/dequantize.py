@@ -15,13 +15,12 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from megarl.models.storage.hugging_face import copy_model_files, edit_config, name_dtype, save_weights
-from megarl.models.storage.quantization import KEYS, Block, Quantization, quantization_of
+from megarl.models.storage.quantization import FP8, Block, Quantization, quantization_of, without_quantization
 from megarl.models.storage.weight_files import Stored, listed, stored_tensors
 from megarl.runtime.files import NotWritten, refusal, refuse_broken_links
 from megarl.runtime.outputs import check_new_folder, new_folder
 from megarl.types import UserError
 
-FP8 = ("F8_E4M3", "F8_E5M2")
 FLOATS = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}  # bytes
 E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)  # by the three lower bits; the fourth is the sign
 ROWS = 4096  # of a matrix, computed in float32 at a time
@@ -41,38 +40,46 @@ def dequantize(source: Path, out: Path) -> str:
         raise UserError(f"{source} has no config.json; expected a Hugging Face model folder")
     refuse_broken_links(source)
     try:
-        if (quantization := quantization_of(source)) is None:
-            raise UserError(f"{source} is not quantized: its config.json has no quantization_config; use it as it is")
+        quantization = quantization_of(source)
         plan, converted = _plan(source, quantization)
         size = sum(size for size, _ in plan.values())
         with new_folder(out) as new:
             if size > (free := shutil.disk_usage(new).free):
                 raise NotWritten(f"{out} needs {size >> 20:,} MiB, and its disk has {free >> 20:,} left; make room")
             copy_model_files(source, new)
-            edit_config(new, lambda keys: {key: value for key, value in keys.items() if key not in KEYS})
+            edit_config(new, without_quantization)
             name_dtype(new, torch.bfloat16)
             save_weights(new, ((name, compute()) for name, (_, compute) in plan.items()))
     except UserError as error:
         raise UserError(str(error).replace("model.path=", "")) from None  # this command has no such setting
     except (OSError, SafetensorError) as error:
         raise NotWritten(refusal(error, out) or f"{out} can't be written: {error}") from None
-    return (
-        f"{out}: {converted} tensors from {quantization.name} to bf16, {len(plan) - converted} copied, {size:,} bytes"
-    )
+    name = quantization.name if quantization else "FP8 without scales"
+    return f"{out}: {converted} tensors from {name} to bf16, {len(plan) - converted} copied, {size:,} bytes"
 
 
-def _plan(source: Path, quantization: Quantization) -> tuple[Plan, int]:
+def _plan(source: Path, quantization: Quantization | None) -> tuple[Plan, int]:
     """Return what to write, layer by layer, and how many tensors are dequantized. Checks all names and shapes."""
     left = {stored.name: stored for stored in stored_tensors(source).values()}
     try:
-        plan = dict(_mxfp4(left) if quantization.name == "MXFP4" else _fp8(left, quantization.blocks))
+        if quantization is None:
+            plan = dict(_unscaled(left))
+        else:
+            plan = dict(_mxfp4(left) if quantization.name == "MXFP4" else _fp8(left, quantization.blocks))
     except UserError as error:
         raise UserError(f"{source}: {error}") from None
     converted = len(plan)
     left = {name: stored for name, stored in left.items() if not _OF_ACTIVATIONS.search(name)}
     if odd := [name for name in left if _dtype(left[name]) not in FLOATS or _OF_WEIGHTS.search(name) or name in plan]:
-        raise UserError(f"{source} has tensors that don't fit its quantization_config: {listed(odd)}")
-    if not converted:
+        raise UserError(
+            f"{source} has tensors that don't fit its quantization_config: {listed(odd)}"
+            if quantization
+            else f"{source} has quantized tensors ({listed(odd)}), but no quantization_config; restore that key of "
+            "config.json, or use the unquantized model"
+        )
+    if not converted and quantization is None:
+        raise UserError(f"{source} is not quantized: it has no quantization_config and no FP8 tensor; use it as it is")
+    if not converted and quantization:
         raise UserError(f"{source} holds no {quantization.name} tensor; remove quantization_config from config.json")
     plan |= {name: (math.prod(_shape(one)) * FLOATS[_dtype(one)], one.read) for name, one in left.items()}
     return {name: plan[name] for name in sorted(plan, key=_by_layer)}, converted
@@ -98,6 +105,13 @@ def _fp8(left: dict[str, Stored], blocks: tuple[Block, ...]) -> Iterator[tuple[s
                 "quantization_config"
             )
         yield name, (2 * math.prod(shape), partial(_checked, name, from_fp8, weight, scale, block=block))
+
+
+def _unscaled(left: dict[str, Stored]) -> Iterator[tuple[str, tuple[int, Callable[[], Tensor]]]]:
+    """Take the FP8 weights out of `left`. Without a quantization_config, transformers casts them too."""
+    for name in [name for name, stored in left.items() if _dtype(stored) in FP8]:
+        weight = left.pop(name)
+        yield name, (2 * math.prod(_shape(weight)), partial(_checked, name, Tensor.bfloat16, weight))
 
 
 def _mxfp4(left: dict[str, Stored]) -> Iterator[tuple[str, tuple[int, Callable[[], Tensor]]]]:
@@ -143,10 +157,11 @@ def from_mxfp4(packed: Tensor, scale: Tensor) -> Tensor:
     return result
 
 
-def _checked(name: str, compute: Callable[..., Tensor], weight: Stored, scale: Stored, **more: Block) -> Tensor:
-    result = compute(weight.read(), scale.read(), **more)
+def _checked(name: str, compute: Callable[..., Tensor], *inputs: Stored, **more: Block) -> Tensor:
+    result = compute(*(stored.read() for stored in inputs), **more)
     if not all(extreme.isfinite() for extreme in result.aminmax()):
-        raise UserError(f"{name} dequantizes to NaN or Inf; {weight.file} or {scale.file} is damaged, fetch it again")
+        files = " or ".join(sorted({stored.file for stored in inputs}))
+        raise UserError(f"{name} dequantizes to NaN or Inf; {files} is damaged, fetch it again")
     return result
 
 

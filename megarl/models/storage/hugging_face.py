@@ -18,6 +18,8 @@ from megarl.models.family import Architecture, config_corrections
 from megarl.models.storage.carried import carried_tensors
 from megarl.models.storage.export import exporting, remove_weights, save_tensors
 from megarl.models.storage.generation import generation_settings, stop_tokens
+from megarl.models.storage.quantization import FP8, how_to_dequantize
+from megarl.models.storage.tokenizer_files import SETTINGS, tokenizer_corrections
 from megarl.models.storage.weight_files import (
     EMBEDDING,
     HEAD,
@@ -106,6 +108,12 @@ class HuggingFaceFiles(StoredTensors):
         drafts = tuple(f"model.layers.{arch.num_layers + i}." for i in range(arch.draft_layers))
         present = {name for name in self._stored if not _IGNORED.search(name) and not name.startswith(drafts)}
         shapes = self._shapes(arch)
+        for name in sorted(shapes.keys() & present):  # first: quantized weights come with unknown names and shapes
+            if (dtype := self._stored[name].view.get_dtype()) not in _DTYPES:
+                fix = how_to_dequantize(folder) if dtype in FP8 else "use the unquantized model"
+                raise UserError(
+                    f"model.path={folder}: {name} is stored as {dtype}, not as a float of 16 bits or more; {fix}"
+                )
         if missing := shapes.keys() - present:
             raise UserError(f"model.path={folder} lacks: {listed(missing)}")
         if unknown := present - shapes.keys() - {*self.unread}:
@@ -114,15 +122,9 @@ class HuggingFaceFiles(StoredTensors):
                 f"transformers); it has unknown tensors: {listed(unknown)}"
             )
         for name in sorted(shapes):
-            stored = self._stored[name].view
-            shape, implied = stored.get_shape(), list(shapes[name])
+            shape, implied = self._stored[name].view.get_shape(), list(shapes[name])
             if shape != implied:
                 raise UserError(f"model.path={folder}: {name} has shape {shape}, config.json implies {implied}")
-            if stored.get_dtype() not in _DTYPES:
-                raise UserError(
-                    f"model.path={folder}: {name} is stored as {stored.get_dtype()}, expected one of "
-                    f"{', '.join(_DTYPES)}; quantized weights are not supported"
-                )
         if arch.tied_embeddings and {HEAD, EMBEDDING} <= present and has_own_head(Path(folder)):
             raise UserError(f"model.path={folder}: {HEAD} differs from {EMBEDDING}, but the architecture ties them")
 
@@ -152,8 +154,8 @@ def model_files(folder: str | Path) -> list[Path]:
 def copy_model_files(source: str | Path, target: Path, ends: Iterable[int] = ()) -> None:
     """Copy the contents of `model_files`, nothing else: a source may be read-only, links, or `target` itself.
 
-    config.json gets its `config_corrections`, and generation_config.json also names the tokens `ends` as ends of a
-    response. Files that need no change keep their bytes.
+    config.json and tokenizer_config.json get their corrections, and generation_config.json also names the tokens `ends`
+    as ends of a response. Files that need no change keep their bytes.
     """
     target.mkdir(parents=True, exist_ok=True)
     if target.samefile(source):
@@ -165,6 +167,8 @@ def copy_model_files(source: str | Path, target: Path, ends: Iterable[int] = ())
         shutil.copyfile(file, copy)
     if (target / "config.json").is_file():
         _change(target / "config.json", config_corrections(source), without=NAMED_FILE)
+    if corrections := tokenizer_corrections(source):
+        _change(target / SETTINGS, corrections)
     settings = generation_settings(target)
     known = stop_tokens(settings)
     if further := sorted({*ends} - {*known}):

@@ -16,6 +16,7 @@ from megarl.types import UserError
 KEYS = ("quantization_config", "compression_config")  # the latter: early compressed-tensors
 Block = tuple[int, int]  # rows and columns that share a scale; 0: all of them
 PER_TENSOR, PER_CHANNEL = (0, 0), (1, 0)
+FP8 = ("F8_E4M3", "F8_E5M2")  # in safetensors
 
 
 @dataclass(frozen=True)
@@ -24,17 +25,23 @@ class Quantization:
     blocks: tuple[Block, ...] = ()  # FP8: those that a matrix's scales may be for
 
 
+def is_quantized(folder: Path) -> bool:
+    return _settings(folder) is not None
+
+
+def without_quantization(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that config.json has once the model is dequantized."""
+    own = {key: value for key, value in keys.items() if key not in KEYS}
+    text = own.get("text_config")
+    return own | {"text_config": without_quantization(text)} if isinstance(text, dict) else own
+
+
 def quantization_of(folder: Path) -> Quantization | None:
     """Return how a folder is quantized, or None if it isn't. Raises UserError for any other format, by its name."""
-    keys = read_json(folder / "config.json")
-    levels = [level for level in (keys, keys.get("text_config")) if isinstance(level, dict)]
-    settings = next((level[key] for level in levels for key in KEYS if level.get(key) is not None), None)
-    if settings is None and (folder / "hf_quant_config.json").is_file():
-        settings = {"quant_method": "modelopt"}
-    if settings is None:
+    if (settings := _settings(folder)) is None:
         return None
     try:
-        found = _read(settings, keys.get("model_type"))
+        found = _read(settings, read_json(folder / "config.json").get("model_type"))
     except (AttributeError, KeyError, TypeError, ValueError):  # not of the shape that its quant_method has
         found = f"quantization_config={json.dumps(settings)[:80]}"
     if isinstance(found, str):
@@ -48,12 +55,22 @@ def quantization_of(folder: Path) -> Quantization | None:
 def refuse_quantized(folder: Path) -> None:
     """Raises UserError if the folder is quantized; with the command that dequantizes it, if there is one."""
     if found := quantization_of(folder):
-        source = pinned_name(str(folder))
-        out = f"models/{Path(source.partition('@')[0]).absolute().name}-bf16"
         raise UserError(
-            f"model.path={source} is quantized ({found.name}); run `megarl convert dequantize "
-            f"{shlex.join([source, out])}`, and use its output"
+            f"model.path={pinned_name(str(folder))} is quantized ({found.name}); {how_to_dequantize(folder)}"
         )
+
+
+def how_to_dequantize(folder: str | Path) -> str:
+    source = pinned_name(str(folder))
+    out = f"models/{Path(source.partition('@')[0]).absolute().name}-bf16"
+    return f"run `megarl convert dequantize {shlex.join([source, out])}`, and use its output"
+
+
+def _settings(folder: Path) -> Any:
+    keys = read_json(folder / "config.json")
+    levels = [level for level in (keys, keys.get("text_config")) if isinstance(level, dict)]
+    modelopt = {"quant_method": "modelopt"} if (folder / "hf_quant_config.json").is_file() else None
+    return next((level[key] for level in levels for key in KEYS if level.get(key) is not None), modelopt)
 
 
 def _read(settings: Mapping[str, Any], model_type: Any) -> Quantization | str:
@@ -61,7 +78,7 @@ def _read(settings: Mapping[str, Any], model_type: Any) -> Quantization | str:
     method = settings["quant_method"]
     if method == "mxfp4":  # other models' files lay their matrices out in other ways
         return Quantization("MXFP4") if model_type == "gpt_oss" else f"mxfp4 in a {model_type} model"
-    if method == "fp8":
+    if method in ("fp8", "fbgemm_fp8"):  # the latter: Llama 3.1 405B's, per channel
         size = settings.get("weight_block_size")
         return Quantization("FP8", (PER_TENSOR, PER_CHANNEL) if size is None else (_block(size),))
     return _compressed_tensors(settings) if method == "compressed-tensors" else " ".join(str(method).split())

@@ -21,6 +21,7 @@ ROWS = 8192  # compared at a time
 _TEXT_MODEL = r"(?:model\.){0,2}(?:language_model\.(?:model\.)?|text_model\.)?"
 _DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|rotary_emb)\..+)")
 _HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
+_MISPLACED_ENCODER = re.compile(r"^model\.language_model\.(?=visual\.)")  # Qwen3.5's, as transformers 5.5 saved it
 
 
 class Stored(NamedTuple):
@@ -69,7 +70,7 @@ def _with_prefix(name: str) -> str:
     multimodal model has its causal LM under "language_model." or "text_model."."""
     if found := _DECODER.fullmatch(name):
         return f"model.{found[1]}"
-    return HEAD if _HEAD.fullmatch(name) else name
+    return HEAD if _HEAD.fullmatch(name) else _MISPLACED_ENCODER.sub("model.", name)
 
 
 def weight_files(folder: Path) -> tuple[str | None, list[str]]:

@@ -11,7 +11,7 @@ from megarl.models.families import glm4_moe_lite
 from megarl.models.families.deepseek_v3 import FAMILY, LATENT_EPS
 from megarl.runtime.files import read_json
 
-MODEL_TYPES = (FAMILY.model_type, glm4_moe_lite.FAMILY.model_type)
+MODEL_TYPES = (FAMILY.model_type, *FAMILY.aliases, glm4_moe_lite.FAMILY.model_type)
 VLLM_LAYERS = ("DeepseekV2MLAAttention", "DeepseekV2Attention", "Glm4MoeLiteMLAAttention", "Glm4MoeLiteAttention")
 
 

@@ -9,12 +9,15 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
 from heapq import heappop, heappush
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import psutil
 import torch
 
+from megarl.models.storage.hugging_face import copy_model_files
+from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
@@ -50,6 +53,15 @@ def use_scratch() -> None:
         os.environ.setdefault("VLLM_RPC_BASE_PATH", scratch)
 
 
+def tokenizer_options(model: str) -> dict[str, Any]:
+    """Return further arguments of vllm.LLM: a corrected copy, in the scratch folder, of a tokenizer that transformers
+    would misread. vLLM decodes with it to find stop strings."""
+    if not tokenizer_corrections(model):
+        return {}
+    copy_model_files(model, copy := Path(tempfile.mkdtemp(prefix="tokenizer")))
+    return {"tokenizer": str(copy)}
+
+
 class Engine:
     """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
 
@@ -64,7 +76,7 @@ class Engine:
             os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would replace kv_cache_memory_bytes
             torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))  # a fork has its parent's number
         EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
-        self.llm = LLM(**options)
+        self.llm = LLM(**options, **tokenizer_options(options["model"]))
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
         self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
