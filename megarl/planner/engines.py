@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from functools import cache
 from typing import Any
 
 from megarl.config import Config
@@ -19,6 +21,21 @@ def engine_communicators(config: Config, arch: Architecture) -> int:
     """Count a worker's NCCL communicators: for TP and, in any MoE, for EP. vLLM creates them before it measures the
     GPU, so they lie outside of rollout.gpu_memory_utilization, and it keeps them while it sleeps."""
     return (config.rollout.tensor_parallel_size > 1) * (2 if arch.experts else 1)
+
+
+@cache
+def engine_copies(arch: Architecture, size: int) -> int:
+    """Count the parameters that an engine of `size` workers holds once more: key-value heads, if there are fewer than
+    workers, and on every worker MLA's down projections and the routers. Vectors are negligible."""
+    copies = 0
+    for layer in range(arch.num_layers):
+        for row in arch.attention_weights(layer, False):
+            for index, shape in enumerate(row.shapes):
+                _, parts = row.layout.engine_part(index, 0, size, arch) or (0, size)
+                copies += math.prod(shape) * (size // parts - 1) * (len(shape) > 1)
+        if arch.experts and arch.has_experts(layer):
+            copies += arch.experts.count * arch.hidden_size * (size - 1)
+    return copies
 
 
 def moe_workspace_gib(config: Config, arch: Architecture, total: float, width: int) -> float:

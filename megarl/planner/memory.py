@@ -20,7 +20,7 @@ from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
 from megarl.planner.activations import activations as activations
 from megarl.planner.activations import critical_stages, has_local_layers, stage_layers
-from megarl.planner.engines import engine_communicators, moe_workspace_gib, state_blocks_gib
+from megarl.planner.engines import engine_communicators, engine_copies, moe_workspace_gib, state_blocks_gib
 from megarl.runtime.memory import GIB
 from megarl.types import UserError
 
@@ -78,6 +78,11 @@ class Parameters:
     active: float  # multiplied with each token: not the embedding, which is looked up, nor the experts passed over
 
 
+def planned_architecture(path: str) -> Architecture:
+    """Return the architecture of a model, also of a quantized one: a run would load it dequantized."""
+    return architecture(read_hf_config(path, dequantized=True))
+
+
 @cache
 def parameters(arch: Architecture) -> Parameters:
     numbers = {name: math.prod(hf_shape(name, arch)) for name in hf_names(arch)}
@@ -133,12 +138,13 @@ def _stage_budgets(
         trained *= adapter_parameters(arch, lora.rank, tuple(lora.targets)) / count.all
     reference = arch if config.has_local_reference and not lora else None
     if config.model.reference:
-        reference = architecture(read_hf_config(config.model.reference))
+        reference = planned_architecture(config.model.reference)
     workspace = 0.0 if has_local_layers(config, arch, own_layers) else _workspace(config, arch)
     nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # the weight sync's all-to-all
     tile = min(TILE, learner.micro_batch_tokens * arch.vocab_size // tp)  # less only for a tiny vocabulary
     encoder = encoder_parameters(config.model.path) if config.data.images else 0  # the learner's is on the host
     head = head_parameters(config.model.path) if rollout.speculative_tokens else 0
+    of_engine = count.all + encoder + head + engine_copies(arch, rollout.tensor_parallel_size)
     bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
     def of_rank(of_ranks: Parameters) -> float:
@@ -156,7 +162,7 @@ def _stage_budgets(
             gradients=4 * of_rank(own) * trained,
             moments=shard * _optimizer_bytes(config) * (not learner.optimizer_cpu_offload),
             engine=config.engine_share * total,
-            engine_weights=(count.all + encoder + head) * width / rollout.tensor_parallel_size / GIB,
+            engine_weights=of_engine * width / rollout.tensor_parallel_size / GIB,
             engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
             longest=cached_per_sequence(config, arch, config.max_sequence_tokens) / GIB,
             activations=activations(config, arch, tile, own_layers, stage) / GIB,

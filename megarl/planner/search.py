@@ -10,7 +10,10 @@ import itertools
 import json
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
@@ -22,7 +25,9 @@ from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
-from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.config.learner import LoraConfig
+from megarl.models.family import Architecture
+from megarl.models.storage.quantization import refuse_quantized
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
 from megarl.planner.ledger import of_sync
@@ -39,16 +44,21 @@ from megarl.planner.memory import (
     of_rollout,
     of_update,
     parameters,
+    planned_architecture,
 )
 from megarl.planner.step_time import RANGE, compute_seconds
 from megarl.planner.step_time import read_of as read_of
 from megarl.planner.step_time import step_seconds as step_seconds
+from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
 PIECE = 4096  # least tokens of the longest sequence for each context-parallel rank
 SHOWN = 5
+SYNCS_PLANNED = 128  # GPUs; on more, planning a sync takes tens of seconds, so the first layout's stands for all
+MOST_GPUS = 4096  # up to which an error says how many would fit
 RECOMPUTED = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}  # in a layout's name
 
 
@@ -111,21 +121,27 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         raise UserError(f"--gpus {options.gpus} --gpu {options.gpu}: expected one or more of {', '.join(GPUS)}")
     if config.rollout.placement != "colocated":
         raise UserError("megarl plan only covers colocated engines; use rollout.placement=colocated")
-    gpu, arch = GPUS[options.gpu], architecture(read_hf_config(config.model.path))
+    gpu, arch = GPUS[options.gpu], planned_architecture(config.model.path)
+    for key in ("path", "reference"):
+        try:
+            if folder := getattr(config.model, key):
+                refuse_quantized(Path(folder))
+        except UserError as error:
+            note(f"planning for unquantized weights: {error}".replace("model.path=", f"model.{key}="), f"model.{key}")
     found = list(layouts(config, arch, options.gpus, gpu))
     best: dict[str, Layout] = {}  # by name; the first layout of each name has the best engines
     for one in _ranked([layout for layout in found if layout.refusal is None]):
         best.setdefault(one.name, one)
     fitting = list(best.values())
     if not fitting:
-        closest = min(found, key=lambda layout: layout.memory.learner + layout.memory.activations, default=None)
+        closest = min(found, key=_shortfall, default=None)
         why = closest.refusal if closest else "no parallel sizes multiply to it"
-        raise UserError(
-            f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; use more of them, or learner.lora"
-        )
-    fitting[:SHOWN] = [
-        replace(one, seconds=step_seconds(one.config, arch, one.memory, options.gpus, gpu)) for one in fitting[:SHOWN]
-    ]
+        advice = _advice(config, arch, options.gpus, gpu)
+        raise UserError(f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; {advice}")
+    for i, one in enumerate(fitting[:SHOWN]):
+        if i == 0 or options.gpus <= SYNCS_PLANNED:
+            sync = sync_seconds(one.config, arch, options.gpus, gpu)
+        fitting[i] = replace(one, seconds=one.seconds | {"weights": sync})
     if options.json:
         shown = [
             {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
@@ -146,6 +162,24 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         f"{config.rollout.max_response_tokens // 2:,} tokens on average. They are calibrated on NeMo-RL's published "
         "runs on H100s, not measured with megarl (docs/scaling.md)."
     )
+
+
+def _shortfall(layout: Layout) -> tuple[float, float]:
+    return layout.memory.learner + layout.memory.activations, layout.memory.engine_weights
+
+
+def _advice(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> str:
+    """Return the changes with which some layout fits."""
+
+    def fits(config: Config, gpus: int) -> bool:
+        return any(layout.refusal is None for layout in layouts(config, arch, gpus, gpu))
+
+    counts = (2**i for i in range(gpus.bit_length(), MOST_GPUS.bit_length()))
+    enough = next((count for count in counts if fits(config, count)), None)
+    ways = [f"more of them ({enough} fit)"] if enough else []
+    if not config.learner.lora and fits(_changed(config, learner={"lora": LoraConfig()}), gpus):
+        ways.append(f"learner.lora.rank={LoraConfig().rank}")
+    return f"use {', or '.join(ways)}" if ways else "more of them don't help; use larger GPUs, or shorter sequences"
 
 
 def _ranked(found: list[Layout]) -> list[Layout]:
@@ -210,14 +244,15 @@ def _changed(config: Config, **sections: dict[str, Any]) -> Config:
 
 
 def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
-    """Yield the layout with engines of each size that divides the attention heads. The engines get all memory that the
-    resting learner leaves, and the learner offloads only as much as it must for them to fit."""
+    """Yield the layout with engines of each size within a node, of two nodes if their weights fill half of one, and of
+    more nodes until they fit. The engines get all memory that the resting learner leaves, and the learner offloads only
+    as much as it must for them to fit."""
     kernels = Kernels(gpu.capability, flash=config.learner.attention_backend == "flash")
     missing = missing_kernel(arch, config.learner, kernels)
-    crowded = 2 * parameters(arch).all / NODE / GIB > gpu.gib / 2  # weights would fill half of one node's GPUs
-    for size in (1, 2, 4, NODE, *[2 * NODE] * crowded):
-        if size > gpus or arch.num_attention_heads % size:
-            continue
+    crowded = True
+    for size in _engine_sizes(arch, config.rollout.expert_parallel, gpus, gpu.gib):
+        if size > NODE and not crowded:
+            break
         engines = {"tensor_parallel_size": size, "engines": gpus // size, "nodes_per_engine": -(-size // NODE)}
         for offload in KEPT if config.engines_sleep else ["none"]:
             spread = _changed(config, learner={"offload": offload}, rollout=engines)
@@ -232,9 +267,22 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
             refusal = refusal_of(spread, of)
             if refusal is None:
                 break
+        learner_fits = of_update(spread, of) <= of.total * (1 - RESERVE)
+        crowded = (size == NODE and of.engine_weights > gpu.gib / 2) or (refusal is not None and learner_fits)
         if missing and config.model.precision == "fp8":
             refusal = f"fp8 needs Transformer Engine's layers, but {missing}"
         yield Layout(spread, of, compute_seconds(spread, arch, of, gpus, gpu), refusal)
+
+
+@cache
+def _engine_sizes(arch: Architecture, expert_parallel: bool, gpus: int, gib: float) -> list[int]:
+    """Return the powers of two by which vLLM can shard the model, and whose GPUs hold its weights; else the largest."""
+    legal = []
+    for size in (2**i for i in range(gpus.bit_length())):
+        with suppress(UserError):
+            arch.check_engine_layout(size, expert_parallel)
+            legal += [size] * (size <= NODE or gpus % size == 0)
+    return [size for size in legal if 2 * parameters(arch).all / size / GIB < gib] or legal[-1:]
 
 
 def refusal_of(config: Config, of: Budget) -> str | None:

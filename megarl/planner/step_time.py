@@ -8,9 +8,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from megarl.config import Config
-from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.family import Architecture
 from megarl.planner.flops import Gpu
-from megarl.planner.memory import ENGINE_GIB, NODE, Budget, cached_per_sequence, parameters, projection_parameters
+from megarl.planner.memory import (
+    ENGINE_GIB,
+    NODE,
+    Budget,
+    cached_per_sequence,
+    parameters,
+    planned_architecture,
+    projection_parameters,
+)
 from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
@@ -113,7 +121,7 @@ def _learner_seconds(config: Config, arch: Architecture, gpus: int, gpu: Gpu, le
     update += around_attention * (3 + (learner.recompute == "full")) + around_mlps * (3 + (learner.recompute != "none"))
 
     teacher = config.model.reference
-    compared = parameters(architecture(read_hf_config(teacher))).active / parameters(arch).active if teacher else 1.0
+    compared = parameters(planned_architecture(teacher)).active / parameters(arch).active if teacher else 1.0
     compared *= config.has_local_reference
     scored = recipe.needs_old_logprobs(updates) + recipe.needs_critic + compared
     bubble = 1 + (pp - 1) / micro_batches / learner.virtual_pipeline_model_parallel_size

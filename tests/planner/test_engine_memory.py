@@ -14,6 +14,7 @@ from megarl.config import load_config
 from megarl.planner.ledger import ledger
 from megarl.planner.search import refusal_of
 from megarl.preflight.memory import check_state_blocks
+from megarl.resharding.layouts import engine_shards
 from megarl.types import UserError
 
 ON_ONE_NODE = ("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=1", "rollout.engines=16")
@@ -82,3 +83,10 @@ def test_preflight_counts_the_blocks_on_this_machines_gpus(slots, verdict, place
     with pytest.raises(UserError, match="rollout.max_sequences=1024") if verdict == "refuses" else nullcontext():
         check_state_blocks(config)
     assert ("engines may fail to start" in capsys.readouterr().err) == (verdict == "warns")
+
+
+@pytest.mark.parametrize(("name", "size"), [("moonlight_16b_a3b", 8), ("qwen3_30b_a3b", 8), ("qwen3_32b", 16)])
+def test_a_workers_weights_are_its_shards_with_what_every_worker_holds_whole(name, size):
+    _, arch, of = shipped(name, f"rollout.tensor_parallel_size={size}", "rollout.engines=1")
+    shards = sum(box.numel for box in engine_shards(arch, size)[0].values())
+    assert of.engine_weights == pytest.approx(2 * shards / 2**30, rel=5e-4)

@@ -2,16 +2,18 @@
 
 import argparse
 import json
+import re
 from itertools import islice
 
 import pytest
+from listed_models import LISTED
 from published_models import MODELS
 
 from megarl.cli import main
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
-from megarl.planner.memory import budget, check_budget
+from megarl.planner.memory import budget, check_budget, planned_architecture
 from megarl.planner.search import layouts, plan
 from megarl.types import UserError
 
@@ -99,3 +101,60 @@ def test_what_a_run_would_refuse_is_not_suggested(tmp_path, capsys):
 def test_an_unknown_gpu_is_refused_by_name(tmp_path):
     with pytest.raises(UserError, match="v100: expected one or more of a100, a100-40gb, rtx4090, h100"):
         plan(argparse.Namespace(gpus=8, gpu="v100", json=False), load_config("quickstart"))
+
+
+def listed(name, folder, *overrides):
+    (folder / "config.json").write_text(json.dumps(LISTED[name].keys))
+    return load_config("moonlight_16b_a3b", [f"model.path={folder}", *overrides]), planned_architecture(str(folder))
+
+
+def test_a_quantized_model_is_planned_as_it_will_be_once_dequantized(tmp_path, capsys):
+    listed("Qwen3-32B-FP8", tmp_path)
+    arguments = ["qwen3_32b_lora", f"model.path={tmp_path}", f"model.reference={tmp_path}", "recipe.kl_coef=0.1"]
+    main(["plan", *arguments, "--json"])
+    quantized = capsys.readouterr()
+    assert all(f"model.{key}={tmp_path} is quantized (FP8); run `" in quantized.err for key in ("path", "reference"))
+    model("qwen3_32b", tmp_path)
+    assert json.loads(quantized.out) == planned(capsys, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("name", "gpus", "nodes"),
+    [
+        ("Llama-3.1-405B-FP8", 128, 2),
+        pytest.param("DeepSeek-V3", 256, 4, marks=pytest.mark.full),
+        pytest.param("Kimi-K2", 512, 8, marks=pytest.mark.full),
+    ],
+)
+def test_engines_span_as_many_nodes_as_the_model_needs(name, gpus, nodes, tmp_path):
+    config, arch = listed(name, tmp_path)
+    fitting = [one.config.rollout for one in layouts(config, arch, gpus, GPUS["h100"]) if one.refusal is None]
+    assert min(rollout.nodes_per_engine for rollout in fitting) == nodes
+    assert all(rollout.engines * rollout.nodes_per_engine * 8 == gpus for rollout in fitting)
+
+
+@pytest.mark.parametrize(("name", "gpus", "largest"), [("Qwen3.5-397B-A17B", 32, 16), ("Llama-3.1-405B-FP8", 24, 8)])
+def test_no_engine_is_tried_that_the_model_or_the_nodes_do_not_divide_into(name, gpus, largest, tmp_path):
+    found = islice(layouts(*listed(name, tmp_path), gpus, GPUS["a100-40gb"]), 10)
+    assert {one.config.rollout.tensor_parallel_size for one in found} == {largest}
+
+
+@pytest.mark.parametrize(("name", "lora_helps"), [("Qwen3-32B-FP8", True), ("Llama-3.1-405B-FP8", False)])
+def test_an_error_advises_only_what_fits(name, lora_helps, tmp_path, capsys):
+    def plan_for(gpus, *overrides):
+        dense = ("learner.expert_model_parallel_size=1", *overrides)
+        plan(argparse.Namespace(gpus=gpus, gpu="h100", json=True), listed(name, tmp_path, *dense)[0])
+
+    with pytest.raises(UserError, match=r"use more of them \(\d+ fit\)") as error:
+        plan_for(4)
+    plan_for(int(re.search(r"\((\d+) fit", str(error.value))[1]))
+    assert str(error.value).endswith(", or learner.lora.rank=32") == lora_helps
+    if lora_helps:
+        plan_for(4, "learner.lora.rank=32")
+
+
+@pytest.mark.full
+def test_more_gpus_are_not_advised_if_the_largest_engine_is_too_small(tmp_path):
+    config, _ = listed("Qwen3.5-397B-A17B", tmp_path)
+    with pytest.raises(UserError, match=r"whose weights take 46; more of them don't help; use larger GPUs"):
+        plan(argparse.Namespace(gpus=2048, gpu="a100-40gb", json=False), config)
