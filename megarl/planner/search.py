@@ -57,7 +57,7 @@ from megarl.types import UserError
 CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
 PIECE = 4096  # least tokens of the longest sequence for each context-parallel rank
 SHOWN = 5
-SYNCS_PLANNED = 128  # GPUs; on more, planning a sync takes tens of seconds, so the first layout's stands for all
+SYNCS_PLANNED = 128  # GPUs up to which every shown layout's weight sync is planned whole
 MOST_GPUS = 4096  # up to which an error says how many would fit
 RECOMPUTED = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}  # in a layout's name
 
@@ -138,10 +138,7 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         why = closest.refusal if closest else "no parallel sizes multiply to it"
         advice = _advice(config, arch, options.gpus, gpu)
         raise UserError(f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; {advice}")
-    for i, one in enumerate(fitting[:SHOWN]):
-        if i == 0 or options.gpus <= SYNCS_PLANNED:
-            sync = sync_seconds(one.config, arch, options.gpus, gpu)
-        fitting[i] = replace(one, seconds=one.seconds | {"weights": sync})
+    fitting[:SHOWN] = _with_syncs(fitting[:SHOWN], arch, options.gpus, gpu)
     if options.json:
         shown = [
             {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
@@ -162,6 +159,16 @@ def plan(options: argparse.Namespace, config: Config) -> None:
         f"{config.rollout.max_response_tokens // 2:,} tokens on average. They are calibrated on NeMo-RL's published "
         "runs on H100s, not measured with megarl (docs/scaling.md)."
     )
+
+
+def _with_syncs(shown: list[Layout], arch: Architecture, gpus: int, gpu: Gpu) -> list[Layout]:
+    """Add the time of the weight sync. On many GPUs its plans would take minutes, so that for one engine of the first
+    layout stands for all: engines receive at the same time, mostly from different ranks."""
+    if gpus <= SYNCS_PLANNED:
+        syncs = [sync_seconds(one.config, arch, gpus, gpu) for one in shown]
+    else:
+        syncs = [sync_seconds(_changed(shown[0].config, rollout={"engines": 1}), arch, gpus, gpu)] * len(shown)
+    return [replace(one, seconds=one.seconds | {"weights": sync}) for one, sync in zip(shown, syncs, strict=True)]
 
 
 def _shortfall(layout: Layout) -> tuple[float, float]:
