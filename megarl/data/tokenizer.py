@@ -41,10 +41,10 @@ def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:
     options: dict[str, Any] = {"local_files_only": is_local, "trust_remote_code": False}
     if (folder / "tekken.json").is_file():  # Mistral's own; its tokenizer.json may split text by another regex
         options["fix_mistral_regex"] = True
-    is_misnamed = bool(tokenizer_corrections(folder))
+    is_generic = _is_generic(folder)
     try:
         with _errors_only():  # transformers logs a screenful before it fails
-            if is_misnamed:
+            if is_generic:
                 tokenizer = PreTrainedTokenizerFast.from_pretrained(str(path), **options)
             else:  # not mistral-common's tokenizer, which has no chat template and no added tokens
                 tokenizer = AutoTokenizer.from_pretrained(str(path), mistral_format=False, **options)
@@ -108,6 +108,16 @@ def _check_files(folder: Path, setting: str) -> None:
             f"{setting}{folder}: tokenizer_config.json asks for code of the model's own (auto_map), which is never "
             "run; remove auto_map where transformers' own class fits, or use another model"
         )
+
+
+def _is_generic(folder: Path) -> bool:
+    """Return whether to read tokenizer.json without AutoTokenizer, which would take a wrong class for it, or fail on
+    the config.json of a model_type that transformers doesn't know, such as Kimi K2's."""
+    from transformers import CONFIG_MAPPING
+
+    if _json(folder / "tokenizer_config.json").get("tokenizer_class") != "PreTrainedTokenizerFast":
+        return bool(tokenizer_corrections(folder))
+    return str(_json(folder / "config.json").get("model_type")) not in CONFIG_MAPPING
 
 
 def _json(file: Path) -> dict[str, Any]:

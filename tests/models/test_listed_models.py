@@ -32,7 +32,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import UserError
 
 TEXT = "Put the 12 pins in\nthe box, é"
-QUICK = ("DeepSeek-R1-Distill-Llama-8B", "Mistral-Nemo", "Kimi-K2", "gpt-oss-20b-bf16", "Llama-3.1-405B-FP8")
+QUICK = ("DeepSeek-R1-Distill-Llama-8B", "Mistral-Nemo", "Kimi-K2-BF16", "gpt-oss-20b-bf16", "Llama-3.1-405B-FP8")
 
 
 def following_advice(folder, precision):

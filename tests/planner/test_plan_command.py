@@ -15,6 +15,7 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget, check_budget, planned_architecture
 from megarl.planner.search import layouts, plan
+from megarl.planner.sync_time import sync_seconds
 from megarl.types import UserError
 
 
@@ -151,6 +152,16 @@ def test_an_error_advises_only_what_fits(name, lora_helps, tmp_path, capsys):
     assert str(error.value).endswith(", or learner.lora.rank=32") == lora_helps
     if lora_helps:
         plan_for(4, "learner.lora.rank=32")
+
+
+@pytest.mark.full
+def test_one_engines_sync_stands_for_all_on_many_gpus(tmp_path, capsys):
+    listed("Llama-3.1-405B-FP8", tmp_path)
+    arguments = ["qwen3_32b", f"model.path={tmp_path}"]
+    first = planned(capsys, *arguments, "--gpus", 256)[0]
+    config = load_config(arguments[0], [arguments[1], *(f"{key}={value}" for key, value in first["settings"].items())])
+    whole = sync_seconds(config, planned_architecture(str(tmp_path)), 256, GPUS["h100"])
+    assert config.rollout.engines > 1 and abs(first["seconds"]["weights"] - whole) < 0.02 * first["step_seconds"]
 
 
 @pytest.mark.full

@@ -283,6 +283,7 @@ LISTED = {
         15.96, DEEPSEEK | MOONSHOT | MODELS["moonlight_16b_a3b"][1] | {"rms_norm_eps": 1e-5}, **REMOTE_TOKENIZER
     ),
     "Kimi-K2": Listed(1026.4, KIMI, dtypes=BIAS, extra=("inv_freq",), **REMOTE_TOKENIZER),
+    "Kimi-K2-BF16": Listed(1026.4, without(KIMI, QUANTIZED), dtypes=BIAS, **REMOTE_TOKENIZER),  # stays a kimi_k2
     "gpt-oss-20b": Listed(20.91, GPT_OSS | {QUANTIZED: MXFP4}),
     "gpt-oss-20b-bf16": Listed(20.91, GPT_OSS, dtypes=dict.fromkeys(("gate_up_proj", "down_proj"), "float8_e5m2")),
     "gemma-3-270m": Listed(0.268, GEMMA_270M, **GEMMA_TOKENIZER),
