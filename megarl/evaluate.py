@@ -27,6 +27,7 @@ from megarl.monitoring.pass_at_k import Estimate, Interval, estimate, mean_estim
 from megarl.monitoring.scores import part_means
 from megarl.preflight import check_data, check_lengths, check_machine, check_model, check_prompts, check_reward
 from megarl.preflight.data import check_services
+from megarl.preflight.machine import check_packages
 from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import served
 from megarl.rollout.sampler import Sampler
@@ -39,6 +40,7 @@ def evaluate(config: Config) -> None:
     """Evaluate model.path on data.eval into run.dir, continuing after the results already there, and print a table."""
     if not config.eval_sets:
         raise UserError("data.eval is required: what to evaluate on, e.g. data.eval=arithmetic or data.eval=[math500]")
+    check_packages(config, "eval")
     config = _with_room(_with_model(config, find_model(pinned_models(config).path)))
     check_continues(config)
     check_machine(config.model_copy(update={"learner": type(config.learner)(world_size=1)}))  # nothing is trained here

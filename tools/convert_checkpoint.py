@@ -1,6 +1,13 @@
 """The same as `megarl convert`."""
 
-from megarl.commands.convert import main
+import sys
+
+from megarl.types import UserError
+
+try:
+    from megarl.commands.convert import main
+except UserError as error:  # a library that can't work
+    sys.exit(f"convert_checkpoint: error: {error}")
 
 if __name__ == "__main__":
     main()

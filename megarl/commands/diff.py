@@ -31,6 +31,7 @@ from megarl.rollout.engines.replica import RolloutError
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
+from megarl.runtime.libraries import ENGINES, LEARNER, check_libraries
 from megarl.types import UserError
 
 PROMPTS = ["12+7=", "The quick brown fox", "Problem: What is 17 times 23?\nSolution:", "def main():\n"]
@@ -57,6 +58,7 @@ def main(arguments: list[str] | None = None, name: str = "diff") -> None:
     try:
         if options.tokens < 1:
             raise UserError(f"--tokens {options.tokens} samples nothing; use at least 1")
+        check_libraries(*LEARNER, *ENGINES)
         with tempfile.TemporaryDirectory() as scratch:
             model = find_model(str(path(options.model)))
             with hf_folder(model, Path(scratch), print) as folder:

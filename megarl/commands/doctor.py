@@ -30,10 +30,13 @@ from rich.text import Text
 from megarl.runtime.cgroups import cores, memory_limit
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
+from megarl.runtime.libraries import check_libraries, untested
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory, has_bf16_products
 from megarl.runtime.memory import GIB
+from megarl.runtime.patch_targets import TARGETS
+from megarl.runtime.patches import change_of, folder_of
 from megarl.runtime.terminal import Finding, findings_of
-from megarl.runtime.versions import package_versions
+from megarl.runtime.versions import LIBRARIES, described, installation, package_versions, satisfies
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -79,26 +82,50 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
 
 
 def versions() -> Finding:
-    """Check the installed packages against megarl's requirements; packages of its extras only if they are installed."""
+    """Check the installed packages against megarl's requirements; packages of its extras only if they are installed.
+
+    A main library fails only if runs refuse it.
+    """
     found = {"Python": platform.python_version()} | package_versions()
+    installed = [name for name, library in LIBRARIES.items() if folder_of(library.package)]
+    wrong, right = _unmet_requirements(installed)
+    for name in installed:
+        try:
+            check_libraries(name)
+        except UserError as error:
+            wrong.append(str(error))
+    if wrong:
+        return Finding(", ".join(wrong), "fails", f"pip install {' '.join(right)}" * bool(right))
+    if changed := [key for key, target in TARGETS.items() if target.library in installed and change_of(key)]:
+        fix = "; ".join(dict.fromkeys(installation(TARGETS[key].library) for key in changed))
+        return Finding(f"runs that need these are refused, as they have changed: {', '.join(changed)}", "warning", fix)
+    if others := untested(installed):
+        fix = f"if a run fails, {'; '.join(map(installation, others))}"
+        return Finding(f"untested: {', '.join(map(described, others))}", "warning", fix)
+    if "megarl" not in found:
+        fix = "to have all checked, run in the checkout: pip install --no-deps -e ."
+        return Finding(_listed(found), "warning", fix)
+    return Finding(_listed(found))
+
+
+def _unmet_requirements(checked: list[str]) -> tuple[list[str], list[str]]:
+    """Return the packages that are missing or out of bounds, and their requirements; without `checked` libraries."""
     try:
         extras = metadata.metadata("megarl").get_all("Provides-Extra") or []
         requirements = metadata.requires("megarl") or []
     except metadata.PackageNotFoundError:
-        return Finding(
-            _listed(found), "warning", "to have them checked, run in the checkout: pip install --no-deps -e ."
-        )
-    wrong, right = [], []
+        return [], []
+    wrong, right, skipped = [], [], {*checked, *(LIBRARIES[name].other_name for name in checked)}
     for text in requirements:
         wanted = Requirement(text)
         version, marker = package_versions([wanted.name]).get(wanted.name), wanted.marker
         is_needed = marker is None or marker.evaluate({"extra": ""})
         applies = is_needed or any(marker and marker.evaluate({"extra": extra}) for extra in extras)
-        is_other = version and applies and not wanted.specifier.contains(version, prereleases=True)
-        if is_other or (is_needed and not version):
+        is_other = version and applies and not satisfies(version, str(wanted.specifier))
+        if wanted.name not in skipped and (is_other or (is_needed and not version)):
             wrong.append(f"{wanted.name} {version or 'is missing'}")
             right.append(f"'{text.partition(';')[0].strip()}'")
-    return Finding(", ".join(wrong), "fails", f"pip install {' '.join(right)}") if wrong else Finding(_listed(found))
+    return wrong, right
 
 
 def torch_build() -> Finding:

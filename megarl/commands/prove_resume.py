@@ -20,8 +20,10 @@ from rich.table import Table
 from megarl.commands.help import HelpFormatter
 from megarl.config import Config, load_config
 from megarl.models.storage.find_checkpoint import latest_checkpoint
+from megarl.preflight.machine import libraries_of
 from megarl.run.metrics_file import read_metrics
 from megarl.runtime.console import PlainConsole
+from megarl.runtime.libraries import check_libraries
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.phases import VARIABLE
 from megarl.runtime.processes import python_command, python_path
@@ -52,6 +54,7 @@ def main(arguments: list[str], program: str) -> None:
         raise UserError(f"{options.out} exists; name another folder with --out")
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
     config = load_config(options.config, settings)
+    check_libraries(*libraries_of(config, "train"))
     whole, killed = options.out / "whole", options.out / "killed"
     console = PlainConsole()
     first, second = (kill.format(2 * options.steps + 1) for kill in KILLS)  # the first checkpoint is whole by then

@@ -15,6 +15,7 @@ from megarl.run.checkpoint_layout import check_layout
 from megarl.run.launcher import found_by_launch, launch
 from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
 from megarl.runtime.imports import importing, without_wandb
+from megarl.runtime.libraries import LEARNER, check_libraries
 from megarl.runtime.outputs import check_own
 from megarl.runtime.records import SIGNATURES
 from megarl.types import UserError
@@ -22,6 +23,7 @@ from megarl.types import UserError
 
 def replay(options: argparse.Namespace) -> None:
     is_rank, steps, out = join_launcher(), None, None
+    check_libraries(*LEARNER)
     if not is_rank or os.environ["RANK"] == "0":
         steps, out = found_by_launch() if launched_by_megarl() else _chosen(options)
     config = replay_config(options.run, options.overrides)

@@ -16,6 +16,7 @@ from megarl.config import Config, load_config
 from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
 from megarl.preflight import check_run
+from megarl.preflight.machine import libraries_of
 from megarl.run.epochs import counted_epochs
 from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
@@ -23,6 +24,7 @@ from megarl.run.resume import run_folder
 from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
 from megarl.runtime.files import path
 from megarl.runtime.imports import importing, without_wandb
+from megarl.runtime.libraries import check_libraries
 from megarl.runtime.machine import raise_file_limit
 from megarl.types import UserError
 
@@ -53,6 +55,7 @@ def _on_ranks(
     """Run a training loop as a rank, or else launch its ranks; with the config that `within` provides."""
     is_rank = join_launcher()
     named = _config(options)
+    check_libraries(*libraries_of(named, options.command))
     if not is_rank:
         prefork(named, options.command)
     config = with_models(named, options.resume)
@@ -107,7 +110,9 @@ def _replay(options: argparse.Namespace) -> None:
 
 
 def _eval(options: argparse.Namespace) -> None:
-    prefork(config := _config(options), "eval")
+    config = _config(options)
+    check_libraries(*libraries_of(config, "eval"))
+    prefork(config, "eval")
     from megarl.evaluate import evaluate
 
     evaluate(config)

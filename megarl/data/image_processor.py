@@ -17,6 +17,7 @@ import numpy as np
 
 from megarl.data.tokenizer import load_tokenizer
 from megarl.runtime.files import read_json
+from megarl.runtime.patches import patch
 from megarl.runtime.terminal import shortened
 from megarl.types import Image, UserError
 
@@ -135,7 +136,7 @@ class Tiles(ImageProcessor):
         self._whole: Any = Idefics3Processor(self._processor, load_tokenizer(folder), image_seq_len=per_tile)
         self._of_grid: dict[tuple[int, int], np.ndarray] = {}
         self._sizes = copy(self._processor)  # computes the size of a result in place of the result
-        self._sizes.resize = lambda image, size, **_: size
+        patch(self._sizes, "Idefics3ImageProcessorPil.resize", lambda image, size, **_: size)
 
     def tokens(self, image: Image) -> np.ndarray:
         if (grid := self._grid(image)) not in self._of_grid:

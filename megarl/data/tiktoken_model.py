@@ -16,6 +16,7 @@ from typing import Any
 
 from megarl.runtime.files import read_json, refuse_pointer, write_whole
 from megarl.runtime.outputs import keep_beside, scratch
+from megarl.runtime.patches import patch
 from megarl.types import UserError
 
 RANKS = "tiktoken.model"
@@ -84,7 +85,7 @@ def _tokenizer(ranks: dict[bytes, int], pattern: str, settings: dict[str, Any]) 
     from transformers.convert_slow_tokenizer import TikTokenConverter
 
     converter: Any = TikTokenConverter(pattern=pattern)
-    converter.load_tiktoken_bpe = lambda _: ranks  # tiktoken's reader would cache the file by its path
+    patch(converter, "TikTokenConverter.load_tiktoken_bpe", lambda _: ranks)  # tiktoken would cache the file by path
     tokenizer = converter.converted()
     added = {int(number): token for number, token in settings["added_tokens_decoder"].items()}
     if not len(ranks) <= min(added) <= max(added) < len(ranks) + MOST_SPECIAL:

@@ -13,6 +13,7 @@ from megarl.data.tiktoken_model import needs_conversion
 from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
+from megarl.runtime.libraries import check_libraries
 from megarl.types import UserError
 
 OF_IMAGES = "<image_soft_token>"  # in Gemma 3's tokenizers, but without a row in its text models' embedding
@@ -32,6 +33,7 @@ def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:
 
     Raises UserError, which calls the path `setting` + path.
     """
+    check_libraries("transformers")
     from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
     folder = Path(path)

@@ -1,12 +1,14 @@
 """The learner, built on Megatron-Core.
 
-All modules that import megatron are in this package: importing it first prepares torch for machines without a GPU.
+All modules that import megatron are in this package: importing it first refuses a Megatron that can't work, and
+prepares torch for machines without a GPU.
 """
 
 import logging
 import warnings
 
 from megarl.learner import cpu
+from megarl.runtime.libraries import LEARNER, check_libraries
 
 for logger in ("megatron", "torch.utils.cpp_extension"):  # the latter looks for a GPU when Megatron is imported
     logging.getLogger(logger).setLevel(logging.ERROR)
@@ -19,4 +21,5 @@ for message in (
     ".*`torch.distributed.*` is deprecated",
 ):
     warnings.filterwarnings("ignore", message=message)
+check_libraries(*LEARNER)
 cpu.install()

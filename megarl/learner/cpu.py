@@ -207,7 +207,7 @@ def _patch_cuda() -> None:
     cuda.current_stream = cuda.default_stream = _Stream
     cuda.stream = cuda.device = lambda *args: contextlib.nullcontext()
     cuda.nvtx.range_push = cuda.nvtx.range_pop = lambda *args, **kwargs: None
-    cuda.get_rng_state = cuda.random.get_rng_state = lambda *args: torch.get_rng_state()
+    cuda.get_rng_state = cuda.random.get_rng_state = lambda device=None: torch.get_rng_state()
     cuda.set_rng_state = cuda.random.set_rng_state = lambda state, *args: torch.set_rng_state(state)
     cuda.manual_seed = cuda.random.manual_seed = lambda seed: torch.default_generator.manual_seed(seed)
     cuda.manual_seed_all = cuda.random.manual_seed_all = cuda.manual_seed

@@ -13,6 +13,7 @@ from megarl.config.attention import has_fused_layers
 from megarl.learner.megatron_patches import has_apex
 from megarl.models.family import Architecture
 from megarl.ops.implementation import has_flash_attention, uses_transformer_engine
+from megarl.runtime.patches import expect
 from megarl.types import UserError
 
 BACKEND_VARIABLES = {"flash": "NVTE_FLASH_ATTN", "fused": "NVTE_FUSED_ATTN", "unfused": "NVTE_UNFUSED_ATTN"}
@@ -53,5 +54,7 @@ def check_attention_backend(learner: LearnerConfig, dtype: torch.dtype) -> None:
 
 def free_fp8_weights(model: torch.nn.Module) -> None:
     """Free the FP8 copies of the weights that Transformer Engine caches for a pass; the next pass casts them anyway."""
+    if model.config.fp8:  # type: ignore[union-attr]
+        expect("TransformerEngineBaseModule._fp8_workspaces")
     for module in model.modules():
         getattr(module, "_fp8_workspaces", {}).clear()

@@ -25,7 +25,7 @@ from megarl.data.packing import MicroBatch
 from megarl.learner.learner import Learner
 from megarl.learner.model import Stage
 from megarl.learner.modules.routing import Routes
-from megarl.learner.optimizer_state import parts_of
+from megarl.learner.optimizer_state import owned_slice, parts_of
 from megarl.learner.passes import Head, Outputs
 from megarl.learner.weights import LAYER, global_name
 from megarl.models.family import Architecture
@@ -62,8 +62,7 @@ def gradient_norms(learner: Learner) -> dict[str, float]:
         for param in getattr(part, "model_param_gbuf_map", ()):  # those of whose reduced gradient this rank has a part
             is_first = param_is_not_tensor_parallel_duplicate(param, mesh.tp_group, mesh.etp_group)
             if is_first and param_is_not_shared(param):
-                own = part._get_model_param_range_map(param)["param"]
-                squares[names[param]] = float(param.main_grad.view(-1)[own.start : own.end].norm()) ** 2
+                squares[names[param]] = float(param.main_grad.view(-1)[owned_slice(part, param)].norm()) ** 2
     total: dict[str, float] = {}
     for name, square in (item for of_rank in mesh.gather(squares) for item in of_rank.items()):
         total[name] = total.get(name, 0.0) + square

@@ -1,7 +1,6 @@
-"""All replacements of Megatron-Core's module globals and layer methods, and the reading of its private save request.
+"""The patches of Megatron-Core's module globals and MoE layers, and the reading of its private save request.
 
-Check each against the source when megatron-core is upgraded. `cpu.py` adapts torch, and `optimizer_state.py` wraps the
-optimizers that megarl builds.
+runtime/patch_targets.py lists these and all others. `cpu.py` adapts torch.
 """
 
 from __future__ import annotations
@@ -9,11 +8,9 @@ from __future__ import annotations
 import logging
 import queue
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from functools import cache, partial
-from multiprocessing import dummy
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -25,6 +22,7 @@ from megatron.core.transformer.moe import moe_utils
 from torch import Tensor
 
 from megarl.ops import delta_rule
+from megarl.runtime.patches import expect, original, patch, patched
 
 
 @cache
@@ -32,17 +30,15 @@ def apply() -> None:
     """Apply the patches that hold for the whole process."""
     # Transformer Engine's router GEMM reads a 16-bit bias as 32-bit and rounds float32 to TF32. With None, Megatron
     # computes in float32. It looks this name up even where Transformer Engine isn't installed.
-    moe_utils.te_general_gemm = _router_gemm if torch.cuda.is_available() else None
-    # Threads write checkpoints: Megatron's writer processes would outlive a killed rank, and hold its run folder.
-    filesystem_async._results_queue = queue.Queue()
-    filesystem_async.mp = SimpleNamespace(get_context=lambda _: dummy, Queue=queue.Queue)
+    patch(moe_utils, "te_general_gemm", _router_gemm if torch.cuda.is_available() else None)
+    # Threads write checkpoints: the process behind Megatron's queue would outlive a killed rank, and hold its folder.
+    patch(filesystem_async, "_results_queue", queue.Queue())
     filesystem_async.logger.setLevel(logging.CRITICAL)  # failures are raised
     if not torch.cuda.is_available():  # then the CUDA and CPU RNG states are the same, which Megatron would warn of
-        random._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
-        random._get_cuda_rng_state = lambda device="cuda", clone=False, graph_safe=False: torch.get_rng_state()
+        patch(random, "_set_cuda_rng_state", lambda state, device=-1, graph_safe=False: torch.set_rng_state(state))
         logging.getLogger(random.__name__).addFilter(lambda record: "CPU RNG state changed" not in record.getMessage())
         for name in ("dist_all_gather_func", "dist_reduce_scatter_func"):
-            setattr(param_and_grad_buffer, name, partial(_unless_alone, getattr(param_and_grad_buffer, name)))
+            patch(param_and_grad_buffer, name, partial(_unless_alone, original(param_and_grad_buffer, name)))
 
 
 def _router_gemm(
@@ -68,8 +64,8 @@ def choose_delta_rule_by_tensor() -> None:
     """Let Megatron's gated delta net run without flash-linear-attention: on CPUs, and in fp32, which those kernels
     would multiply in TF32. Megatron's own fallback refuses packed sequences."""
     for module, name in ((common, "l2norm"), (gdn, "causal_conv1d"), (gdn, "chunk_gated_delta_rule")):
-        setattr(module, name, partial(_kernel_or_torch, getattr(module, name), getattr(delta_rule, name)))
-    common.HAVE_FLA = True
+        patch(module, name, partial(_kernel_or_torch, original(module, name), getattr(delta_rule, name)))
+    patch(common, "HAVE_FLA", True)
 
 
 def _kernel_or_torch(kernel: Any, in_torch: Callable[..., Any], x: Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -79,17 +75,12 @@ def _kernel_or_torch(kernel: Any, in_torch: Callable[..., Any], x: Tensor, *args
 
 def has_apex() -> bool:
     """Whether Apex's kernel for gradient accumulation is installed. Transformer Engine's layers have their own."""
-    return bool(layers._grad_accum_fusion_available)
+    return hasattr(layers, "fused_weight_gradient_mlp_cuda")
 
 
-@contextmanager
-def without_apex_check() -> Iterator[None]:
+def without_apex_check() -> AbstractContextManager[None]:
     """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
-    before, layers._grad_accum_fusion_available = layers._grad_accum_fusion_available, True
-    try:
-        yield
-    finally:
-        layers._grad_accum_fusion_available = before
+    return patched(layers, "_grad_accum_fusion_available", True)
 
 
 def forget_routing(dispatcher: Any) -> None:
@@ -97,20 +88,20 @@ def forget_routing(dispatcher: Any) -> None:
 
     A forward hook of the layer would miss selective recomputation, which doesn't call the layer.
     """
-    combine = dispatcher.combine_postprocess
+    combine = original(dispatcher, "MoETokenDispatcher.combine_postprocess")
 
     def combine_and_forget(*args: Any, **kwargs: Any) -> Any:
         output = combine(*args, **kwargs)
         dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
         return output
 
-    dispatcher.combine_postprocess = combine_and_forget
+    patch(dispatcher, "MoETokenDispatcher.combine_postprocess", combine_and_forget)
 
 
 def freeze_expert_bias(router: Any) -> None:
-    """Keep the router's bias in float32, and skip the compiled function that only counts tokens to update it."""
+    """Keep the router's bias in float32, and don't count tokens to update it."""
     router.expert_bias.data = router.expert_bias.data.float()
-    router._apply_expert_bias = lambda *args, **kwargs: None
+    patch(router, "TopKRouter.enable_expert_bias", False)
 
 
 def sum_balance_over_tokens(router: Any) -> None:
@@ -127,16 +118,18 @@ def sum_balance_over_tokens(router: Any) -> None:
         loss = router.config.moe_aux_loss_coeff * len(shares) * (scores.sum(0) * shares).sum()
         return moe_utils.MoEAuxLossAutoScaler.apply(probs, loss)
 
-    router._apply_aux_loss = attach
+    patch(router, "TopKRouter._apply_aux_loss", attach)
 
 
 def tensor_lists(request: Any) -> list[list[tuple[Any, Tensor]]]:
     """Return an async save request's own lists of the tensors that this rank writes, one for each file."""
+    expect("FileSystemWriterAsync.write_buckets")
     return [tensors for *_, (_, tensors) in request.async_fn_args[1]] if request.async_fn else []
 
 
 def write_request(request: Any, feed: Callable[[Path, list[tuple[Any, Tensor]]], Iterator[tuple[Any, Tensor]]]) -> None:
     """Write this rank's files of an async save request. Each file's tensors come from `feed(file, them)`."""
+    expect("FileSystemWriterAsync.write_buckets")
     if request.async_fn:
         rank, buckets, results = request.async_fn_args
         fed = [(file, key, (objects, feed(Path(file), tensors))) for file, key, (objects, tensors) in buckets]

@@ -30,6 +30,7 @@ from megarl.models.family import Architecture, architecture, layers_of_stages
 from megarl.models.keys import Experts
 from megarl.models.weights import FLOAT32
 from megarl.ops.implementation import uses_transformer_engine
+from megarl.runtime.patches import patch
 from megarl.types import UserError
 
 FP8_TOKENS = 16
@@ -295,8 +296,9 @@ def _build_chunk(
             **builder.model_options(config),
         )
     if is_last:
-        # Replace Megatron's output layer, which would compute the logits of all tokens at once.
-        model.output_layer.forward = lambda hidden, **_: (_of_all_tokens(hidden, config), None)
+        # Megatron's would compute the logits of all tokens at once. With its `output_processor` instead, the layer
+        # wouldn't be called, and DDP waits in its hooks for an overlapped parameter gather.
+        patch(model.output_layer, "output_layer.forward", lambda hidden, **_: (_of_all_tokens(hidden, config), None))
     builder.finish(model, mesh.device)
     model.to(device=mesh.device, dtype=config.params_dtype)
     for name, param in model.named_parameters():

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
+from megarl.runtime.patches import expect, patch
+
 MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
@@ -24,9 +26,11 @@ def prepare(optimizer: Any) -> None:
         if isinstance(part, DistributedOptimizer):
             _index_as_stored(part)
             # Megatron saves only the settings from it; Transformer Engine's own would copy all state to float32.
-            part.optimizer.state_dict = partial(torch.optim.Optimizer.state_dict, part.optimizer)
+            plain = partial(torch.optim.Optimizer.state_dict, part.optimizer)
+            patch(part.optimizer, "DistributedOptimizer.optimizer.state_dict", plain)
             if not _has_parameters(part):
-                part.state_dict = _with_the_step_of(next(filter(_has_parameters, parts)), part)
+                with_step = _with_the_step_of(next(filter(_has_parameters, parts)), part)
+                patch(part, "DistributedOptimizer.state_dict", with_step)
         if isinstance(part.optimizer, torch.optim.AdamW):
             for state in part.optimizer.state.values():
                 state["step"] = torch.zeros(())
@@ -35,6 +39,13 @@ def prepare(optimizer: Any) -> None:
 def parts_of(optimizer: Any) -> list[Any]:
     """Return the optimizer's parts, one for each kind of parameter."""
     return getattr(optimizer, "chained_optimizers", [optimizer])
+
+
+def owned_slice(part: DistributedOptimizer, param: torch.Tensor) -> slice:
+    """Return the slice of a flattened parameter that this rank's optimizer owns."""
+    buffer, dtype, bucket = part.model_param_gbuf_map[param]
+    span = part.gbuf_ranges[buffer][dtype][bucket]["param_map"][param]["param"]
+    return slice(span.start, span.end)
 
 
 def _has_parameters(part: Any) -> bool:
@@ -66,6 +77,7 @@ def _with_the_step_of(other: DistributedOptimizer, empty: DistributedOptimizer) 
 
 def _index_as_stored(part: DistributedOptimizer) -> None:
     """Index a group's parameters as Megatron stores them, float32 first; by itself it would use the model's order."""
+    expect("DistributedOptimizer.model_param_group_index_map")
     for group, members in enumerate(zip(part.model_fp32_groups, part.model_float16_groups, strict=True)):
         for order, param in enumerate(itertools.chain(*members)):
             part.model_param_group_index_map[param] = (group, order)
@@ -78,6 +90,7 @@ def _create_state(part: Any) -> None:
         for adam in inner.sub_optimizers:
             for param in (param for group in adam.param_groups for param in group["params"]):
                 adam.state[param] = {"step": torch.zeros(())} | {name: torch.zeros_like(param) for name in MOMENTS}
+        expect("HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo")
         inner._sync_sub_optimizers_state_to_hdo()  # from here on both hold the same dictionaries
     elif part.config.use_precision_aware_optimizer:
         for param in (param for group in inner.param_groups for param in group["params"]):

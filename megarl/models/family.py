@@ -30,6 +30,7 @@ from megarl.models.storage.quantization import is_quantized, refuse_quantized, w
 from megarl.models.storage.weight_files import has_own_head
 from megarl.models.wrappers import WRAPPERS, wrapper_of
 from megarl.runtime.files import read_json, refuse_broken_links
+from megarl.runtime.libraries import check_libraries
 from megarl.types import UserError
 
 MODULES = (
@@ -70,6 +71,7 @@ def read_hf_config(path: str | Path, *, dequantized: bool = False) -> Any:
     Raises UserError if there is none, if it has a key that would be ignored, or if the model is quantized. With
     `dequantized`, a quantized model's is returned as it would be after dequantizing.
     """
+    check_libraries("transformers")
     from transformers import AutoConfig
 
     folder = Path(path)

@@ -9,7 +9,7 @@ from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.data.loading import Splits
 from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward, check_services
-from megarl.preflight.machine import check_machine, check_precision
+from megarl.preflight.machine import check_machine, check_packages, check_precision
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
 from megarl.run.epochs import counted_epochs
@@ -23,6 +23,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
 
     Without `weights`, the models' weight files are not needed.
     """
+    check_packages(config, command)
     config = counted_epochs(config, command)
     check_run_folder(config, command, resume)
     check_precision(config)

@@ -11,10 +11,27 @@ from megarl.config import Config
 from megarl.config.sections import RolloutConfig
 from megarl.run.launcher import rank_count
 from megarl.runtime.imports import without_wandb
+from megarl.runtime.libraries import COMMON, check_libraries, untested
 from megarl.runtime.machine import check_shared_memory, has_bf16_products, unusable_gpus, usable_gpus
+from megarl.runtime.patches import folder_of
 from megarl.runtime.terminal import warn
-from megarl.runtime.versions import package_versions
+from megarl.runtime.versions import described, installation, package_versions
 from megarl.types import UserError
+
+
+def libraries_of(config: Config, command: str) -> list[str]:
+    """Return the libraries that a command needs on this machine. With Ray, only the engines' nodes need vLLM."""
+    generates = command != "sft" and (config.rollout.placement != "ray" or folder_of("vllm"))
+    return [*COMMON, *["megatron-core"] * (command != "eval"), *["vllm"] * bool(generates)]
+
+
+def check_packages(config: Config, command: str) -> None:
+    """Refuse the libraries that can't work, and warn of untested ones."""
+    names = libraries_of(config, command)
+    check_libraries(*names)
+    uses_transformer_engine = command != "eval" and usable_gpus() and folder_of("transformer_engine")
+    for name in untested([*names, *["transformer-engine"] * bool(uses_transformer_engine)]):
+        warn(f"megarl is untested with {described(name)}; if the run fails, {installation(name)}")
 
 
 def check_machine(config: Config, generates: bool = True) -> None:

@@ -13,7 +13,6 @@ from megarl.data.templates import closing_tokens, ends_of_turn, frame
 from megarl.rewards import Reward, parts_of
 from megarl.types import UserError
 
-DECODING = ("decode", "_decode")  # a tokenizer's methods that may add to what its backend does
 LONG = 256  # tokens, below which taking the GIL again would cost more than decoding them
 
 
@@ -28,7 +27,8 @@ class Reader:
         self.closing = closing_tokens(config.data, tokenizer)  # a base model's files may not list it as an end
         self.ends = ends_of_turn(config.data, config.model.path, tokenizer)
         self._hidden = {tokenizer.pad_token_id, *self.ends}
-        is_plain = all(getattr(type(tokenizer), name, None) is getattr(TokenizersBackend, name) for name in DECODING)
+        decoding = [name for name in dir(TokenizersBackend) if name.endswith("decode")]  # a subclass may add to these
+        is_plain = all(getattr(type(tokenizer), name, None) is getattr(TokenizersBackend, name) for name in decoding)
         self._backend = tokenizer.backend_tokenizer if is_plain else None
         data = config.data
         self.processor = image_processor(tokenizer.name_or_path, data.image_processor) if data.images else None

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 from megatron.core.dist_checkpointing.mapping import ShardedTensor
+from megatron.core.fp8_utils import is_float8tensor
 from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 from torch import Tensor
 
@@ -26,6 +27,8 @@ from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.config.checkpoint_format import INDEX as INDEX
 from megarl.learner.checkpoints.saving import metadata_of
 from megarl.learner.checkpoints.shards import COMMON, OF_OPTIMIZER, Sharded, Shards, Unreadable, pieces, tensors_of
+from megarl.learner.optimizer_state import owned_slice
+from megarl.runtime.patches import patched
 
 STATES = ("param", "exp_avg", "exp_avg_sq")
 Place = tuple[str, int, int]  # key of a bucket, its length, the parameter's offset in it
@@ -40,7 +43,8 @@ def sharded_state(optimizer: Any, model_state: dict[str, Any], format: Format) -
     with ExitStack() as stack:
         for part in _distributed(optimizer):
             get, settings = partial(_get, part), partial(_without_classes, part.state_dict)
-            stack.enter_context(_replaced(part, _get_main_param_and_optimizer_states=get, state_dict=settings))
+            stack.enter_context(patched(part, "DistributedOptimizer._get_main_param_and_optimizer_states", get))
+            stack.enter_context(patched(part, "DistributedOptimizer.state_dict", settings))
             stack.enter_context(_gathered_with_padding(part) if format == GATHERED else _with_whole_buckets(part))
         return optimizer.sharded_state_dict(model_state, metadata=metadata_of(format))
 
@@ -203,7 +207,7 @@ def _set(part: DistributedOptimizer, param: Tensor, state: dict[str, Tensor]) ->
 
 
 def _is_scaled(tensor: Tensor) -> bool:
-    return tensor.dtype != torch.float32 or hasattr(tensor, "_quantizer")  # fp8 tensors report the type they stand for
+    return tensor.dtype != torch.float32 or is_float8tensor(tensor)  # fp8 tensors report the type they stand for
 
 
 @contextmanager
@@ -212,9 +216,9 @@ def _gathered_with_padding(part: DistributedOptimizer) -> Iterator[None]:
     parameters at their padded offsets, and so stores shifted values for all buckets after the first padded one."""
     with ExitStack() as stack:
         for buffer in part.buffers:
-            stack.enter_context(_replaced(buffer, numel_unpadded=buffer.numel))
+            stack.enter_context(patched(buffer, "buffers.numel_unpadded", buffer.numel))
             for bucket in buffer.buckets:
-                stack.enter_context(_replaced(bucket, numel_unpadded=bucket.grad_data.numel()))
+                stack.enter_context(patched(bucket, "buffers.numel_unpadded", bucket.grad_data.numel()))
         yield
 
 
@@ -234,7 +238,7 @@ def _with_whole_buckets(part: DistributedOptimizer) -> Iterator[None]:
                 entries[:] = _without_gaps(entries, max(min(length, bucket.numel_unpadded - rank * length), 0))
         return state
 
-    with _replaced(part, get_parameter_state_dp_reshardable=filled):
+    with patched(part, "DistributedOptimizer.get_parameter_state_dp_reshardable", filled):
         yield
 
 
@@ -250,24 +254,11 @@ def _without_gaps(entries: list[dict[str, Any]], length: int) -> list[dict[str, 
     return [*filled, gap(end, length)]
 
 
-@contextmanager
-def _replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
-    vars(owner).update(attributes)
-    try:
-        yield
-    finally:
-        for name in attributes:
-            del vars(owner)[name]
-        vars(owner).update(before)
-
-
 def _owned(optimizer: Any) -> Iterator[tuple[DistributedOptimizer, Tensor, slice]]:
     """Yield the parameters of which this rank's optimizer owns a slice, with that slice of the flattened parameter."""
     for part in _distributed(optimizer):
         for param in part.model_param_group_index_map:
-            span = part._get_model_param_range_map(param)["param"]
-            yield part, param, slice(span.start, span.end)
+            yield part, param, owned_slice(part, param)
 
 
 def _by_parameter(model_state: dict[str, Any]) -> dict[Tensor, Sharded]:

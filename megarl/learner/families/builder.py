@@ -14,6 +14,7 @@ from megarl.config import LearnerConfig
 from megarl.learner.modules.layers import local_block_spec
 from megarl.learner.modules.shared_prompts import support_shared_prompts
 from megarl.models.architecture import Architecture
+from megarl.runtime.patches import patch
 
 
 class Builder:
@@ -44,7 +45,7 @@ class Builder:
     def finish(self, model: GPTModel, device: torch.device) -> None:
         """Change a built chunk, before it is moved to its device and dtype."""
         if hasattr(model, "rotary_pos_emb"):
-            model.rotary_pos_emb.inv_freq = model.config.rotary_inv_freq.to(device)
+            patch(model.rotary_pos_emb, "RotaryEmbedding.inv_freq", model.config.rotary_inv_freq.to(device))
         if model.config.with_transformer_engine and self.arch.shares_prompts:
             support_shared_prompts(model.decoder.layers)
 

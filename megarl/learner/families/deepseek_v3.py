@@ -21,6 +21,7 @@ from megarl.learner.modules.packed import PackedSequences
 from megarl.models.families.deepseek_v3 import LATENT_EPS, DeepseekV3
 from megarl.ops.implementation import uses_transformer_engine
 from megarl.ops.transfer import upload
+from megarl.runtime.patches import expect
 from megarl.types import UserError
 
 PROJECTIONS = ("linear_q_proj", "linear_q_down_proj", "linear_q_up_proj", "linear_kv_down_proj", "linear_kv_up_proj")
@@ -81,6 +82,7 @@ class LatentAttention(MLASelfAttention):
     wrong behind a shared prompt, and waits for the device in every layer."""
 
     def __init__(self, config: MLATransformerConfig, *args: Any, **kwargs: Any) -> None:
+        expect("MLASelfAttention._resolve_qk_norm_config", "MLASelfAttention.get_query_key_value_tensors")
         super().__init__(config, *args, **kwargs)
         del self.rotary_pos_emb
         self.inv_freq = config.rotary_inv_freq  # f32[rotary_dim / 2]
@@ -105,7 +107,8 @@ class LatentAttention(MLASelfAttention):
     ) -> tuple[Tensor, ...]:
         """hidden [S or S/tp, B, H] -> query, key and value [S, B, n/tp, D], without B if packed; and their latents."""
         config = self.config
-        queries, both = self._qkv_down_projection(hidden)
+        queries = self.linear_q_down_proj(hidden)[0] if config.q_lora_rank else hidden  # neither layer is sharded
+        both, _ = self.linear_kv_down_proj(hidden)
         if config.q_lora_rank:
             queries = self.q_layernorm(queries)
         latent, shared_key = both.split([config.kv_lora_rank, config.qk_pos_emb_head_dim], dim=-1)

@@ -17,6 +17,7 @@ from torch import Tensor
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.modules.layers import RMSNorm
+from megarl.runtime.patches import patch
 
 
 @dataclass
@@ -64,7 +65,7 @@ def _rotate_windows_apart(model: GPTModel, device: torch.device) -> None:
     if config.rotary_inv_freq_of_windows is None:
         return
     rotary = copy(model.rotary_pos_emb)
-    rotary.inv_freq = config.rotary_inv_freq_of_windows.to(device)
+    patch(rotary, "RotaryEmbedding.inv_freq", config.rotary_inv_freq_of_windows.to(device))
 
     def own_angles(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         return args, kwargs | {"rotary_pos_emb": rotary(len(kwargs["rotary_pos_emb"]))}

@@ -16,6 +16,7 @@ from torch import Tensor
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.modules.experts import share_of_bias
+from megarl.runtime.patches import patch
 
 
 @dataclass
@@ -52,7 +53,8 @@ class GptOssBuilder(Builder):
             for param in experts.parameters():
                 param.sequence_parallel = False
             if isinstance(experts, TEGroupedMLP):
-                experts._apply_bias = partial(_with_biases, model.config.expert_tensor_parallel_size)
+                ranks = model.config.expert_tensor_parallel_size
+                patch(experts, "TEGroupedMLP._apply_bias", partial(_with_biases, ranks))
 
 
 def _with_biases(ranks: int, output: Tensor, biases: list[Tensor], counts: list[int], probs: Tensor) -> Tensor:

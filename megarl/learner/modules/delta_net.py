@@ -13,12 +13,14 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megarl.learner.megatron_patches import choose_delta_rule_by_tensor
+from megarl.runtime.patches import expect
 
 
 class DeltaNet(GatedDeltaNet):
     """in_proj.sections names the rows of a rank's shard, for an adapter's checkpoint."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        expect("_GDNBase._resolve_cu_seqlens", "_GDNBase._apply_gated_norm")
         choose_delta_rule_by_tensor()
         super().__init__(*args, **kwargs)
         self.in_proj.sections = dict(zip(self.in_proj_split_names, self.in_proj_split_sections, strict=True))

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from megatron.core.ssm.utils import _split_tensor_factory
+from megatron.core.ssm import utils as ssm_utils
 from megatron.core.tensor_parallel import mappings
 from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
 from megatron.core.utils import make_sharded_tensor_for_checkpoint, make_tp_sharded_tensor_for_checkpoint
@@ -32,6 +32,7 @@ from megarl.models.family import Architecture
 from megarl.models.storage.export import exporting, save_tensors
 from megarl.models.weights import Layout, Weight, join, lora_target, split, weight_table
 from megarl.models.wrappers import wrapper_of
+from megarl.runtime.patches import original
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
 
@@ -173,7 +174,8 @@ def trained_state(model: Stage) -> dict[str, Any]:
                 state[name] = apply_swiglu_sharded_factory(state[name], ())
             elif name.endswith("in_proj.b"):  # and here of queries, keys, values and gates
                 sections = model.get_submodule(name.removesuffix(".b")).layer[0].sections  # type: ignore[index, union-attr]
-                state[name] = _split_tensor_factory(state[name], [*sections.values()], [*sections], 0)
+                in_sections = original(ssm_utils, "_split_tensor_factory")
+                state[name] = in_sections(state[name], [*sections.values()], [*sections], 0)
     return state
 
 

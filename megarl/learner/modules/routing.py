@@ -23,6 +23,7 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops.transfer import start_download, upload
+from megarl.runtime.patches import patch
 
 ROUNDING = 0.04  # what bf16 activations do to a router's scores, in the scores' standard deviations over experts
 
@@ -60,7 +61,8 @@ class Choice:
 def watch_routers(model: Stage) -> None:
     """Make every router record its choice of experts, and follow the micro-batch's routes if it has any."""
     for place, layer in enumerate(mixtures(model)):
-        choice = layer.mlp.router.router_replay = Choice(place)
+        choice = Choice(place)
+        patch(layer.mlp.router, "TopKRouter.router_replay", choice)
         layer.register_forward_pre_hook(_telling(choice), with_kwargs=True)
 
 

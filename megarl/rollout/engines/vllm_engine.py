@@ -20,12 +20,14 @@ from megarl.models.storage.hugging_face import copy_model_files
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.adapters import ADAPTER_ID
+from megarl.rollout.engines.latent_attention import expect_latent_attention
 from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_images import ImageInputs
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
 from megarl.runtime.imports import hidden, importing
+from megarl.runtime.patches import patch
 from megarl.runtime.phases import phase
 from megarl.runtime.processes import SCRATCH
 
@@ -66,6 +68,7 @@ class Engine:
     """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
 
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
+        expect_latent_attention(options)
         import_vllm()
         use_scratch()
         from vllm import LLM, EngineArgs
@@ -308,7 +311,8 @@ class Engine:
 def _keep_bare_logprobs(processor: Any, kept: TokenLogprobs) -> TokenLogprobs:
     """Have vLLM's LogprobsProcessor of a request pass its arrays on. By itself it makes an object of every listed
     token, and with stop strings it decodes each a second time."""
-    processor._update_sample_logprobs = lambda new: kept.add(new.logprob_token_ids, new.logprobs)
+    target = "LogprobsProcessor._update_sample_logprobs"
+    patch(processor, target, lambda new: kept.add(new.logprob_token_ids, new.logprobs))
     return kept
 
 

@@ -9,6 +9,7 @@ import torch
 
 from megarl.data.image_processor import image_processor
 from megarl.rollout.engines.messages import Request
+from megarl.runtime.patches import original, patch
 from megarl.types import Image
 
 
@@ -19,7 +20,8 @@ class ImageInputs:
         if not llm.llm_engine.vllm_config.use_v2_model_runner:
             _keep_cached_images()
         self._processor = image_processor(options["model"], options["mm_processor_kwargs"])
-        self._vllm = llm.llm_engine.renderer.get_mm_processor()
+        of_vllm = llm.llm_engine.renderer.get_mm_processor()
+        self._fields_of = original(of_vllm, "BaseMultiModalProcessor._get_mm_fields_config")
         self._dtype = llm.llm_engine.model_config.dtype
         self._items = WeakValueDictionary[Image, Any]()  # of the requests in progress
 
@@ -47,7 +49,7 @@ class ImageInputs:
             tensors = self._processor.tensors(image)
             pixels = tensors["pixel_values"].to(self._dtype)
             inputs = BatchFeature(tensors | {"pixel_values": pixels, "num_patches": torch.tensor([len(pixels)])})
-            fields = self._vllm._get_mm_fields_config(inputs, {})  # only those that this model reads
+            fields = self._fields_of(inputs, {})  # only those that this model reads
             item = self._items[image] = MultiModalKwargsItems.from_hf_inputs(inputs, fields)["image"][0]
         return item
 
@@ -57,4 +59,4 @@ def _keep_cached_images() -> None:
     later either, when a weight sync or a full cache has interrupted the request and that prefix is computed again."""
     from vllm.v1.core.sched import output
 
-    output.strip_covered_mm_data = lambda features, *_, **__: features  # type: ignore[attr-defined, assignment]
+    patch(output, "strip_covered_mm_data", lambda features, *_, **__: features)

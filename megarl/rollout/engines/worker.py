@@ -32,13 +32,15 @@ from megarl.rollout.engines.messages import (
 )
 from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
 from megarl.rollout.weight_sync.transfer import WeightTransferError
+from megarl.runtime.libraries import ENGINES, check_libraries
 from megarl.runtime.memory import SPARE_BYTES, give_back
+from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import parent_connection
 
 PROGRESS_SECONDS = 1.0
 # How vLLM rejects its arguments. Subclasses, such as JSONDecodeError, may have a passing cause.
-ARGUMENT_ERRORS = (ValueError, ValidationError, TypeError, NotImplementedError)
+ARGUMENT_ERRORS = (ValueError, ValidationError, TypeError, NotImplementedError, UserError)
 
 
 class Worker:
@@ -96,6 +98,7 @@ class Worker:
                 self._carry_out(lambda: getattr(engine, method)(**named))
 
     def _start(self, start: Start) -> None:
+        check_libraries(*ENGINES)  # this may be another node
         if start.address:
             listen_at(start.address)
         if start.options.get("node_rank"):

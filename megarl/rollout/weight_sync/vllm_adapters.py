@@ -21,8 +21,9 @@ from megarl.ops.rounding import add_stochastically
 from megarl.resharding.boxes import Box, section_of
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.weight_sync.tracing import Route, Target
+from megarl.runtime.patches import original, patch
 
-_IN_PLACE = BaseLinearLayerWithLoRA._apply_lora_to_output
+_IN_PLACE = original(BaseLinearLayerWithLoRA, "BaseLinearLayerWithLoRA._apply_lora_to_output")
 
 
 class EngineAdapters:
@@ -46,7 +47,7 @@ class EngineAdapters:
         }
         for layer in self._layers.values():
             if layer.device.type == "cpu":
-                layer.punica_wrapper.add_lora_linear = _add_on_cpu
+                patch(layer.punica_wrapper, "PunicaWrapperCPU.add_lora_linear", _add_on_cpu)
 
     @contextmanager
     def unwrapped(self) -> Iterator[None]:
@@ -89,7 +90,8 @@ class EngineAdapters:
         """Register the adapter with zeros in its buffers. Sleep has discarded those, and the kernels' token indices."""
         if (manager := self._manager) is not None:
             manager.remove_all_adapters()
-            manager._registered_adapters[ADAPTER_ID] = LoRAModel(ADAPTER_ID, manager.lora_config.max_lora_rank, {})
+            registered = original(manager, "LoRAModelManager._registered_adapters")  # add_adapter needs weights
+            registered[ADAPTER_ID] = LoRAModel(ADAPTER_ID, manager.lora_config.max_lora_rank, {})
             manager.activate_adapter(ADAPTER_ID)
 
     def _target(self, name: str, row: int) -> Target:
@@ -111,5 +113,5 @@ def _with_adapter(layer: Any, x: Tensor, output: Tensor) -> Tensor:
 def prepare_vllm() -> None:
     """Call this before vLLM builds a model. Under LoRA it would choose kernels that can adapt experts, which CPUs lack
     and which are slower; experts get no adapters."""
-    BaseLinearLayerWithLoRA._apply_lora_to_output = _with_adapter  # type: ignore[assignment]
-    FusedMoEConfig.is_lora_enabled = property(lambda _: False, lambda *_: None)  # type: ignore[assignment]
+    patch(BaseLinearLayerWithLoRA, "BaseLinearLayerWithLoRA._apply_lora_to_output", _with_adapter)
+    patch(FusedMoEConfig, "FusedMoEConfig.is_lora_enabled", property(lambda _: False, lambda *_: None))

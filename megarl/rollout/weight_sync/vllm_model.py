@@ -36,6 +36,7 @@ from megarl.rollout.weight_sync.recycling import RecycledMemory
 from megarl.rollout.weight_sync.tracing import Route, Target, storage_key, trace
 from megarl.rollout.weight_sync.transfer import WeightTransferError, listed, synchronize
 from megarl.rollout.weight_sync.vllm_adapters import EngineAdapters
+from megarl.runtime.patches import expect, patch
 
 UNQUANTIZED = (UnquantizedLinearMethod, UnquantizedEmbeddingMethod, UnquantizedFusedMoEMethod)
 PLAIN_MOE_BACKENDS = ("TRITON", "BATCHED_TRITON")
@@ -45,6 +46,7 @@ class EngineModel:
     """Raises ValueError if the manifest's tensors don't fill the model's parameters exactly once."""
 
     def __init__(self, model: nn.Module, manifest: Manifest, dtype: torch.dtype, device: torch.device) -> None:
+        expect("_layerwise_process", "_get_original_loader", "_place_kernel_tensors")
         self.model, self.device, self._dtype, self._manifest = model, device, dtype, manifest
         self.checksums, self.clock, self.adapters = Checksums(), Clock(), EngineAdapters(model)
         with self.adapters.unwrapped():
@@ -225,7 +227,8 @@ class EngineModel:
             self._checksum(tensor, name)
         with self.clock.during("repack"):
             if self.device.type == "cpu" and isinstance(layer.quant_method, UnquantizedFusedMoEMethod):
-                layer.quant_method.moe_kernel = None  # else vLLM doesn't pack the new weights, and computes nonsense
+                # Else vLLM doesn't pack the new weights, and computes nonsense.
+                patch(layer.quant_method, "UnquantizedFusedMoEMethod.moe_kernel", None)
             layerwise._layerwise_process(layer, layerwise.get_layerwise_info(layer))
             synchronize(self.device)
         self._open.remove(name)

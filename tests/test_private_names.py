@@ -1,0 +1,128 @@
+"""Every patch and private name of the main libraries goes through megarl/runtime/patches.py. This reads the package."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import megarl
+from megarl.runtime.patch_targets import TARGETS
+
+ROOT = Path(megarl.__file__).parent
+LIBRARIES = ("megatron", "vllm", "transformer_engine", "transformers")
+NEAR = ("learner/", "rollout/engines/", "rollout/weight_sync/vllm_")  # they hold the libraries' objects
+LEFT_OUT = ("_compat/", "learner/cpu.py", "runtime/patches.py")  # megarl's own old names; torch; the mechanism
+# Private names of torch, of Python, and of megarl's other files.
+OTHERS_PRIVATE = """
+    _C _Options _accelerator_setAllocatorSettings _cdata _devices _dump_snapshot _forward_pre_hooks _modules _parameters
+    _is_mkldnn_bf16_supported _non_persistent_buffers_set _popen _record_memory_history _schema _stderr _stdout _to_copy
+    _get_default_store
+    _asdict _exit _field_defaults _fields _make _replace _xoptions
+    _ends _reader
+"""
+# Attributes that are there to be set: torch's, the marks and specs that Megatron reads, and those that megarl adds.
+SETTABLE = """
+    data grad allreduce partition_dim partition_stride sequence_parallel tensor_model_parallel weight_loader
+    core_attention input_layernorm k_layernorm kv_layernorm pre_mlp_layernorm q_layernorm self_attention
+    sharded_state_dict_keys_map finalize_model_grads_func moe_aux_loss_coeff no_sync_func perform_initialization
+    layers_with_experts rotary_inv_freq rotary_inv_freq_of_windows rotary_scale with_transformer_engine
+    __annotations__ __doc__ __name__ __signature__ filename tempdir
+"""
+# Files whose setattr, with computed names, sets only submodules, buffers or the keys of a configuration.
+SET_BY_NAME = ("learner/modules/vision_encoder.py", "models/vision.py", "rollout/engines/speculation.py")
+SETTERS, GETTERS = ("setattr", "delattr"), ("getattr", "hasattr")
+
+
+def is_private(name):
+    return bool(re.match(r"_[A-Za-z]", name or ""))
+
+
+def is_own(node):
+    return isinstance(node, ast.Name) and node.id in ("self", "cls")
+
+
+def root_of(node):
+    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+        node = node.func if isinstance(node, ast.Call) else node.value
+    return getattr(node, "id", None)
+
+
+def fields(nodes):
+    """The names that classes assign to `self` or declare."""
+    found = {n.attr for n in nodes if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store) and is_own(n.value)}
+    bodies = (child for node in nodes if isinstance(node, ast.ClassDef) for child in node.body)
+    return found | {child.target.id for child in bodies if isinstance(child, ast.AnnAssign)}
+
+
+def unguarded(code, is_near=True, own_fields=frozenset()):
+    """Yield "private NAME" or "patch NAME" for what the code does without naming a target that covers it."""
+    nodes = list(ast.walk(ast.parse(code)))
+    imported, private, assigned = set(), set(), set()
+    for node in nodes:
+        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
+            path = [*filter(None, (getattr(node, "module", None) or "").split(".")), *alias.name.split(".")]
+            if path[0] in LIBRARIES:
+                imported.add(alias.asname or alias.name.partition(".")[0])
+                yield from (f"private {name}" for name in path if is_private(name))  # it would fail before any check
+    derived = [node for node in nodes if isinstance(node, ast.ClassDef) and imported & {*map(root_of, node.bases)}]
+    read = {node.attr for node in nodes if isinstance(node, ast.Attribute) and is_own(node.value)}
+    private |= {getattr(child, "name", None) for node in derived for child in node.body} - read  # overrides
+    own = fields(nodes) | {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+    for node in nodes:
+        owner = name = None
+        if isinstance(node, ast.keyword):
+            private.add(node.arg)
+        elif isinstance(node, ast.Attribute):
+            owner, name, sets = node.value, node.attr, not isinstance(node.ctx, ast.Load)
+        elif isinstance(node, ast.Call) and getattr(node.func, "id", None) in SETTERS + GETTERS:
+            owner, name, sets = node.args[0], str(getattr(node.args[1], "value", "*")), node.func.id in SETTERS
+        if name and (name not in own or root_of(owner) in imported):
+            private.add(name)
+        if name and sets and root_of(owner) in imported:
+            yield f"patch {name}"
+        elif name and sets and not is_own(owner) and (is_near or imported):
+            assigned.add(name)
+    named = {node.value for node in nodes if isinstance(node, ast.Constant)} & TARGETS.keys()
+    texts = [*named, *(code for key in named for _, code in TARGETS[key].uses)]
+    guarded = set(re.findall(r"\w+", " ".join(texts)))
+    yield from (f"private {name}" for name in filter(is_private, private - guarded - {*OTHERS_PRIVATE.split()}))
+    yield from (f"patch {name}" for name in assigned - guarded - own_fields - fields(nodes) - {*SETTABLE.split()})
+
+
+@pytest.fixture(scope="module")
+def sources():
+    files = {file.relative_to(ROOT).as_posix(): file for file in sorted(ROOT.rglob("*.py"))}
+    return {name: file.read_text() for name, file in files.items() if not name.startswith(LEFT_OUT)}
+
+
+def test_no_patch_or_private_name_is_unguarded(sources):
+    own = set().union(*(fields(list(ast.walk(ast.parse(code)))) for code in sources.values()))
+    found = [f"{name}: {one}" for name, code in sources.items() for one in unguarded(code, name.startswith(NEAR), own)]
+    found = [one for one in found if one not in [f"{name}: patch *" for name in SET_BY_NAME]]
+    assert not found, "use a public name, or megarl/runtime/patches.py; if it is no library's, list it in this file"
+
+
+def test_every_target_is_used(sources):
+    code = "".join(code for name, code in sources.items() if name != "runtime/patch_targets.py")
+    assert [name for name in TARGETS if f'"{name}"' not in code] == []
+
+
+@pytest.mark.parametrize(
+    ("code", "found"),
+    [
+        ("from megatron.core.utils import _helper", "private _helper"),
+        ("import vllm._custom_ops", "private _custom_ops"),
+        ("def f(router): router._count()", "private _count"),
+        ("def f(layer): getattr(layer, '_cache', None)", "private _cache"),
+        ("def f(part): vars(part).update(_get=f)", "private _get"),
+        ("from vllm import LLM\nclass Mine(LLM):\n def _run(self): ...", "private _run"),
+        ("from vllm import LLM\nclass Mine(LLM):\n def run(self): self._run()", "private _run"),
+        ("from megatron.core import utils\nutils.data = 1", "patch data"),
+        ("import transformers as hf\nsetattr(hf.utils, name, 1)", "patch *"),
+        ("def f(layer): layer.forward = f", "patch forward"),
+        ("def f(layer): expect('output_layer.forward'); layer.backward = f", "patch backward"),
+    ],
+)
+def test_each_way_to_reach_into_a_library_is_found(code, found):
+    assert list(unguarded(code)) == [found]
