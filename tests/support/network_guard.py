@@ -2,7 +2,7 @@
 
 `install` puts a .pth file into an environment. Each of its Python processes that inherits the variable GUARD then runs
 this file as it starts, whatever its PYTHONPATH. The audit hook raises before the system call, so nothing is sent.
-Sockets that native code opens raise no audit event, and are not seen.
+Native code raises no audit event, and is not seen; nor is the lookup of a name that is passed straight to `connect`.
 """
 
 import os
@@ -41,14 +41,15 @@ def numeric(host):
 
 
 def is_ours(host):
-    """Whether a name resolves without DNS, or an address is this machine's or a test host's."""
+    """Whether a name or an address is this machine's or a test host's."""
     import ipaddress
     import socket
 
     if (address := numeric(host)) is None:
         with open("/etc/hosts") as hosts:
-            known = [name for line in hosts for name in line.partition("#")[0].lower().split()[1:]]
-        return host in ("", "localhost", socket.gethostname().lower(), *known)
+            rows = [line.partition("#")[0].lower().split() for line in hosts]
+        known = [row[0] for row in rows if host in row[1:]]
+        return all(map(is_ours, known)) if known else host in ("", "localhost", socket.gethostname().lower())
     if address.is_loopback or address.is_unspecified:
         return True
     if address in ipaddress.ip_network(TEST_HOSTS):

@@ -49,4 +49,5 @@ def pytest_runtest_makereport(item):
         text = "\n".join(["tests may contact only this machine and their own hosts:", *dict.fromkeys(attempts)])
         report.longrepr = f"{text}\n\n{report.longrepr}" if report.failed else text
         report.outcome = "failed"
+        vars(report).pop("wasxfail", None)
     return report
