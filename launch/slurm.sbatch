@@ -13,6 +13,11 @@
 #   MASTER_ADDR     where rank 0 listens (the allocation's first node)
 #   MASTER_PORT     its port (15000-29999, from the job id)
 #   SRUN_OPTIONS    more options for srun, for example for a container
+#   SPARE_NODES     how many of the job's nodes wait to replace a lost one (0)
+#   MAX_RESTARTS, JOIN_SECONDS, HEALTH_CHECK    see launch/torchrun.sh
+#
+# After a crash, a hang or a lost node, train and sft restart within the job. If too few healthy nodes are left, or the
+# first node's launcher dies, this script requeues the job, at most three times without a new checkpoint.
 #
 # The job takes whole nodes with all their memory (--exclusive --mem=0). For part of a node, submit with
 #   sbatch --oversubscribe --gpus-per-node=2 --cpus-per-task=24 --mem=200G ...
@@ -27,6 +32,7 @@
 #SBATCH --mem=0
 #SBATCH --signal=B:USR1@300
 #SBATCH --requeue
+#SBATCH --no-kill
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.out
 set -euo pipefail
@@ -96,9 +102,9 @@ requeue() {
 }
 saved() { stat -c %s "$run_dir/problems.jsonl" 2>/dev/null || echo 0; } # size of what an evaluation has saved
 saved_before=$(saved)
-again=$run_dir/.requeue-$SLURM_JOB_ID-$$ # exists if the command is to be continued
+ended=$run_dir/.status-$SLURM_JOB_ID-$$ # empty while the first node's task runs, then its exit status; .N: node N's
 time_is_up=false
-# shellcheck disable=SC2317  # called by the trap
+# shellcheck disable=SC2317,SC2329  # called by the trap
 near_time_limit() {
     if [[ $command == rehearse ]]; then
         log "time limit is near: the rehearsal may need more time"
@@ -115,10 +121,16 @@ near_time_limit() {
 trap near_time_limit USR1
 terminated=false
 trap 'terminated=true' TERM # if this script ended, Slurm would kill the tasks while they save
-trap 'rm -f "$again"; remove_own_stop' EXIT
+trap 'rm -f "$ended" "$ended".*; remove_own_stop; [[ -z ${watcher:-} ]] || kill "$watcher" 2>/dev/null || true' EXIT
 
-export NNODES=${LEARNER_NODES:-$SLURM_JOB_NUM_NODES} # launch/slurm_ray.sbatch keeps the other nodes for engines
-ranks=${NPROC_PER_NODE:-${SLURM_GPUS_ON_NODE:-}}     # if Slurm doesn't know of GPUs, torchrun.sh counts them
+export SPARE_NODES=${SPARE_NODES:-0}
+if ! [[ $SPARE_NODES =~ ^(0|[1-9][0-9]*)$ ]] || ((SPARE_NODES >= SLURM_JOB_NUM_NODES)); then
+    fail "SPARE_NODES=$SPARE_NODES is not a number below the job's $SLURM_JOB_NUM_NODES nodes"
+fi
+# launch/slurm_ray.sbatch keeps the other nodes for engines.
+export NNODES=${LEARNER_NODES:-$((SLURM_JOB_NUM_NODES - SPARE_NODES))}
+tasks=$((NNODES + SPARE_NODES))
+ranks=${NPROC_PER_NODE:-${SLURM_GPUS_ON_NODE:-}} # if Slurm doesn't know of GPUs, torchrun.sh counts them
 [[ -z $ranks ]] || export NPROC_PER_NODE=$ranks
 if [[ -z ${MASTER_ADDR:-} ]]; then
     hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
@@ -133,19 +145,48 @@ cpus=$(sed 's/([^)]*)//g; y/,/\n/' <<<"$SLURM_JOB_CPUS_PER_NODE" | sort -n | hea
 log "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)), $NNODES nodes x ${ranks:-all GPUs as} ranks in $run_dir"
 ! declare -F before_start >/dev/null || before_start # of a script that sources this one
 
-# A container may start in another folder, so each task changes to this one. A task that stops for the time limit (75)
-# or SIGTERM (130, 143) succeeds, or srun would kill the others.
+# With --no-kill, some Slurm releases keep a job running after they have lost its first node, and this script with it.
+# So two other nodes watch for that.
+# shellcheck disable=SC2317,SC2329  # runs there
+requeue_without() {
+    while sleep 20; do
+        nodes=$(job_word NodeList)
+        [[ -z $nodes ]] || ! is_running || ! nodes=$(scontrol show hostnames "$nodes") || grep -qxF "$1" <<<"$nodes" ||
+            scontrol requeue "$job"
+    done
+}
+if ((SLURM_JOB_NUM_NODES > 1)) && [[ ${SLURMD_NODENAME:-} ]]; then
+    watchers=$((SLURM_JOB_NUM_NODES > 2 ? 2 : 1))
+    watch="$(declare -f job_field job_word is_running requeue_without); job=$job; requeue_without $SLURMD_NODENAME"
+    (
+        sleep 5 # the job's own step gets its resources first
+        exec srun --job-name=watch --overlap --relative=1 --nodes=$watchers --ntasks=$watchers --no-kill \
+            --kill-on-bad-exit=0 --wait=0 bash -c "$watch"
+    ) &>/dev/null &
+    watcher=$!
+fi
+
+# A container may start in another folder, so each task changes to this one. The first node's status is the job's:
+# srun's would also count a lost node that a spare has replaced.
 # shellcheck disable=SC2016  # expanded by the task
-task='cd "$1" || exit; trap : TERM; "${@:3}"; status=$?
-case $status in 75 | 130 | 143) touch "$2" ;; *) exit $status ;; esac'
+task='file=$2; ((${SLURM_NODEID:-0} == 0)) && : >"$file" || file+=.${SLURM_NODEID:-0}
+cd "$1" || exit; trap : TERM; "${@:3}"; echo $? >"$file"'
 # shellcheck disable=SC2016
 [[ $command != rehearse ]] || task='cd "$1" && exec "${@:3}"'
 # shellcheck disable=SC2086  # SRUN_OPTIONS is a list of words
-srun --relative=0 --nodes="$NNODES" --ntasks="$NNODES" --cpus-per-task="$cpus" --cpu-bind=none --kill-on-bad-exit=1 \
-    ${SRUN_OPTIONS:-} bash -c "$task" megarl "$PWD" "$again" "$root/launch/torchrun.sh" "${arguments[@]}" &
+srun --relative=0 --nodes="$tasks" --ntasks="$tasks" --cpus-per-task="$cpus" --cpu-bind=none \
+    --no-kill --kill-on-bad-exit=0 --wait=0 \
+    ${SRUN_OPTIONS:-} bash -c "$task" megarl "$PWD" "$ended" "$root/launch/torchrun.sh" "${arguments[@]}" &
 srun=$!
-while kill -0 "$srun" 2>/dev/null; do # a trapped signal ends wait early
-    wait "$srun" || true
+# srun would wait for ever for a frozen node, and the first node for one whose task has ended.
+lacks_nodes() { [[ $command =~ ^(train|sft)$ ]] && (($(cat "$ended".* 2>/dev/null | wc -l) > SPARE_NODES)); }
+looks=0 give_up=
+while kill -0 "$srun" 2>/dev/null; do
+    sleep 0.5 || true
+    if [[ -z $give_up ]] && ((++looks % 20 == 0)) && { [[ -s $ended ]] || lacks_nodes; }; then
+        give_up=$((SECONDS + 120))
+    fi
+    ((SECONDS < ${give_up:-SECONDS + 1})) || kill -KILL "$srun" 2>/dev/null || true
     if $terminated && is_running; then # sent to this script alone
         terminated=false
         scancel --signal=TERM "$job" 2>/dev/null || true
@@ -156,7 +197,24 @@ wait "$srun" && status=0 || status=$?
 [[ $command != rehearse ]] || exit "$status"
 remove_own_stop
 ls "$run_dir" >/dev/null # makes NFS show another node's new file
-if ((status == 0)) && [[ ! -e $stop_file ]] && { $time_is_up || [[ -e $again ]]; }; then
-    requeue "saved; requeueing"
+unavailable=69 # the run can continue, but not on these nodes
+[[ ! -e $ended ]] || status=$(<"$ended")
+if [[ $command =~ ^(train|sft)$ && ${status:-137} =~ ^(69|13[2-9])$ ]]; then # also if its launcher was killed
+    grep -qsx 2 "$ended".* && status=2 || status=$unavailable                 # 2: a user's error on another node
+fi
+status=${status:-1}
+((status != 2)) || ! declare -F has_lost_nodes >/dev/null || ! has_lost_nodes || status=$unavailable
+if ((status == 75 || status == 130 || status == 143)) || { ((status == 0)) && $time_is_up; }; then
+    [[ -e $stop_file ]] || requeue "saved; requeueing"
+    exit 0
+fi
+if ((status == unavailable)) && [[ ! -e $stop_file ]]; then
+    progress="$job $(cat "$run_dir/checkpoints/LATEST" 2>/dev/null || true)"
+    echo "$progress" >>"$run_dir/.requeues"
+    if (($(grep -cxF "$progress" "$run_dir/.requeues") <= 3)); then
+        requeue "the run can't continue on these nodes; requeueing"
+    else
+        log "not requeued: three requeues made no new checkpoint"
+    fi
 fi
 exit "$status"

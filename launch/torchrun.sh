@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Start this node's share of a megarl job with torchrun.
+# Start this node's share of a megarl job with torchrun, and restart it after a crash, a hang or a lost node.
 #
 #   launch/torchrun.sh train configs/x.yaml key=value ...                               one node
 #   NNODES=2 NODE_RANK=0 MASTER_ADDR=host0 launch/torchrun.sh train configs/x.yaml ...  on host0
@@ -12,6 +12,10 @@
 #   MASTER_ADDR     name or address of node 0; needed when NNODES > 1
 #   MASTER_PORT     a port that is free on node 0 (29500); a single node finds a free port by itself
 #   NPROC_PER_NODE  ranks on each node (its GPUs; 1 without GPUs)
+#   SPARE_NODES     further nodes that wait to replace a lost one; their NODE_RANK counts on from NNODES (0)
+#   MAX_RESTARTS    restarts in a row without progress; 0 turns restarts off (3)
+#   JOIN_SECONDS    how long a restart waits for NNODES healthy nodes (180)
+#   HEALTH_CHECK    a shell command that must succeed on a node before it takes part in a restart (none)
 set -euo pipefail
 export PYTHONUTF8=1  # models' files and those of torch are UTF-8, whatever the node's locale is
 
@@ -44,17 +48,21 @@ if [[ $1 != train && $1 != sft && $1 != rehearse ]]; then # other commands have 
     exit 0
 fi
 
-NNODES=${NNODES:-1}
+NNODES=${NNODES:-1} SPARE_NODES=${SPARE_NODES:-0} MAX_RESTARTS=${MAX_RESTARTS:-3} JOIN_SECONDS=${JOIN_SECONDS:-180}
 check_number NNODES 1 100000
+check_number SPARE_NODES 0 100000
+check_number MAX_RESTARTS 0 100000
+check_number JOIN_SECONDS 1 1000000
+[[ $1 != rehearse ]] || MAX_RESTARTS=0 # its failure is its result
 
-if ((NNODES == 1)); then
-    rendezvous=(--standalone --local-addr=127.0.0.1)
-else
+rendezvous=()
+if ((NNODES + SPARE_NODES > 1)); then
+    last=$((NNODES + SPARE_NODES - 1))
     NODE_RANK=${NODE_RANK:-${SLURM_NODEID:-}}
     MASTER_PORT=${MASTER_PORT:-29500}
     [[ -n ${MASTER_ADDR:-} ]] || fail "NNODES=$NNODES needs MASTER_ADDR, the name or address of node 0"
-    [[ -n $NODE_RANK ]] || fail "NNODES=$NNODES needs NODE_RANK, this node's number from 0 to $((NNODES - 1))"
-    check_number NODE_RANK 0 $((NNODES - 1))
+    [[ -n $NODE_RANK ]] || fail "NNODES=$NNODES needs NODE_RANK, this node's number from 0 to $last"
+    check_number NODE_RANK 0 $last
     check_number MASTER_PORT 1 65535
     for ((waited = 0; ; waited += 5)); do # Kubernetes knows a pod's name once it has started
         getent ahosts "$MASTER_ADDR" >/dev/null && break
@@ -66,7 +74,7 @@ else
         "$python" -c "import socket; socket.create_server(('', $MASTER_PORT))" 2>/dev/null ||
             fail "MASTER_PORT=$MASTER_PORT can't be opened on this node (taken?); set another on every node"
     fi
-    # Static rendezvous: global ranks follow NODE_RANK, so rank 0 is on the node named by MASTER_ADDR.
+    # Global ranks follow NODE_RANK, so rank 0 is on the node named by MASTER_ADDR.
     rendezvous=(--node-rank="$NODE_RANK" --master-addr="$MASTER_ADDR" --master-port="$MASTER_PORT")
 fi
 read -r gpus cores < <("$python" -c '
@@ -78,5 +86,6 @@ check_number NPROC_PER_NODE 1 1000
 
 threads=$((cores / NPROC_PER_NODE)) # without GPUs, more than one thread per rank would compete for cores
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((gpus > 0 && threads > 1 ? threads : 1))}
-exec "$python" -m megarl.run.torchrun --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --max-restarts=0 \
-    "${rendezvous[@]}" -m megarl.cli "$@"
+exec "$python" -m megarl.run.supervisor --nnodes="$NNODES" --nproc-per-node="$NPROC_PER_NODE" --gpus="$gpus" \
+    --max-restarts="$MAX_RESTARTS" --join-seconds="$JOIN_SECONDS" --health-check="${HEALTH_CHECK:-}" \
+    "${rendezvous[@]}" "$@"

@@ -24,12 +24,13 @@ from megarl.run.stopping import Stopped, got_sigterm
 from megarl.runtime.distributed.rank import (
     LOST_A_RANK,
     USER_ERROR,
+    RanksMissing,
     is_loss_of_a_rank,
     leave_launcher,
     say_last_words,
 )
 from megarl.runtime.files import refusal
-from megarl.types import UserError
+from megarl.types import GuardError, UserError
 
 
 def _reader_is_gone() -> bool:
@@ -56,11 +57,11 @@ def main(arguments: list[str] | None = None) -> None:
         options = _parse(arguments)
         options.execute(options)
     except UserError as error:
-        _fail(str(error), USER_ERROR)
+        _fail(str(error), USER_ERROR, is_final=not isinstance(error, RanksMissing))
     except Stopped as stopped:
         sys.exit(stopped.status)
     except KeyboardInterrupt:
-        _fail("interrupted", 130)
+        _fail("interrupted", 130, is_final=True)
     except Exception as error:
         if isinstance(error, BrokenPipeError) and _reader_is_gone():
             sys.exit(1)
@@ -69,7 +70,7 @@ def main(arguments: list[str] | None = None) -> None:
             _fail(why, 1)
         status = LOST_A_RANK if is_loss_of_a_rank(error) else 1
         if expected or (status == LOST_A_RANK and got_sigterm()):
-            _fail(str(error), status)
+            _fail(str(error), status, is_final=isinstance(error, GuardError) and error.is_final)
         _fail(f"{type(error).__name__}: {error}", status, traceback.format_exc())
 
 
@@ -113,9 +114,10 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
-def _fail(message: str, status: int, details: str = "") -> None:
-    """Print `details`, then one line for each mistake, and end the process with `status`."""
-    say_last_words(message, details)
+def _fail(message: str, status: int, details: str = "", is_final: bool = False) -> None:
+    """Print `details`, then one line for each mistake, and end the process with `status`. `is_final`: no restart
+    may follow."""
+    say_last_words(message, details, status, is_final)
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # the message may be about a full disk
             stream.flush()

@@ -28,7 +28,13 @@ class UserError(ValueError):
     """A mistake by the user. The message names the key, file or row, and the fix; it is shown without a traceback."""
 
 
-class Untrustworthy(RuntimeError):
+class GuardError(RuntimeError):
+    """A guard has ended the run for what it found."""
+
+    is_final = True  # a restart would meet the same, or hide it
+
+
+class Untrustworthy(GuardError):
     """Samples may be wrong. A run that ends with this error learns from none of them when it is resumed."""
 
 

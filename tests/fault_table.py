@@ -73,6 +73,31 @@ FAULTS = [
         "tests/launch/test_torchrun.py::test_torchruns_restart_after_a_killed_rank_finishes_the_run",
     ),
     Fault(
+        "a rank crashes or hangs under the launch scripts",
+        "[restart](cluster.md#restarts) from the last checkpoint, within the job",
+        "tests/launch/test_slurm.py::test_a_crash_restarts_within_the_job",
+    ),
+    Fault(
+        "a node drops off the network",
+        "30 s change nothing; after 65 s, a spare replaces it",
+        "tests/launch/test_restarts.py::test_a_short_outage_restarts_nothing_and_a_spare_replaces_a_lost_node",
+    ),
+    Fault(
+        "a node fails its health check",
+        "a spare replaces it",
+        "tests/launch/test_restarts.py::test_a_spare_replaces_a_node_that_fails_its_health_check",
+    ),
+    Fault(
+        "the first node dies or freezes",
+        "the other nodes end their ranks",
+        "tests/launch/test_restarts.py::test_no_rank_outlives_a_first_node_that_dies_or_freezes",
+    ),
+    Fault(
+        "the file system hangs",
+        "the watchdog still ends the run, and prints its stack traces",
+        "tests/runtime/test_watchdog.py::test_a_hung_file_system_does_not_keep_the_watchdog_from_ending_the_run",
+    ),
+    Fault(
         "an array task times out",
         "only that task is requeued",
         "tests/launch/test_slurm.py::test_an_array_task_at_its_time_limit_is_requeued_without_its_sibling",
@@ -83,7 +108,7 @@ FAULTS = [
         "tests/launch/test_slurm.py::test_a_job_goes_on_across_its_time_limits_to_what_an_undisturbed_run_ends_with",
     ),
     Fault(
-        "Slurm loses a node",
+        "Slurm loses the first node, or another without a spare",
         "requeue from the last checkpoint",
         "tests/launch/test_slurm.py::test_a_job_goes_on_when_a_node_that_it_lost_is_back",
     ),

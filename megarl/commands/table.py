@@ -17,10 +17,12 @@ from megarl.config.shipped import CONFIGS, copy_config
 from megarl.data.prompts import Splits
 from megarl.preflight import check_run
 from megarl.preflight.machine import libraries_of
+from megarl.run.attempts import last_attempt
 from megarl.run.epochs import counted_epochs
 from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
+from megarl.runtime.distributed.outcomes import Claim, record_claim
 from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
 from megarl.runtime.files import path
 from megarl.runtime.imports import importing, without_wandb
@@ -73,6 +75,7 @@ def _on_ranks(
                 launch(config, [*options.arguments, *fetched], problems)
                 return
             held.enter_context(run_folder(config, options.command, options.resume, problems))
+            record_claim(Claim(os.path.abspath(config.run.dir), last_attempt(Path(config.run.dir))))
         loop(config, problems, options.resume)
 
 

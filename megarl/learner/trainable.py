@@ -15,9 +15,10 @@ from megarl.config import LearnerConfig, OptimConfig
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.optimizer_state import parts_of, prepare
 from megarl.learner.update_configs import ddp_config, optimizer_config
+from megarl.types import GuardError
 
 
-class Diverged(RuntimeError):
+class Diverged(GuardError):
     """The gradients of too many updates in a row weren't finite."""
 
 

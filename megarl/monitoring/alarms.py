@@ -22,7 +22,7 @@ from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.memory import GIB, MEASURE_SECONDS, resident
-from megarl.types import Metrics
+from megarl.types import GuardError, Metrics
 
 if TYPE_CHECKING:
     from megarl.learner.mesh import Mesh
@@ -45,7 +45,7 @@ PARTS = 5  # number of parts of these steps; a leak goes on in each
 GROWN = 0.05  # least growth over all these steps, as a share of the memory held at first
 
 
-class Spike(RuntimeError):
+class Spike(GuardError):
     """A metric has jumped, and run.on_spike=stop ends the run."""
 
 

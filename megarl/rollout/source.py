@@ -128,7 +128,7 @@ class RolloutSource:
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
-        untrustworthy = isinstance(error, type) and issubclass(error, Untrustworthy)
+        untrustworthy = isinstance(error, type) and issubclass(error, Untrustworthy) and error.is_final
         if untrustworthy:  # first: the launcher ends this process soon after another rank has ended
             self._on_rank_0(lambda c: c.sampler.kept.forget_all())
         self._close(wait=error is None)

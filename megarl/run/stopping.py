@@ -171,7 +171,7 @@ class TimeBudget:
         work = max(step["time/step"] - sum(step.get(name, 0.0) for name in without) for step in self._steps)
         needed = max(STEP_FACTOR * work, self._written - time.time()) + SAVE_FACTOR * self._save + EXIT_SECONDS
         if time.time() + needed > self._end:  # the limit may have been extended
-            self._end = _ask_slurm() or self._end
+            self._end = ask_slurm() or self._end
         return time.time() + needed <= self._end
 
 
@@ -190,10 +190,10 @@ def write_seconds(checkpoints: Path) -> float | None:
 def job_end() -> float:
     """Return the Unix time at which Slurm ends this job; infinity without Slurm or without a limit."""
     given = os.environ.get(END_TIME, "")  # since Slurm 23.02; a container may have this, but no squeue
-    return float(given) if given.isdecimal() and int(given) else _ask_slurm() or math.inf
+    return float(given) if given.isdecimal() and int(given) else ask_slurm() or math.inf
 
 
-def _ask_slurm() -> float | None:
+def ask_slurm() -> float | None:
     job = os.environ.get("SLURM_JOB_ID", "")
     if task := os.environ.get("SLURM_ARRAY_TASK_ID"):  # one task's job id is also that of the whole array
         job = f"{os.environ.get('SLURM_ARRAY_JOB_ID', job)}_{task}"

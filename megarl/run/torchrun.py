@@ -7,12 +7,12 @@ SIGTERM, and ends without a traceback.
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,12 +26,15 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from torch.distributed.run import config_from_args, parse_args
 
+from megarl.run.node_ranks import SUPERVISOR
 from megarl.run.stopping import TERMINATED, TIME_IS_UP
-from megarl.runtime.distributed.rank import LOST_A_RANK, USER_ERROR
+from megarl.runtime.distributed.outcomes import Outcome, record_outcome
+from megarl.runtime.distributed.rank import LOST_A_RANK, USER_ERROR, end_with_parent
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
 from megarl.runtime.distributed.watchdog import STALLED
 from megarl.runtime.fork.standby import standby_pids, take_standby
 from megarl.runtime.processes import describe_exit
+from megarl.runtime.threads import in_thread
 
 INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
 KILLED_LATER_SECONDS = 20  # torchrun kills the ranks that are still there 30 s after the first has failed
@@ -78,10 +81,13 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
         handlers[signal.SIGHUP] = signal.default_int_handler
     before = {number: signal.signal(number, new) for number, new in (handlers | {signal.SIGTERM: pass_on}).items()}
-    agent = _in_thread(lambda: _launch(config, program, arguments))
+    started: dict[str, subprocess.Popen[bytes]] = {}  # by rank
+    # Outside the main thread, the agent installs no signal handlers. The ranks die with its thread.
+    agent = in_thread(lambda: _launch(config, program, arguments, started), "torchrun")
     try:
         while not wait([agent], timeout=0.5).done:  # a signal that another thread takes doesn't end a wait
-            pass
+            _record_kill(started)
+        _record_kill(started)
         agent.result()
     except ChildFailedError as error:
         rank, code = first_cause(error.failures)
@@ -99,13 +105,28 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
     return None
 
 
-def _launch(config: LaunchConfig, program: str | Callable[..., Any], arguments: list[str]) -> None:
+def _record_kill(ranks: dict[str, subprocess.Popen[bytes]]) -> None:
+    """Tell a supervisor of the first rank that a signal has ended. The agent would wait 30 s for the others."""
+    failed = {rank: process.returncode for rank, process in list(ranks.items()) if process.returncode}
+    for rank in [rank for rank, code in failed.items() if code < 0 and code != -signal.SIGTERM][:1]:
+        record_outcome(Outcome(1, f"rank {rank} {describe_exit(failed[rank])}", is_final=False))
+    if failed:  # from here on, the agent itself kills ranks
+        ranks.clear()
+
+
+def _launch(
+    config: LaunchConfig,
+    program: str | Callable[..., Any],
+    arguments: list[str],
+    started: dict[str, subprocess.Popen[bytes]],
+) -> None:
     """Run the agent. It starts the forks that wait to be ranks, in their order, before it starts new processes."""
     popen = SubprocessHandler._popen
 
     def start(handler: SubprocessHandler, args: tuple[str, ...], env: dict[str, str]) -> subprocess.Popen[bytes]:
         if not (standby := take_standby("megarl.cli")):
-            return popen(handler, args, env)
+            started[env["RANK"]] = process = popen(handler, args, env)
+            return process
         out, errors = handler._stdout, handler._stderr
         standby.start(args, env, [0, out.fileno() if out else 1, errors.fileno() if errors else 2])
         return standby
@@ -115,20 +136,6 @@ def _launch(config: LaunchConfig, program: str | Callable[..., Any], arguments: 
         elastic_launch(config, program)(*arguments)
     finally:
         SubprocessHandler._popen = popen  # type: ignore[method-assign]
-
-
-def _in_thread(work: Callable[[], object]) -> Future[object]:
-    """Run the agent outside the main thread, where it installs no signal handlers. The ranks die with this thread."""
-    future: Future[object] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="torchrun", daemon=True).start()
-    return future
 
 
 def first_cause(failures: Mapping[int, ProcessFailure]) -> tuple[int, int]:
@@ -148,6 +155,10 @@ def first_cause(failures: Mapping[int, ProcessFailure]) -> tuple[int, int]:
 
 
 def main() -> None:
+    if supervisor := os.environ.pop(SUPERVISOR, None):
+        end_with_parent()
+        if os.getppid() != int(supervisor):  # it ended during the imports
+            sys.exit(1)
     try:
         failed = run_ranks(*config_from_args(parse_args(sys.argv[1:])))
     except KeyboardInterrupt:

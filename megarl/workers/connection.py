@@ -15,7 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 KNOCK_SECONDS = 10.0  # for whoever connects to prove that it knows the secret
-DELIVERY_SECONDS = 30.0
+# Longer than the watchdog waits for a lost node, so that an outage either restarts the job or costs nothing.
+DELIVERY_SECONDS = 90.0
 AGENT, RANK_0 = b"agent", b"rank 0"  # which end gives a proof: none can be sent back to the end that gave it
 
 
@@ -122,15 +123,15 @@ async def _read(connected: socket.socket, size: int) -> bytes:
 
 
 def _watch(connected: socket.socket) -> None:
-    """Send small messages at once. While the connection is idle, notice a lost peer within half a minute."""
+    """Send small messages at once. While the connection is idle, notice a lost peer within DELIVERY_SECONDS."""
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
+    for option, value in ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 15)):
         connected.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def limit_delivery(connected: socket.socket) -> None:
-    """Also drop the connection if sent data isn't acknowledged for half a minute.
+    """Also drop the connection if sent data isn't acknowledged for DELIVERY_SECONDS.
 
     Only for an agent's connection, whose messages are small. The limit also applies to a live peer that doesn't read,
     so it would drop an engine that is busy while a large message waits for it.

@@ -109,12 +109,30 @@ def requeued(process, tmp_path):
         ({"STATUS": "130", "STATE": "COMPLETING"}, 0, None),  # scancel
         ({"STATUS": "0"}, 0, None),
         ({"STATUS": "1"}, 1, None),
+        ({"STATUS": "2"}, 2, None),
     ],
 )
 def test_only_a_job_that_has_stopped_to_go_on_is_requeued(job, tmp_path, given, status, expected):
     process = job("train", "quickstart", **given)
     assert requeued(process, tmp_path) == expected and process.returncode == status
     assert not any((tmp_path / "run").iterdir())
+
+
+@pytest.mark.parametrize("status", ["69", "137"])  # too few nodes; the first node's launcher is killed
+def test_a_job_that_needs_other_nodes_is_requeued_a_limited_number_of_times_without_progress(job, tmp_path, status):
+    def requeues():
+        return requeued(job("train", "quickstart", STATUS=status), tmp_path).count("requeue")
+
+    assert [requeues() for _ in range(4)] == [1, 2, 3, 3]
+    (tmp_path / "run/checkpoints").mkdir()
+    (tmp_path / "run/checkpoints/LATEST").write_text("step_000005\n")
+    assert requeues() == 4
+
+
+def test_spares_get_a_task_but_no_ranks(job, tmp_path):
+    job("train", "quickstart", STATUS="0", SPARE_NODES="1").communicate(timeout=60)
+    assert {"--ntasks=2", "--no-kill"} <= set((tmp_path / "srun").read_text().splitlines())
+    assert "NNODES=1" in (tmp_path / "environment").read_text().splitlines()
 
 
 def test_tasks_get_the_scripts_variables_and_working_directory(job, tmp_path):

@@ -54,6 +54,7 @@ PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
 STEPS = 20
 QUICKSTART = ["configs/quickstart.yaml", f"run.steps={STEPS}", "run.checkpoint_every=5"]
+CRASH = f"rank 1 update {STEPS - 2}"  # which a resumed attempt doesn't reach
 LIMITS = ["--time=60", "--signal=B:USR1@3000"]
 
 
@@ -83,7 +84,7 @@ class Cluster:
     def ask(self, *command: str) -> str:
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, cwd=ROOT).stdout.strip()
 
-    def submit(self, *arguments: str, ranks: int = 1, nodes: int = 2) -> str:
+    def submit(self, *arguments: str, ranks: int = 1, nodes: int = 2, **more: str) -> str:
         """The number of the job. Its `ranks` are those of each node."""
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         variables = {"NPROC_PER_NODE": str(ranks), "PATH": path, "SLURM_CONF": self.environment["SLURM_CONF"]}
@@ -91,7 +92,7 @@ class Cluster:
         inherited = {name: value for name, value in os.environ.items() if not ours.fullmatch(name)}
         output = self.folder / ("%A_%a.log" if any(word.startswith("--array") for word in arguments) else "%j.log")
         command = ["sbatch", "--parsable", f"--nodes={nodes}", f"--output={output}", *arguments]
-        done = subprocess.run(command, env=inherited | variables, capture_output=True, text=True, cwd=ROOT)
+        done = subprocess.run(command, env=inherited | variables | more, capture_output=True, text=True, cwd=ROOT)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
@@ -126,22 +127,22 @@ class Cluster:
         step = re.compile(rf"start {start},.*\nstep \d+/", re.DOTALL)
         self.wait_for(lambda: self.hurry(job) or step.search(self.log(job)), 900)
 
-    def finish(self, job: str) -> None:
+    def finish(self, job: str, state: str = "COMPLETED") -> None:
         ends = ("COMPLETED", "FAILED", "TIMEOUT", "CANCELLED", "NODE_FAIL")
         self.wait_for(lambda: self.hurry(job) or self.state(job) in ends, 900)
-        assert self.state(job) == "COMPLETED", self.log(job)[-3000:]
+        assert self.state(job) == state, self.log(job)[-3000:]
 
-    def lose_second_node(self) -> None:
+    def lose_node(self, name: str) -> None:
         """At once, with all that runs there."""
-        tasks = [process for process in psutil.process_iter() if self.is_on_second_node(process)]
+        tasks = [process for process in psutil.process_iter() if self.is_on_node(process, name)]
         managers = {manager for task in tasks for manager in task.parents() if manager.name() == "slurmstepd"}
-        for process in [psutil.Process(self.daemons["n2"].pid), *managers, *tasks]:
+        for process in [psutil.Process(self.daemons[name].pid), *managers, *tasks]:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
 
-    def is_on_second_node(self, process: psutil.Process) -> bool:
+    def is_on_node(self, process: psutil.Process, name: str) -> bool:
         with suppress(psutil.Error):
-            ours = {"SLURM_CONF": self.environment["SLURM_CONF"], "SLURM_NODEID": "1"}
+            ours = {"SLURM_CONF": self.environment["SLURM_CONF"], "SLURMD_NODENAME": name}
             is_task = any(parent.name() == "slurmstepd" for parent in process.parents())  # a fork server is none
             return is_task and ours.items() <= process.environ().items()
         return False
@@ -289,13 +290,29 @@ def test_an_evaluation_goes_on_across_its_time_limit(cluster, tmp_path):
     assert json.loads((run / "eval.json").read_text())["sets"]["arithmetic"]["problems"] == 128
 
 
-def test_a_job_goes_on_when_a_node_that_it_lost_is_back(cluster, undisturbed, forked_ranks, tmp_path):
+@pytest.mark.parametrize("node", ["n2", "127.0.0.1"])
+def test_a_job_goes_on_when_a_node_that_it_lost_is_back(cluster, undisturbed, forked_ranks, tmp_path, node):
+    """Without a spare, either loss needs a requeue."""
     run = tmp_path / "run"
-    job = cluster.submit("--time=20", "launch/slurm.sbatch", "train", *QUICKSTART, f"run.dir={run}")
+    job = cluster.submit("--time=20", "launch/slurm.sbatch", "train", *QUICKSTART, f"run.dir={run}", JOIN_SECONDS="5")
     cluster.wait_for(lambda: (run / "checkpoints/LATEST").exists(), 300)
-    cluster.lose_second_node()
+    cluster.lose_node(node)
     cluster.wait_for(lambda: "down" in cluster.ask("sinfo", "-h", "-o", "%T"), 200)
-    cluster.start("slurmd", "-D", "-N", "n2", name="n2")
+    cluster.start("slurmd", "-D", "-N", node, name=node)
     cluster.finish(job)
     assert "start 2, 2 nodes x 1 ranks" in cluster.log(job)
     same(run, undisturbed)
+
+
+def test_a_crash_restarts_within_the_job(cluster, undisturbed, forked_ranks, tmp_path):
+    run = tmp_path / "run"
+    job = cluster.submit("launch/slurm.sbatch", "train", *QUICKSTART, f"run.dir={run}", MEGARL_FAILPOINT=CRASH)
+    cluster.finish(job)
+    assert "megarl: restart 1, after" in cluster.log(job) and "start 2," not in cluster.log(job)
+    same(run, undisturbed)
+
+
+def test_an_error_in_the_config_is_neither_restarted_nor_requeued(cluster, forked_ranks, tmp_path):
+    job = cluster.submit("launch/slurm.sbatch", "train", *QUICKSTART, "optim.learning=1", f"run.dir={tmp_path}")
+    cluster.finish(job, "FAILED")
+    assert "optim.learning" in cluster.log(job) and not re.search("megarl: restart|requeu", cluster.log(job))

@@ -329,7 +329,7 @@ def test_a_checkpoint_that_the_system_refuses_is_named_and_leaves_the_previous_o
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, limits[1]))
     try:
-        with pytest.raises(NotWritten, match="^.*step_000002.partial: File too large; raise the limit"):
+        with pytest.raises(NotWritten, match=r"^.*step_000002.\d+.partial: File too large; raise the limit"):
             save(store, 2, learner, qwen2)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)

@@ -2,43 +2,72 @@
 
 import os
 import re
+import socket
 import subprocess
 import sys
 
 import pytest
 from small_runs import write_config
 
+from megarl.runtime.distributed.rank import LOST_A_RANK
 from megarl.runtime.distributed.watchdog import STALLED, Watchdog
 from megarl.runtime.processes import python_path
 
 pytestmark = pytest.mark.processes
 RANK = """
-import sys, time
+import os, sys, time
+from datetime import timedelta
 from pathlib import Path
 from megarl.runtime import phases
-from megarl.runtime.distributed import watchdog
-watchdog.ANSWER_SECONDS = 2
-with phases.phase("update") as running:
-    watchdog.Watchdog(Path(sys.argv[1]), seconds=2)
-    for _ in range(8):  # it gets on for a while
-        time.sleep(0.5)
-        phases.get_on()
+from megarl.runtime.distributed import rendezvous, watchdog
+watchdog.ANSWER_SECONDS, watchdog.ENDED_SECONDS = 6, 1
+rendezvous.init_process_group("gloo", timedelta(seconds=100))
+if "HUNG_DISK" in os.environ:
+    sys.addaudithook(lambda event, given: event == "open" and sys.argv[1] in str(given[0]) and time.sleep(600))
+watching = watchdog.Watchdog(Path(sys.argv[1]), seconds=2)
+for _ in range(6):  # it gets on for a while
+    time.sleep(0.5)
+    phases.get_on()
+if os.environ["RANK"] == os.environ.get("FINISHES"):
+    sys.exit(watching.close())
+with phases.phase("update"):
     time.sleep(60)
 """
 
 
-@pytest.mark.parametrize("stopped", [1, *(pytest.param(rank, marks=pytest.mark.full) for rank in (None, 0))])
-def test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks(tmp_path, stopped):
-    variables = os.environ | python_path() | {"WORLD_SIZE": "2", "MEGARL_FAILPOINT": f"rank {stopped} update 1 stop"}
-    command = [sys.executable, "-c", RANK, str(tmp_path)]
+def last_words(folder, speaker=0, **variables):
+    """The output and the exit status of one of two ranks. They meet as under srun, at a store that rank 0 serves."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    variables, command = os.environ | python_path() | job | variables, [sys.executable, "-c", RANK, str(folder)]
     ranks = [
         subprocess.Popen(command, env=variables | {"RANK": rank}, stderr=subprocess.PIPE, text=True) for rank in "01"
     ]
-    speaker = ranks.pop(stopped == 0)
-    _, said = speaker.communicate(timeout=60)
-    ranks[0].kill()
-    ranks[0].communicate()
-    assert speaker.returncode == STALLED
+    try:
+        return ranks[speaker].communicate(timeout=120)[1], ranks[speaker].returncode
+    finally:
+        for rank in ranks:
+            rank.kill()
+            rank.wait()
+
+
+@pytest.mark.full
+def test_a_hung_file_system_does_not_keep_the_watchdog_from_ending_the_run(tmp_path):
+    said, status = last_words(tmp_path, HUNG_DISK="1")
+    assert status == STALLED and 'File "<string>"' in said and "stalled can't be written" in said, said
+
+
+@pytest.mark.full
+def test_a_rank_that_dies_ends_the_others_but_one_that_finishes_does_not(tmp_path):
+    said, status = last_words(tmp_path, MEGARL_FAILPOINT="rank 1 update 1")
+    assert status == LOST_A_RANK and f"rank 1 on {socket.gethostname()} has ended" in said, said
+    assert last_words(tmp_path, FINISHES="1")[1] == STALLED
+
+
+@pytest.mark.parametrize("stopped", [1, *(pytest.param(rank, marks=pytest.mark.full) for rank in (None, 0))])
+def test_a_rank_that_stands_still_ends_all_by_name_with_the_others_stacks(tmp_path, stopped):
+    said, status = last_words(tmp_path, int(stopped == 0), MEGARL_FAILPOINT=f"rank {stopped} update 1 stop")
+    assert status == STALLED
     stuck = r"rank 0 sent no heartbeat for \d s" if stopped == 0 else "update made no progress for [23] s"
     blamed = "" if stopped is None else f"; no answer from rank {stopped}"
     where = re.escape(f"{blamed}; stack traces of all ranks are in {tmp_path / 'stalled'}")

@@ -136,4 +136,4 @@ def test_an_engines_connection_has_no_deadline_for_reading_but_a_hosts_has():
             connection.limit_delivery(ours)
             return before, ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
 
-    assert with_listener(deadlines)[0] == ([0, 0], 30_000)
+    assert with_listener(deadlines)[0] == ([0, 0], 90_000)

@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
+import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -133,8 +132,8 @@ class CheckpointStore:
         self._writing = step, partial, Saving(states, complete, format=format)
 
     def _new_partial(self, step: int) -> Path:
-        paths = (self.folder / f"step_{step:06d}{f'.{i}' if i else ''}.partial" for i in count())
-        return next(path for path in paths if not os.path.lexists(path))
+        """Return a name that no earlier attempt has used: a frozen node of one may still wake up and write there."""
+        return self.folder / f"step_{step:06d}.{secrets.randbits(48)}.partial"
 
     def _format_now(self) -> Format:
         if self.format == PER_RANK or not any(self.mesh.gather(memory_left() < self._gathering_bytes)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import time
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field, replace
@@ -15,11 +16,18 @@ from megarl.rollout.engines.engine import Engine, EngineLauncher
 from megarl.rollout.engines.messages import Abort, Done, Finished, Progress, Refused, Request, Sampling, Start, Submit
 from megarl.rollout.engines.usage import Usage
 from megarl.runtime.phases import get_on
+from megarl.types import GuardError
 from megarl.workers.failures import FailureCause, WorkerDied
 
 
 class RolloutError(RuntimeError):
     """An engine failed; the message says which, why, and where its log is."""
+
+
+class RefusedArguments(RolloutError, GuardError):
+    """An engine has rejected its settings."""
+
+    is_final = os.environ.get("MEGARL_ATTEMPT", "0") == "0"  # if an earlier attempt could start, the node has changed
 
 
 class State(StrEnum):

@@ -17,9 +17,9 @@ from megarl.rollout.engines.engine import EngineLauncher, SingleNodeLauncher, st
 from megarl.rollout.engines.messages import CallEngine, Done, Start
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
-from megarl.rollout.engines.replica import EngineReplica, RolloutError, State
+from megarl.rollout.engines.replica import EngineReplica, RefusedArguments, RolloutError, State
 from megarl.rollout.engines.router import RequestRouter
-from megarl.workers.failures import WorkerDied
+from megarl.workers.failures import FailureCause, WorkerDied
 
 RESTARTS = 3  # of an engine that finishes no response in between
 BACK_OFF_SECONDS = 1.0  # before the first restart, and double before each further one
@@ -136,7 +136,8 @@ class Supervisor:
                 return await self._start_process(replica)
             except WorkerDied as died:
                 if is_last or died.would_recur:
-                    raise RolloutError(replica.describe(died)) from None
+                    kind = RefusedArguments if died.cause is FailureCause.BAD_ARGUMENTS else RolloutError
+                    raise kind(replica.describe(died)) from None
                 self.say(f"{replica.describe(died)}; trying once more")
 
     async def _start_process(self, replica: EngineReplica) -> None:

@@ -27,7 +27,15 @@ from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.sources import Alone, FrozenShare, WithFrozen
-from megarl.rollout.weight_sync.transfer import CudaIpcError, Place, Receipt, WeightTransferError, WorkerLayout, listed
+from megarl.rollout.weight_sync.transfer import (
+    CudaIpcError,
+    Place,
+    Receipt,
+    WeightTransferError,
+    WorkerLayout,
+    WrongWeights,
+    listed,
+)
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.runtime.phases import get_on
 from megarl.workers.background import Background
@@ -166,7 +174,7 @@ class WeightSync:
         with clock.during("verify"):
             difference = _difference([one for rank in of_ranks for one in rank], receipts) if of_ranks else None
             if difference := self._ranks.broadcast(difference):
-                raise WeightTransferError(difference)
+                raise WrongWeights(difference)
         for part in ("load", "checksum", "repack"):
             seconds = (receipt.seconds.get(part, 0.0) for workers in receipts.values() for receipt in workers)
             clock.seconds[part] += max(seconds, default=0.0)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,7 +20,7 @@ from torch import Tensor
 
 from megarl.resharding.steps import Step
 from megarl.rollout.weight_sync.transfer import WeightTransferError
-from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
+from megarl.runtime.distributed.rendezvous import LOOPBACK, address_towards, loopback_store
 
 
 def _arguments(step: Step, outbox: Tensor, inbox: Tensor, size: int) -> tuple[Tensor, Tensor, list[int], list[int]]:
@@ -100,7 +99,7 @@ class SyncGroup:
             with _environment(TORCH_NCCL_BLOCKING_WAIT="1", TORCH_NCCL_ASYNC_ERROR_HANDLING="0"):
                 self._backend = dist.ProcessGroupNCCL(store, endpoint, at.size, options)
         else:
-            options._devices = [dist.ProcessGroupGloo.create_device(hostname=_address_towards(at.host, at.port))]
+            options._devices = [dist.ProcessGroupGloo.create_device(hostname=address_towards(at.host, at.port))]
             self._backend = dist.ProcessGroupGloo(store, endpoint, at.size, options)
 
     def _all_to_all(self, arguments: tuple[Any, ...]) -> None:
@@ -128,11 +127,3 @@ def _environment(**variables: str) -> Iterator[None]:
         for name in variables:
             del os.environ[name]
         os.environ.update(before)
-
-
-def _address_towards(host: str, port: int) -> str:
-    """Return this node's address on the route to a host. Nothing is sent."""
-    family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as probe:
-        probe.connect(address)
-        return probe.getsockname()[0]

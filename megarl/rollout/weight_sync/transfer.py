@@ -23,6 +23,8 @@ WORKER_EXTENSION = "megarl.rollout.weight_sync.vllm_worker.Extension"
 class WeightTransferError(Untrustworthy):
     """A weight sync failed: the engines serve nothing until a complete one succeeds."""
 
+    is_final = False  # as when a link or an engine fails during the transfer
+
     def prefixed(self, *prefix: str) -> WeightTransferError:
         """Return an error of the same type, without the traceback, whose frames would keep buffers alive."""
         return type(self)(" ".join([*prefix, str(self)]))
@@ -32,7 +34,13 @@ class CudaIpcError(WeightTransferError):
     """GPU memory can't be shared between a rank and a worker."""
 
 
-class DamagedWeights(WeightTransferError):
+class WrongWeights(WeightTransferError):
+    """An engine's checksums differ from the learner's."""
+
+    is_final = True
+
+
+class DamagedWeights(WrongWeights):
     """An engine's weights have changed since they were synced."""
 
 

@@ -13,7 +13,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, record_outcome
 from megarl.runtime.terminal import error_lines, printable, warn
+from megarl.runtime.threads import within
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ LAUNCHER_VARIABLES = (
     "GROUP_",
     "ROLE_",
     "TORCHELASTIC_",
+    OUTCOMES,
 )
 RENDEZVOUS = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 FIRST_RESERVED_STEP = 0xFFFFFFF0  # from here on, Slurm's step numbers aren't srun's: salloc's shell, the batch script
@@ -44,6 +47,10 @@ _PEER_IS_GONE = re.compile(
     r"|closed by remote peer|NCCL communicator was aborted|collective operation timeout"
 )
 RANK_0_SECONDS = 5
+
+
+class RanksMissing(UserError):
+    """The ranks couldn't meet. The cause is elsewhere, and may be gone after a restart."""
 
 
 def join_launcher() -> bool:
@@ -189,8 +196,13 @@ def torchrun_store(seconds: float) -> TCPStore | None:
         return None
 
 
-def say_last_words(message: str, details: str) -> None:
-    """Report one line per mistake, after `details`: to `launch`, which shows the cause, else to stderr, once a job."""
+def say_last_words(message: str, details: str, status: int = 1, is_final: bool = False) -> None:
+    """Report one line per mistake, after `details`: to `launch`, which shows the cause, else to stderr, once a job.
+
+    A supervisor also learns the exit `status` that follows, and whether a restart is ruled out.
+    """
+    if "RANK" in os.environ:
+        record_outcome(Outcome(status, f"rank {os.environ['RANK']}: {message}".splitlines()[0], is_final))
     folder = os.environ.get(LAST_WORDS)
     if folder and "RANK" in os.environ:
         (Path(folder) / f"{os.environ['RANK']}.details").write_text(printable(details))
@@ -209,9 +221,16 @@ def _speaks_first() -> bool:
     if int(os.environ.get("WORLD_SIZE", 1)) < 2:
         return True
     if has_torchrun():
-        store = torchrun_store(STORE_SECONDS)
-        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        return store is None or store.add(f"megarl/last_words/{attempt}", 1) == 1
+        return within(2 * STORE_SECONDS, _is_first_at_the_store, otherwise=True)  # a frozen store never answers
     if os.environ["RANK"] != "0":
         time.sleep(RANK_0_SECONDS)
     return True
+
+
+def _is_first_at_the_store() -> bool:
+    store = torchrun_store(STORE_SECONDS)
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    try:
+        return store is None or store.add(f"megarl/last_words/{attempt}", 1) == 1
+    except RuntimeError:  # it has ended just now
+        return True

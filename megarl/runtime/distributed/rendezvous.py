@@ -8,13 +8,17 @@ import time
 import uuid
 from datetime import timedelta
 
+import psutil
 import torch.distributed as dist
 
-from megarl.runtime.distributed.rank import START_SECONDS, has_torchrun, torchrun_store
+from megarl.runtime.distributed.rank import START_SECONDS, RanksMissing, has_torchrun, torchrun_store
 from megarl.types import UserError
 
 LOOPBACK = "127.0.0.1"  # this machine may be unable to resolve its own name
 POLL_SECONDS = 0.02
+# Without an answer for so long, a node is lost. TCP doubles its wait before each retransmission, so a connection may
+# need 60 s to recover from an outage of 30.
+LOST_SECONDS = 65.0
 
 
 def on_one_node() -> bool:
@@ -57,7 +61,39 @@ def init_process_group(backend: str, timeout: timedelta) -> None:
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = _connect(rank, size, timeout)
     store.set_timeout(timeout)
-    dist.init_process_group(backend, store=fresh_keys(store, rank, size), rank=rank, world_size=size, timeout=timeout)
+    store = fresh_keys(store, rank, size)
+    if not on_one_node() and (interface := _interface_between_nodes(store, rank, size)):
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
+
+
+def address_towards(host: str, port: int) -> str:
+    """Return this node's address on the route to a host. Nothing is sent."""
+    family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as probe:
+        probe.connect(address)
+        return probe.getsockname()[0]
+
+
+def _interface_between_nodes(store: dist.Store, rank: int, size: int) -> str | None:
+    """Return the interface that reaches the first node, or on that node the last one. Collective.
+
+    Gloo would take the address of the node's own name, which Debian and Ubuntu resolve to 127.0.1.1.
+    """
+
+    def towards(host: str) -> str:
+        try:
+            return address_towards(host, int(os.environ["MASTER_PORT"])) if host else ""
+        except OSError:
+            return ""
+
+    own = towards(os.environ["MASTER_ADDR"])
+    if rank == size - 1:
+        store.set("last_node", own)
+    if own.startswith(("127.", "::1")):
+        own = towards(store.get("last_node").decode())
+    # Gloo binds an interface's first address, so one that has `own` only as a further address won't do.
+    return next((name for name, addresses in psutil.net_if_addrs().items() if addresses[0].address == own), None)
 
 
 def _connect(rank: int, size: int, timeout: timedelta) -> dist.Store:
@@ -66,7 +102,7 @@ def _connect(rank: int, size: int, timeout: timedelta) -> dist.Store:
     if has_torchrun():
         if store := torchrun_store(START_SECONDS):
             return store
-        raise UserError(f"torchrun has ended on {address}; its output says why")
+        raise RanksMissing(f"torchrun has ended on {address}; its output says why")
     if rank:
         return dist.TCPStore(LOOPBACK if on_one_node() else address, port, timeout=timeout)
     try:
@@ -93,7 +129,9 @@ def fresh_keys(store: dist.Store, rank: int, size: int) -> dist.Store:
     deadline = time.monotonic() + store.timeout.total_seconds()  # type: ignore[attr-defined]  # not in torch's stubs
     while (joined := fresh.add("joined", 0)) < size - 1:
         if time.monotonic() > deadline:
-            raise UserError(f"only {joined + 1} of WORLD_SIZE={size} ranks have started; check the other ranks' output")
+            raise RanksMissing(
+                f"only {joined + 1} of WORLD_SIZE={size} ranks have started; check the other ranks' output"
+            )
         drawn = store.add("megarl/tickets", 0)
         for ticket in range(answered + 1, drawn + 1):
             store.set(f"megarl/ticket/{ticket}", prefix)

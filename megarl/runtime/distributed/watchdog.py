@@ -1,98 +1,103 @@
-"""Ends a run that makes no more progress, and records where every rank stood.
+"""Ends a run that makes no more progress or has lost a node, and records where every rank stood.
 
 Rank 0 notices every stall, because it waits for whatever engine, worker or other rank is stuck. After too long without
-progress it writes its stacks to RUN/logs/stalled, which makes each rank do so, and ends the run. A rank without
-stacks was unable to write them, for example because its process was stopped. Rank 0 itself is watched by the last rank,
-which is on another node if there are several, by a file that rank 0 touches.
+progress it collects all ranks' stack traces in RUN/logs/stalled, and ends the run. A rank without one didn't answer,
+for example because its process was stopped. The other ranks watch rank 0 by its heartbeats.
+
+Whatever could block for ever, such as a hung file system or a frozen first node, is given a time limit.
 """
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
-from megarl.runtime.distributed.rank import say_last_words
+from megarl.runtime.distributed.heartbeats import Heartbeats, Loss, stacks
+from megarl.runtime.distributed.rank import LOST_A_RANK, say_last_words
+from megarl.runtime.distributed.rendezvous import LOST_SECONDS
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.phases import LOOK_SECONDS, get_on, silence
+from megarl.runtime.threads import within
 
-ANSWER_SECONDS = 75.0  # for the other ranks' stacks: a network file system shows a new folder up to a minute later
+ANSWER_SECONDS = 15.0  # for the other ranks' stack traces, for writing them, and for the last words
+ENDED_SECONDS = 30.0  # after another rank's process has ended, for a collective or the launcher to end this one
 PAUSE_SECONDS = 10.0  # after a longer time between two looks, this process itself was stopped
 STACKS = r"rank_\d+\.(txt|partial)"
 STALLED = 3  # exit status
 
 
 class Watchdog:
-    """Watches one rank, on a thread of its own, until it is closed."""
+    """Watches one rank, on a thread of its own, until it is closed. All ranks of the process group need one."""
 
     def __init__(self, logs: Path, seconds: float) -> None:
         self._folder, self._seconds, self._closed = logs / "stalled", seconds, threading.Event()
-        self._sign = logs / "alive"  # touched by rank 0
-        self._heard = 0, time.monotonic()  # the last change of that file, and when it was seen
         self._rank, self._ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
         if self._rank == 0:
             with suppress(OSError):
                 logs.mkdir(parents=True, exist_ok=True)
             remove_own(self._folder, STACKS)  # of an earlier run
-        threading.Thread(target=self._look, name="watchdog", daemon=True).start()
+        self._heartbeats = Heartbeats(self._rank, self._ranks)
+        self._thread = threading.Thread(target=self._look, name="watchdog", daemon=True)
+        self._thread.start()
 
     def close(self) -> None:
         self._closed.set()
+        self._thread.join()  # it says goodbye to the other ranks, or is ending this process
 
     def _look(self) -> None:
-        old = self._is_asked()  # left by an earlier run, as another node may still see it
-        looked = time.monotonic()
+        looked, heartbeats = time.monotonic(), self._heartbeats
         while not self._closed.wait(LOOK_SECONDS):
             paused, looked = time.monotonic() - looked > PAUSE_SECONDS, time.monotonic()
             if paused:
                 get_on()
-                self._heard = 0, looked
-            if self._rank == 0:
-                with suppress(OSError):
-                    self._sign.touch()
-                phase, silent = silence()
-                if silent > self._seconds:
-                    self._end(f"{phase} made no progress for {silent:.0f} s")
-                continue
-            asked = self._is_asked()
-            if asked and not old:
-                self._leave_stacks("at the same time:")
-                return
-            old = asked
-            if self._rank == self._ranks - 1 and (silent := self._silence_of_rank_0()) > self._seconds + ANSWER_SECONDS:
-                self._end(f"rank 0 sent no heartbeat for {silent:.0f} s")
+                heartbeats.heard = looked
+            heartbeats.beat()
+            if heartbeats.loss and (heartbeats.loss.timed_out or not self._closed.wait(ENDED_SECONDS)):
+                self._end(_describe(heartbeats.loss), "", LOST_A_RANK)
+            phase, silent = silence()
+            if self._rank == 0 and silent > self._seconds:
+                self._stalled(f"{phase} made no progress for {silent:.0f} s", self._ask_the_others())
+            if self._rank and (silent := looked - heartbeats.heard) > self._seconds + ANSWER_SECONDS:
+                self._stalled(f"rank 0 sent no heartbeat for {silent:.0f} s", [0])
+        heartbeats.close()
 
-    def _is_asked(self) -> bool:
-        """Return whether one of the two ranks that watch has found a stall."""
-        return any((self._folder / f"rank_{rank}.txt").exists() for rank in (0, self._ranks - 1))
+    def _ask_the_others(self) -> list[int]:
+        """Return the ranks that have sent no stack traces."""
+        self._heartbeats.ask_for_stacks()
+        deadline = time.monotonic() + ANSWER_SECONDS
+        while len(self._heartbeats.stacks) < self._ranks - 1 and time.monotonic() < deadline:
+            self._heartbeats.beat()
+            time.sleep(LOOK_SECONDS / 4)
+        return [rank for rank in range(1, self._ranks) if rank not in self._heartbeats.stacks]
 
-    def _silence_of_rank_0(self) -> float:
-        with suppress(OSError):
-            changed = self._sign.stat().st_mtime_ns
-            if changed != self._heard[0]:
-                self._heard = changed, time.monotonic()
-        return time.monotonic() - self._heard[1]
+    def _stalled(self, stuck: str, missing: list[int]) -> NoReturn:
+        texts = {rank: f"at the same time:\n{text}" for rank, text in self._heartbeats.stacks.items()}
+        texts[self._rank] = own = f"{stuck}\n{stacks()}"
+        stuck += f"; no answer from rank {', '.join(map(str, missing))}" if missing else ""
+        if within(ANSWER_SECONDS, lambda: self._write(texts), otherwise=False):
+            self._end(f"{stuck}; stack traces of all ranks are in {self._folder}", "", STALLED)
+        self._end(f"{stuck}; {self._folder} can't be written, so check its file system", own, STALLED)
 
-    def _leave_stacks(self, words: str) -> None:
-        partial = self._folder / f"rank_{self._rank}.partial"
-        with partial.open("w") as file:
-            print(words, file=file, flush=True)
-            faulthandler.dump_traceback(file, all_threads=True)
-        partial.rename(partial.with_suffix(".txt"))
-
-    def _end(self, stuck: str) -> None:
+    def _write(self, texts: dict[int, str]) -> bool:
         with suppress(OSError):  # a full disk may be the cause
             self._folder.mkdir(parents=True, exist_ok=True)
-            self._leave_stacks(stuck)
-        began = time.monotonic()
-        while (missing := self._missing()) and time.monotonic() - began < ANSWER_SECONDS:
-            time.sleep(LOOK_SECONDS / 4)
-        who = f"; no answer from rank {', '.join(map(str, missing))}" if missing else ""
-        say_last_words(f"{stuck}{who}; stack traces of all ranks are in {self._folder}", "")
-        os._exit(STALLED)
+            for rank, text in texts.items():
+                (self._folder / f"rank_{rank}.txt").write_text(text)
+            return True
+        return False
 
-    def _missing(self) -> list[int]:
-        return [rank for rank in range(self._ranks) if not (self._folder / f"rank_{rank}.txt").exists()]
+    def _end(self, message: str, details: str, status: int) -> NoReturn:
+        try:
+            within(ANSWER_SECONDS, lambda: say_last_words(message, details, status), otherwise=None)
+        finally:
+            os._exit(status)
+
+
+def _describe(loss: Loss) -> str:
+    if loss.timed_out:
+        return f"the node of rank {loss.rank}, {loss.host}, has been unreachable for {LOST_SECONDS:.0f} s"
+    return f"rank {loss.rank} on {loss.host} has ended"

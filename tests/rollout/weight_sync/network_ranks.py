@@ -1,6 +1,7 @@
 """Rank program: network_ranks.py CONFIG. Rank 0 prints the bytes of a sync on its host's link, and the plan's."""
 
 import json
+import os
 import sys
 
 import psutil
@@ -20,7 +21,7 @@ from megarl.rollout.source import RolloutSource
 
 
 def on_the_link():
-    counters = psutil.net_io_counters(pernic=True)["link0"]
+    counters = psutil.net_io_counters(pernic=True)[f"eth{os.environ['TEST_HOST']}"]
     return counters.bytes_sent + counters.bytes_recv
 
 

@@ -1,0 +1,324 @@
+"""What launch/torchrun.sh runs on each node: start the ranks, and restart them after a crash, a hang or a lost node.
+
+The first node publishes an Order for each attempt, and a last one with the launch's exit status. The nodes of an
+attempt meet in a rendezvous (membership.py) and report how their ranks ended. The first node always takes part, so
+rank 0 stays there; it can't be replaced.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import signal
+import socket
+import sys
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from torch.distributed import DistError, TCPStore
+
+from megarl.run.health import fault_of_node
+from megarl.run.membership import FOR_EVER, Board, Place, Round, Stopwatch, Unreachable, is_listening, own_address
+from megarl.run.node_ranks import NodeRanks, first_cause
+from megarl.run.restarts import UNAVAILABLE, Restarts
+from megarl.run.stopping import TERMINATED
+from megarl.runtime.distributed.outcomes import Outcome
+from megarl.runtime.distributed.rank import USER_ERROR
+from megarl.runtime.distributed.rendezvous import LOOPBACK, LOST_SECONDS, loopback_store
+from megarl.runtime.terminal import printable
+
+LAUNCH, ATTEMPT = "MEGARL_LAUNCH", "MEGARL_ATTEMPT"  # variables of the ranks
+POLL_SECONDS = 0.25
+START_SECONDS = 900.0  # for all nodes to be started, perhaps by hand
+SPARE_SECONDS = 20.0  # a spare leaves a place to the node that had it for so long
+SETTLE_SECONDS = 5.0  # after a failure, for a node's ranks to tell their part; twice that for all nodes' reports
+END_SECONDS = 30.0  # for ranks to end by themselves when no restart follows
+
+
+class Order(NamedTuple):
+    launch: str
+    nodes: int
+    host: str  # the first node, for the ranks
+    attempt: int = 0
+    resume: bool = False
+    is_vacant: bool = False  # a node of the previous attempt is gone
+    status: int | None = None  # of the launch, when it is over
+
+
+class Supervisor:
+    """What every node does."""
+
+    board: Board
+    order: Order
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.options, self.node = options, options.node_rank
+        self.name = f"node {self.node} ({socket.gethostname()})"
+        self.ranks: NodeRanks | None = None
+        self.is_stopping = False
+        self._variables = dict(os.environ)
+
+    def on_signal(self, number: int, _: object) -> None:
+        self.is_stopping = True
+        if self.ranks:
+            self.ranks.send(number)
+
+    def wait_until(self, condition: Callable[[], object], seconds: float = float("inf")) -> bool:
+        waited = Stopwatch()
+        while not condition():
+            if waited.seconds > seconds:
+                return False
+            time.sleep(POLL_SECONDS)
+        return True
+
+    def fault(self, is_spare: bool = False) -> str | None:
+        """Check this node's health, unless the job has just begun on it. A requeue may return a faulty node."""
+        if not (self.order.attempt or is_spare or int(os.environ.get("SLURM_RESTART_COUNT") or 0)):
+            return None
+        fault = fault_of_node(self.options.gpus, self.options.health_check)
+        return fault and f"{self.name} failed its health check: {fault}"
+
+    def run_ranks(self, place: Place, is_over: Callable[[], object]) -> None:
+        """Start this node's ranks, and report their outcome once they or the attempt have ended. They may still run."""
+        options, order = self.options, self.order
+        arguments = [f"--nnodes={order.nodes}", f"--nproc-per-node={options.nproc_per_node}", "--max-restarts=0"]
+        if order.nodes == 1:
+            arguments += ["--standalone", f"--local-addr={LOOPBACK}"]
+        else:
+            arguments += [f"--node-rank={place.node_rank}", f"--master-addr={order.host}"]
+            arguments += [f"--master-port={place.port}"]
+        arguments += ["-m", "megarl.cli", *options.command, *["--resume"] * order.resume]
+        told = {LAUNCH: order.launch, ATTEMPT: str(order.attempt)}
+        ranks = self.ranks = NodeRanks(arguments, self._variables | told)
+        if self.is_stopping:
+            ranks.send(signal.SIGTERM)
+        self.wait_until(lambda: ranks.outcome() or self.board.get(self.key("failed")) or is_over())
+        if (outcome := ranks.outcome()) and outcome.status:
+            self.board.set(self.key("failed"), True)
+        self.wait_until(lambda: ranks.has_ended, SETTLE_SECONDS)
+        self.report(ranks.outcome())
+
+    def report(self, outcome: Outcome | None) -> None:
+        if self.is_stopping:
+            outcome = outcome._replace(is_final=True) if outcome else Outcome(TERMINATED, "", is_final=True)
+        if outcome and outcome.status:
+            outcome = outcome._replace(cause=f"{self.name}: {outcome.cause}")
+            self.board.set(self.key("failed"), True)
+        self.board.set(self.key(f"report/{self.node}"), outcome or [])
+
+    def end_ranks(self, seconds: float = 0) -> None:
+        if self.ranks:
+            self.ranks.end(seconds)
+            self.ranks = None
+
+    def key(self, name: str) -> str:
+        return f"{self.order.attempt}/{name}"
+
+
+class FirstNode(Supervisor):
+    def run(self) -> Outcome:
+        options, restarts = self.options, Restarts(self.options.max_restarts)
+        host, port = (LOOPBACK, 0) if options.master_addr is None else (options.master_addr, options.master_port)
+        try:
+            served = TCPStore(host, port, is_master=True, wait_for_workers=False) if port else loopback_store()
+        except DistError:
+            return Outcome(USER_ERROR, f"MASTER_PORT={port} can't be opened on this node (taken?); set another", True)
+        served.set_timeout(FOR_EVER)
+        self.board = Board(LOOPBACK, served.port)
+        self.order = Order(uuid.uuid4().hex, options.nnodes, own_address(host))
+        while True:
+            self.board.set("order", self.order)
+            self.end_ranks()
+            failure, is_vacant = self._attempt()
+            if claim := self.ranks and self.ranks.claim:
+                restarts.record(claim, failure)
+            if self.is_stopping and not failure.is_final:
+                failure = Outcome(TERMINATED, "", is_final=True)
+            if end := restarts.refusal(failure):
+                break
+            attempt, resume = self.order.attempt + 1, restarts.run_folder is not None
+            say(f"restart {attempt}, after {failure.cause}")
+            self.order = self.order._replace(attempt=attempt, resume=resume, is_vacant=is_vacant)
+        self.board.set("order", self.order._replace(status=end.status))
+        self.end_ranks(END_SECONDS)
+        self.wait_until(lambda: not self.board.add("listeners", 0), SETTLE_SECONDS)
+        return end
+
+    def _attempt(self) -> tuple[Outcome, bool]:
+        """Return how it ended, and whether one of its nodes is gone."""
+        if fault := self.fault():
+            return Outcome(UNAVAILABLE, fault, is_final=True), False
+        meeting = Round(self.board, self.order.attempt, self.order.nodes, self.node)
+        try:
+            if end := self._meet(meeting):
+                return end, False
+            if place := meeting.place():
+                self.run_ranks(place, lambda: meeting.look().lost())
+            return self._judge(meeting)
+        finally:
+            meeting.close()
+
+    def _meet(self, meeting: Round) -> Outcome | None:
+        meeting.join()
+        seconds = self.options.join_seconds if self.order.attempt else START_SECONDS
+        if not self.wait_until(lambda: meeting.look().place() or self.is_stopping, seconds):
+            joined = (
+                f"only {len(meeting.members)} of NNODES={self.order.nodes} nodes have joined within {seconds:.0f} s"
+            )
+            return Outcome(UNAVAILABLE, joined, is_final=True)
+        meeting.look()
+        if twice := [node for node in meeting.members if meeting.members.count(node) > 1]:
+            return Outcome(USER_ERROR, f"two nodes have NODE_RANK={twice[0]}; give each its own", is_final=True)
+        return None if meeting.place() else Outcome(TERMINATED, "", is_final=True)
+
+    def _judge(self, meeting: Round) -> tuple[Outcome, bool]:
+        lost, reports = meeting.lost(), dict[int, list[object]]()
+
+        def have_all_reported() -> bool:
+            for node in set(meeting.members) - reports.keys() - set(lost):
+                if (report := self.board.get(self.key(f"report/{node}"))) is not None:
+                    reports[node] = report
+            return reports.keys() >= set(meeting.members) - set(lost)
+
+        self.board.set(self.key("failed"), True)  # also after a success: the other nodes then report what they have
+        self.wait_until(have_all_reported, 2 * SETTLE_SECONDS)
+        outcomes = {node: Outcome(*reports[node]) for node in sorted(reports) if reports[node]}  # type: ignore[arg-type]
+        if 0 in outcomes and outcomes[0].status == 0:  # rank 0 ends last, when everything is written
+            return outcomes[0], False
+        gone = [node for node in meeting.members if node not in reports]
+        causes = [Outcome(UNAVAILABLE, f"node {node} was lost", is_final=False) for node in gone]
+        return first_cause([*causes, *outcomes.values()] or [Outcome(1, "a failure", False)]), bool(gone)
+
+
+class OtherNode(Supervisor):
+    def run(self) -> Outcome:
+        self._launch, self._attempt = "", -1  # the last that this node has dealt with
+        self._has_place = self.node < self.options.nnodes
+        seconds = START_SECONDS
+        while self._connect(seconds):
+            try:
+                return self._follow()
+            except Unreachable as error:
+                self.end_ranks()
+                if self._launch:
+                    say(f"{self.name}: {error}")
+                    seconds = self.options.join_seconds
+        if self.is_stopping:
+            return Outcome(TERMINATED, "", is_final=True)
+        return Outcome(
+            UNAVAILABLE, f"no launcher answers at {self.options.master_addr}:{self.options.master_port}", True
+        )
+
+    def _connect(self, seconds: float) -> bool:
+        """Wait for the first node. Once this one has taken part, a refusal means that the launch is over."""
+        waited, where = Stopwatch(), (self.options.master_addr, self.options.master_port)
+        while waited.seconds < seconds and not self.is_stopping:
+            if (answer := is_listening(*where)) is False and self._launch:
+                break
+            if answer:
+                with suppress(Unreachable):
+                    self.board = Board(*where)
+                    return True
+            time.sleep(2 * POLL_SECONDS)
+        return False
+
+    def _follow(self) -> Outcome:
+        # The status of an earlier launch on this port is not for this node.
+        self.wait_until(lambda: self._read() and (self.order.status is None or self.order.launch == self._launch))
+        if self.order.nodes != self.options.nnodes:
+            return Outcome(USER_ERROR, f"NNODES={self.options.nnodes}, but node 0 has {self.order.nodes}", True)
+        self.board.add("listeners", 1)
+        if not self._is_over() and self._has_place:  # it has ended its ranks, while the first node was unreachable
+            self.report(Outcome(UNAVAILABLE, f"it was cut off for {LOST_SECONDS:.0f} s", is_final=False))
+        end = None
+        while not end:
+            self.wait_until(lambda: self._is_over() or self.is_stopping and not self.ranks)
+            if self.order.status is not None or self.is_stopping and not self.ranks:
+                end = Outcome(TERMINATED if self.order.status is None else self.order.status, "", is_final=True)
+            else:
+                self.end_ranks()
+                end = self._take_part()
+        with suppress(Unreachable):
+            self.board.add("listeners", -1)
+        self.end_ranks(END_SECONDS)
+        return end
+
+    def _read(self) -> bool:
+        if order := self.board.get("order"):
+            self.order = Order(*order)
+        return bool(order)
+
+    def _is_over(self) -> bool:
+        """Return whether the attempt that this node last dealt with is over."""
+        self._read()
+        return self.order.status is not None or (self.order.launch, self.order.attempt) != (self._launch, self._attempt)
+
+    def _take_part(self) -> Outcome | None:
+        """Take part in the current attempt, or be its spare. Return why this node leaves the launch, if it does."""
+        order, had_place = self.order, self._has_place
+        self._launch, self._attempt, self._has_place = order.launch, order.attempt, False
+        meeting = Round(self.board, order.attempt, order.nodes, self.node)
+
+        def is_waiting_for(event: Callable[[], object], seconds: float = float("inf")) -> bool:
+            """Wait for it, and return whether this node is still needed."""
+            is_moot = lambda: self._is_over() or self.is_stopping  # noqa: E731
+            self.wait_until(lambda: event() or is_moot(), seconds)
+            return not is_moot()
+
+        if not had_place and not order.is_vacant:
+            patience = SPARE_SECONDS if order.attempt else self.options.join_seconds
+            if not is_waiting_for(lambda: meeting.look().is_complete, patience) or meeting.is_complete:
+                return None
+        if fault := self.fault(is_spare=not had_place):
+            return Outcome(UNAVAILABLE, fault, is_final=True)
+        if not is_waiting_for(lambda: 0 in meeting.look().members):
+            return None
+        meeting.join()
+        if is_waiting_for(meeting.place) and (place := meeting.place()):
+            self._has_place = True
+            self.run_ranks(place, self._is_over)
+        self.wait_until(lambda: self._is_over() or self.is_stopping and not self.ranks)
+        if self._is_over():
+            meeting.close()
+        return None
+
+
+def say(message: str) -> None:
+    print(f"megarl: {printable(message)}", file=sys.stderr, flush=True)
+
+
+def _parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    for name in ("nnodes", "nproc-per-node", "gpus", "max-restarts", "join-seconds"):
+        parser.add_argument(f"--{name}", type=int, required=True)
+    parser.add_argument("--node-rank", type=int, default=0, help="NNODES or more: a spare")
+    parser.add_argument("--master-addr", help="the first node; omit it if there is no other")
+    parser.add_argument("--master-port", type=int)
+    parser.add_argument("--health-check", default="", help="a shell command")
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="megarl's arguments")
+    return parser.parse_args()
+
+
+def main() -> None:
+    options = _parse()
+    logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)
+    logging.getLogger("torch.distributed.elastic").setLevel(logging.CRITICAL)
+    supervisor = OtherNode(options) if options.node_rank else FirstNode(options)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+            signal.signal(number, supervisor.on_signal)
+    try:
+        end = supervisor.run()
+    finally:
+        supervisor.end_ranks()
+    if end.cause:
+        say(f"error: {end.cause}")
+    os._exit(end.status)  # threads may still be waiting for the store
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,16 @@
+"""A node's health check, on emulated GPUs."""
+
+import emulated_gpu
+import pytest
+
+from megarl.run.health import fault_of_node
+
+pytestmark = [pytest.mark.processes, pytest.mark.full]
+
+
+def test_a_node_is_healthy_while_it_has_all_its_gpus(emulated, tmp_path, monkeypatch):
+    for name, value in emulated_gpu.node(2, tmp_path).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("megarl.run.health.RETRY_SECONDS", 0)
+    assert fault_of_node(2, "") is None
+    assert fault_of_node(3, "").endswith("only 2 of its 3 GPUs are usable")

@@ -1,0 +1,34 @@
+"""For fault_benchmark.py: rank 0 keeps its journal for the oracle, and waits at the phase where a fault is due."""
+
+import os
+import sys
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+TRAP, SPRUNG, RUN = Path("../trap"), Path("../sprung"), Path(os.environ.get("FAULTY_RUN", ""))
+
+
+@contextmanager
+def mark(phase):
+    with suppress(FileNotFoundError):
+        wanted, steps = TRAP.read_text().split()
+        if phase == wanted and len((RUN / "metrics.jsonl").read_text().splitlines()) >= int(steps):
+            TRAP.rename(SPRUNG)
+            while SPRUNG.exists():
+                time.sleep(0.005)
+    yield
+
+
+def keep_journal(event, arguments):
+    if event == "os.remove" and (file := Path(os.fsdecode(arguments[0]))).match("rollouts/step_*"):
+        (folder := RUN.with_suffix(".journal")).mkdir(exist_ok=True)
+        with suppress(FileNotFoundError):
+            os.link(file, folder / f"{file.name}.{len(os.listdir(folder))}")
+
+
+if os.environ.get("RANK") == "0":
+    from megarl.runtime import phases
+
+    phases.mark = mark
+    sys.addaudithook(keep_journal)

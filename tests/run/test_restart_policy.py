@@ -1,0 +1,92 @@
+"""Which failures the first node answers with a restart."""
+
+import json
+import time
+
+import pytest
+
+from megarl.learner.agreement import MismatchError
+from megarl.learner.trainable import Diverged
+from megarl.monitoring.alarms import Spike
+from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, WrongWeights
+from megarl.run.health import fault_of_node
+from megarl.run.node_ranks import first_cause
+from megarl.run.restarts import UNAVAILABLE, Restarts
+from megarl.run.stopping import END_TIME
+from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, read_outcomes
+from megarl.runtime.distributed.rank import RanksMissing
+from megarl.types import UserError
+
+CRASH = Outcome(1, "a crash", is_final=False)
+
+
+@pytest.fixture
+def restarts(tmp_path):
+    restarts = Restarts(2)
+    restarts.run_folder = tmp_path
+    return restarts
+
+
+def after_steps(restarts, steps):
+    lines = [json.dumps({"step": step}) + "\n" for step in range(1, steps + 1)]
+    (restarts.run_folder / "metrics.jsonl").write_text("".join(lines))
+    return restarts.refusal(CRASH)
+
+
+def test_any_number_of_restarts_may_follow_progress(restarts):
+    assert [after_steps(restarts, steps) for steps in range(1, 20)] == [None] * 19
+
+
+def test_repeating_steps_up_to_the_same_crash_is_no_progress(restarts):
+    *allowed, end = (after_steps(restarts, steps) for steps in (7, 5, 7))
+    assert allowed == [None, None] and end == (1, "a crash; MAX_RESTARTS=2 restarts made no progress", True)
+
+
+def test_a_crash_after_a_request_to_stop_is_not_retried(restarts):
+    (restarts.run_folder / "STOP").touch()
+    assert after_steps(restarts, 1).status == UNAVAILABLE
+
+
+def test_a_crash_just_before_the_time_limit_asks_for_a_requeue(restarts, monkeypatch):
+    monkeypatch.setenv(END_TIME, str(int(time.time()) + 4 * 3600))
+    assert after_steps(restarts, 1) is None
+    monkeypatch.setattr(time, "time", lambda now=time.time(): now + 3.9 * 3600)  # noqa: B008
+    assert after_steps(restarts, 2).status == UNAVAILABLE
+
+
+def test_a_verdict_on_any_node_outweighs_what_it_causes_on_the_others():
+    lost, verdict = Outcome(4, "lost a rank", False), Outcome(1, "NaN", True)
+    assert first_cause([lost, CRASH, verdict]) == verdict and first_cause([lost, CRASH]) == CRASH
+    assert first_cause([Outcome(0, "", True), CRASH]) == CRASH
+
+
+@pytest.mark.parametrize(
+    ("error", "is_final"),
+    [
+        *((kind, True) for kind in (UserError, KeyboardInterrupt, Diverged, Spike, MismatchError)),
+        *((kind, True) for kind in (WrongWeights, DamagedWeights)),
+        *((kind, False) for kind in (RuntimeError, RanksMissing, WeightTransferError)),
+    ],
+)
+def test_a_rank_tells_whether_its_error_rules_out_a_restart(error, is_final, tmp_path, monkeypatch):
+    from megarl import cli
+
+    def fail(arguments):
+        raise error("why")
+
+    monkeypatch.setenv(OUTCOMES, str(tmp_path))
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setattr(cli, "_parse", fail)
+    monkeypatch.setattr(cli.os, "_exit", lambda status: (_ for _ in ()).throw(SystemExit(status)))
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["train"])
+    (outcome,) = read_outcomes(tmp_path)
+    assert (outcome.status, outcome.is_final) == (ended.value.code, is_final)
+
+
+@pytest.mark.processes
+def test_a_node_that_has_lost_a_gpu_fails_its_health_check(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr("megarl.run.health.RETRY_SECONDS", 0)
+    assert fault_of_node(0, "true") is None
+    assert fault_of_node(8, "") == "the check of its GPUs exited with 1: only 0 of its 8 GPUs are usable"
