@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 
 import pytest
 from recorded_runs import STEP, K, record
@@ -16,6 +17,7 @@ from megarl.report import samples
 from megarl.report.charts import charts
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_run
+from megarl.run.attempts import AttemptLog
 from megarl.types import UserError
 
 HOSTILE = "</script><img src=x onerror=console.error(1)> {}"
@@ -41,6 +43,8 @@ def drawn(runs):
 def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text_for_html(run, tmp_path):
     metrics = {"policy/entropy": lambda step: 1 / step, "groups/mixed": lambda step: step / 4, "updates/refused": 1}
     other = record(tmp_path / "<img src=x>", text=HOSTILE, **metrics)
+    AttemptLog(other, 0, time.time() - 9, resumes=False).end(HOSTILE, is_pause=False)
+    AttemptLog(other, 0, time.time(), resumes=True)
     page = tmp_path / "page.html"
     main(["report", str(run), "--out", str(page), str(other)])
     browser = [CHROMIUM, "--headless=new", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr", "--dump-dom"]
@@ -51,6 +55,7 @@ def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text
     wrong = 3 * (2 + 2 + 2 + 1)  # of the last two samples of each prompt, 3 steps; 0 to 3 are right
     assert f'id="count">{wrong} of {2 * (3 + 2) * 4 * K}<' in done.stdout
     assert "Refused updates: 3" in done.stdout
+    assert ", 1 restart</summary>" in done.stdout and "from step 0: &lt;/script&gt;" in done.stdout
     assert "<img" not in done.stdout and "&lt;img src=x <mark>onerror</mark>" in done.stdout
     assert done.stdout.count('class="plot js-plotly-plot"') == done.stdout.count("<figure") > 0  # out of sight too
 
