@@ -174,6 +174,8 @@ class Trial:
                 self._launch("first_kept", stages["first"] | KEPT)
         if failpoint:  # the resume reads the case's own format
             self._launch(name, settings | {"run.checkpoint_format": asked.checkpoint_format}, failpoint=failpoint)
+            if (self.folder / name / f"checkpoints/step_{asked.steps:06d}").exists():  # no step is left to resume
+                return
         if (done := self._launch(name, settings, *["--resume"] * bool(failpoint))).returncode:
             yield f"the run with every checkpoint ended with {done.stderr[-1500:]}"
         else:
