@@ -18,7 +18,7 @@ from megarl.data.origins import REVISION, Origins, commit_key, split_key
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
 from megarl.data.sources import Rows
-from megarl.runtime.terminal import shortened, warn
+from megarl.runtime.terminal import note, shortened, warn
 from megarl.types import UserError
 
 Split = Literal["train", "eval"]
@@ -123,8 +123,10 @@ class _Loader:
         joined = next(iter(data.train_shares)) if isinstance(data.train, list) else None  # they are one source
         for number, source in enumerate(_sources(data), 1):
             known = training_set(source)
-            if known and self.begun is not None and commit_key(known.hub) not in self.begun:
-                known = EARLIER_SETS.get(source, known)
+            if known and source in EARLIER_SETS and self.begun is not None and commit_key(known.hub) not in self.begun:
+                earlier = EARLIER_SETS[source]
+                note(f"data.train={source}: this run reads {earlier.hub}, as earlier releases did, not {known.hub}")
+                known = earlier
             hub, subset = (known.on_hub(source), known.subset) if known else (source, data.subset)
             rows = Rows("data.train", hub, subset, data.train_split)
             for problem in self._problems(joined or source, rows, data.train_limit, known):

@@ -23,7 +23,7 @@ from megarl.config.tasks import SECTIONS as OF_TASKS
 from megarl.data.origins import Origins, origins_in
 from megarl.data.prompts import Splits
 from megarl.data.tasks import load_tasks
-from megarl.models.storage.find_checkpoint import latest_checkpoint, step_folders, step_of
+from megarl.models.storage.find_checkpoint import find_checkpoint, latest_checkpoint, step_folders, step_of
 from megarl.run.checkpoint_layout import RESHARD, check_layout
 from megarl.run.fingerprints import compared, inputs
 from megarl.run.incidents import incidents_of
@@ -74,6 +74,11 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
             f"optim.lr_schedule={schedule} decays; keep it, or start another run"
         )
     checkpoint = latest_checkpoint(folder / "checkpoints")
+    if command == "train" and not checkpoint and (folder / "hf/config.json").is_file():
+        raise UserError(
+            f"run.dir={folder} has a trained model but no checkpoint, so a resume would start again and overwrite it; "
+            f"start another run with model.path={folder / 'hf'}"
+        )
     if checkpoint and config.run.steps < step_of(checkpoint):
         raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is past that; use at least its step")
     check_layout(config, checkpoint, RESHARD)
@@ -196,11 +201,16 @@ def held_by(folder: Path) -> str | None:
 
 
 def begun_origins(config: Config) -> Origins | None:
-    """Return where the problems of the results in run.dir came from, or else those of the study that it is a row of."""
+    """Return where the problems of the results in run.dir came from, or else those of its last stage or its study."""
     folder = Path(config.run.dir)
     if held_by(folder) is not None:
         with suppress(UserError):  # a damaged record is reported where it is compared
             return origins_in(_record(folder) or {})
+    if config.run.init_from:
+        with suppress(UserError):  # likewise
+            stage = find_checkpoint(Path(config.run.init_from)).absolute().parents[1]
+            if (record := _record(stage)) and recorded_config(stage).data == config.data:
+                return origins_in(record)
     return dict(json.loads(text)) if (text := os.environ.get(STUDY_ORIGINS)) else None
 
 

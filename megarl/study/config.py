@@ -24,7 +24,7 @@ from megarl.config.old_defaults import old_values
 from megarl.config.overrides import apply_overrides
 from megarl.config.section import Controlled, marked
 from megarl.run.models import same_commits
-from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, keys_of
+from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, keys_of, recorded_config
 from megarl.study.published import SETS
 from megarl.study.records import begun_with
 from megarl.study.row import Row as Row
@@ -97,8 +97,12 @@ def _keep_old_values(values: dict[str, Any], old: Settings, scale: str | None, o
     else:
         return
     shipped = flatten(values)
-    for row, begun in ((row, found[1]) for row in rows if (found := begun_with(row))):
-        own, before = values["study"]["overrides"].get(row.recipe, {}), keys_of(begun)
+    begun = [(row.recipe, found[1]) for row in rows if (found := begun_with(row))]
+    for file in () if begun else sorted(rows[0].folder.parents[1].glob("*/seed_*/config.yaml")):
+        with suppress(UserError):  # this command selects other recipes or seeds than the study began with
+            begun.append((file.parents[1].name, recorded_config(file.parent)))
+    for recipe, config in begun:
+        own, before = values["study"]["overrides"].get(recipe, {}), keys_of(config)
         for key in old:
             is_given = any(override.startswith(f"{key}=") for override in overrides or [])
             if key in flatten(own) and before[key] != flatten(own)[key]:

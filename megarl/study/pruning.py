@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from megarl.models.storage.find_checkpoint import OWN_FILES, step_folders
+from megarl.models.storage.find_checkpoint import OWN_FILES, step_folders, step_of
 from megarl.runtime.files import holder, read_json
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.terminal import note
@@ -30,7 +30,8 @@ def drop_optimizer(study: Study, row: Row) -> None:
     if not (study.drop_optimizer and step_folders(folder) and is_finished(row)) or _is_running(row):
         return
     is_exported = row.is_trial or (row.folder / "hf/config.json").is_file()
-    if reason := why_kept(row) or (None if is_exported else "it has no hf/"):
+    is_continued = max(map(step_of, step_folders(folder))) > row.config.run.steps
+    if reason := why_kept(row) or ("it was continued" if is_continued else None if is_exported else "it has no hf/"):
         return note(f"study.drop_optimizer: {row.name} keeps its checkpoints ({reason})", "study.drop_optimizer")
     (folder / "LATEST").unlink(missing_ok=True)
     for checkpoint in step_folders(folder):

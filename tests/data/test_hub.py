@@ -18,7 +18,7 @@ from megarl.models.storage.hub import download
 from megarl.preflight import check_data
 from megarl.run.fingerprints import compared
 from megarl.run.models import with_models
-from megarl.run.resume import check_inputs, run_folder
+from megarl.run.resume import begun_origins, check_inputs, run_folder
 from megarl.types import UserError
 
 pytestmark = pytest.mark.slow
@@ -223,6 +223,11 @@ def test_a_run_of_an_earlier_release_keeps_what_its_names_stood_for(hub):
     assert [of[0].answer for of in check_data(config, "train", resume=True).values()] == ["authors", "test"]
     Path("run/inputs.json").write_text('{"command": "train"}')
     assert [of[0].answer for of in check_data(config, "train", resume=True).values()] == ["earlier", "train"]
+    Path("run/checkpoints/step_000001").mkdir(parents=True)
+    Path("run/checkpoints/step_000001/metadata.json").write_text("{}")
+    stage = ["run.dir=next", "run.init_from=run/checkpoints/step_000001"]
+    assert begun_origins(load_config("run/config.yaml", stage)) == {}
+    assert begun_origins(load_config("run/config.yaml", [*stage, "data.train=lab/copy"])) is None
 
 
 def test_a_resume_stays_on_a_branchs_commit_but_does_not_take_another_revision_for_it(hub):

@@ -103,6 +103,8 @@ def test_a_study_of_an_earlier_release_keeps_its_data_grader_and_checkpoints(tmp
         finish(row, 0.5)
     resumed = load_study("study_paper", overrides=[*settings, *own])
     assert resumed.rows == earlier.rows and not resumed.drop_optimizer
+    extended = load_study("study_paper", overrides=[*settings, *own, "study.seeds=[7]"]).rows[0].config
+    assert (extended.data, extended.reward) == (earlier.rows[0].config.data, earlier.rows[0].config.reward)
     with pytest.raises(UserError, match="reward.name='verl_math_verify', but .* was run with 'math'|is for reward"):
         load_study("study_paper", overrides=[*settings, *own, "reward.name=verl_math_verify"])
 

@@ -15,7 +15,7 @@ from stand_in_hub import lines
 
 from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.models.storage.find_model import find_model
-from megarl.run.resume import run_folder
+from megarl.run.resume import check_run_folder, run_folder
 from megarl.study import runner
 from megarl.study.config import load_study
 from megarl.study.pruning import drop_optimizer
@@ -69,7 +69,7 @@ def test_all_rows_have_the_data_that_the_first_had_and_it_is_fetched_before_the_
 
 
 @pytest.mark.parametrize(
-    "kept_for", [None, "study.drop_optimizer=false", "run.keep_every=4", "unfinished", "no export"]
+    "kept_for", [None, "study.drop_optimizer=false", "run.keep_every=4", "unfinished", "no export", "continued"]
 )
 def test_only_the_checkpoints_of_a_finished_and_exported_row_are_dropped(tmp_path, kept_for):
     settings = ["study.drop_optimizer=true", *[kept_for] * ("=" in str(kept_for))]
@@ -81,6 +81,7 @@ def test_only_the_checkpoints_of_a_finished_and_exported_row_are_dropped(tmp_pat
         "checkpoints/step_000008/files.json": json.dumps(dict.fromkeys(names)),
         "checkpoints/LATEST": "step_000008",
     }
+    files |= {"checkpoints/step_000999/state.json": "{}"} if kept_for == "continued" else {}
     for name, text in (files | ({} if kept_for == "no export" else {"hf/config.json": "{}"})).items():
         (row.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (row.folder / name).write_text(text)
@@ -90,6 +91,9 @@ def test_only_the_checkpoints_of_a_finished_and_exported_row_are_dropped(tmp_pat
     left = {name for name in files if (row.folder / name).exists()}
     assert left == (files.keys() if kept_for else {"checkpoints/step_000008/notes.txt"})
     assert kept_for or find_model(str(row.folder)) == row.folder / "hf"
+    if not kept_for:
+        with pytest.raises(UserError, match="has a trained model but no checkpoint"):
+            check_run_folder(row.config, "train", resume=True)
 
 
 def shrunk_qwen(folder):
