@@ -83,12 +83,10 @@ QWEN_TEXT |= {"hidden_act": "silu", "initializer_range": 0.02, "rms_norm_eps": 1
 
 
 def qwen_with_images(model_type, name, text, tied=False, **more):
-    """Only a tied model says so in text_config too."""
+    """Before Qwen3.6, text_config mentions tied embeddings only if it has them."""
     vision = QWEN3_VL_4B["vision_config"] | PATCHES | {"model_type": model_type, "out_hidden_size": text["hidden_size"]}
     vision |= {} if model_type == "qwen3_vl" else {"deepstack_visual_indexes": []}
-    text = (
-        QWEN_TEXT | without(text, "architectures", TIE) | (TIED if tied else {}) | {"model_type": f"{model_type}_text"}
-    )
+    text = QWEN_TEXT | without(text, "architectures") | (TIED if tied else {}) | {"model_type": f"{model_type}_text"}
     keys = {"architectures": [f"{name}ForConditionalGeneration"], "model_type": model_type, TIE: tied, **IMAGE_TOKENS}
     return keys | {"text_config": text, "vision_config": vision, "transformers_version": "4.57.0.dev0"} | more
 
@@ -100,13 +98,14 @@ def hybrid(text, **changes):
 
 
 def qwen3_5_moe(layers, hidden, heads, value_heads, experts, per_token, features, **more):
-    text = without(QWEN3_5_4B | sizes(layers, hidden, 0, heads, 2, 248320, 262144), "intermediate_size")
+    text = without(QWEN3_5_4B | sizes(layers, hidden, 0, heads, 2, 248320, 262144), "intermediate_size", TIE)
     text |= {"linear_num_value_heads": value_heads, "num_experts": experts, "num_experts_per_tok": per_token}
     text |= {"moe_intermediate_size": features, "shared_expert_intermediate_size": features}
     return qwen_with_images("qwen3_5_moe", "Qwen3_5Moe", hybrid(text, router_aux_loss_coef=0.001, **more))
 
 
-QWEN3_VL_8B = QWEN3_VL_4B["text_config"] | sizes(36, 4096, 12288, 32, 8, 151936, 262144)
+QWEN3_VL = without(QWEN3_VL_4B["text_config"], TIE) | {"bos_token_id": 1}
+QWEN3_VL_8B = QWEN3_VL | sizes(36, 4096, 12288, 32, 8, 151936, 262144)
 QWEN3_6 = {"bos_token_id": 2, "pad_token_id": None, "partial_rotary_factor": 0.25, TIE: False}
 QWEN3_8 = without(QWEN3_5_4B, "mlp_only_layers") | sizes(64, 5120, 17408, 24, 4, 248320, 262144) | QWEN3_6
 QWEN3_8 = hybrid(QWEN3_8, linear_num_value_heads=48, output_gate_type="swish")
@@ -177,11 +176,15 @@ GEMMA_270M = GEMMA | sizes(18, 640, 2048, 4, 1, 262144, 32768) | {"use_bidirecti
 GEMMA_270M |= {"_sliding_window_pattern": 6, "layer_types": (["sliding_attention"] * 5 + ["full_attention"]) * 3}
 GEMMA_1B = GEMMA | sizes(26, 1152, 6912, 4, 1, 262144, 32768)
 GEMMA_1B |= {"sliding_window_pattern": 6, "cache_implementation": "hybrid"}
+GEMMA_27B = {"head_dim": 128, "num_attention_heads": 32, "num_key_value_heads": 16, "query_pre_attn_scalar": 168}
+IN_FULL = without(GEMMA, "architectures", "bos_token_id", "eos_token_id", "pad_token_id", "transformers_version")
+IN_FULL |= GEMMA_27B | {"vocab_size": 262208, "max_position_embeddings": 131072}
+IN_FULL["layer_types"] = [*GEMMA_270M["layer_types"] * 4][:62]
 GEMMA_TOKENIZER = {"tokenizer_class": "GemmaTokenizer", "vocabulary": "sentencepiece"}
 
 
 def gemma_with_images(layers, hidden, mlp, **text):
-    """text_config has only the keys that differ from their defaults."""
+    """text_config has only the keys that differ from their defaults, unless `text` adds the others."""
     text |= {"model_type": "gemma3_text", "num_hidden_layers": layers, "hidden_size": hidden, "intermediate_size": mlp}
     text |= {"rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "sliding_window": 1024}
     vision = SIGLIP | {
@@ -246,9 +249,7 @@ LISTED = {
         235.1, QWEN3_MOE | MODELS["qwen3_235b_a22b"][1] | {QUANTIZED: BLOCKS}, "Qwen2Tokenizer"
     ),
     "Qwen3-Coder-480B-A35B": Listed(480.2, CODER, "Qwen2Tokenizer"),
-    "Qwen3-VL-4B": Listed(
-        4.02, qwen_with_images("qwen3_vl", "Qwen3VL", QWEN3_VL_4B["text_config"], tied=True), "Qwen2Tokenizer"
-    ),
+    "Qwen3-VL-4B": Listed(4.02, qwen_with_images("qwen3_vl", "Qwen3VL", QWEN3_VL, tied=True), "Qwen2Tokenizer"),
     "Qwen3-VL-8B": Listed(8.19, qwen_with_images("qwen3_vl", "Qwen3VL", QWEN3_VL_8B), "Qwen2Tokenizer"),
     "Qwen3.5-4B": Listed(
         4.21, qwen_with_images("qwen3_5", "Qwen3_5", hybrid(QWEN3_5_4B), tied=True), dtypes=FLOAT32, **DELTA_NET
@@ -289,11 +290,6 @@ LISTED = {
     "gemma-3-270m": Listed(0.268, GEMMA_270M, **GEMMA_TOKENIZER),
     "gemma-3-1b": Listed(1.0, GEMMA_1B, **GEMMA_TOKENIZER),
     "gemma-3-4b": Listed(3.88, gemma_with_images(34, 2560, 10240), **GEMMA_TOKENIZER),
-    "gemma-3-27b": Listed(
-        27.0,
-        gemma_with_images(
-            62, 5376, 21504, head_dim=128, num_attention_heads=32, num_key_value_heads=16, query_pre_attn_scalar=168
-        ),
-        **GEMMA_TOKENIZER,
-    ),
+    "gemma-3-27b": Listed(27.0, gemma_with_images(62, 5376, 21504, **GEMMA_27B), **GEMMA_TOKENIZER),
+    "medgemma-27b": Listed(27.0, gemma_with_images(62, 5376, 21504, **IN_FULL), **GEMMA_TOKENIZER),
 }
