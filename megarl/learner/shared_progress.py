@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -15,10 +16,11 @@ from megarl.runtime.phases import LOOK_SECONDS, get_on, silence
 
 
 @contextmanager
-def shared_progress(mesh: Mesh) -> Iterator[None]:
+def shared_progress(mesh: Mesh, patience: float = math.inf) -> Iterator[None]:
     """Collective; ends when all ranks have left the block, or one has failed. The block must run no collective.
 
-    A rank that is done early would otherwise see no progress, and wait in one collective until that times out.
+    A rank that is done early would otherwise see no progress, and wait in one collective until that times out. Where
+    no watchdog runs, give `patience`: the ranks that are done raise TimeoutError after so long without progress.
     """
     if mesh.world_size == 1:
         yield
@@ -30,13 +32,17 @@ def shared_progress(mesh: Mesh) -> Iterator[None]:
         while True:
             is_busy = not ended.wait(LOOK_SECONDS)
             has_moved = time.monotonic() - silence()[1] > heard
-            own = torch.tensor([is_busy, has_moved, failed.is_set()], dtype=torch.int32)
-            any_is_busy, any_has_moved, any_has_failed = mesh.max(own).tolist()
+            own = torch.tensor(
+                [is_busy, has_moved, failed.is_set(), time.monotonic() - heard > patience], dtype=torch.int32
+            )
+            any_is_busy, any_has_moved, any_has_failed, any_is_overdue = mesh.max(own).tolist()
             if any_has_moved:
                 get_on()
                 heard = time.monotonic()  # after it, or the ranks would echo each other's progress forever
             if any_has_failed or not any_is_busy:
                 return
+            if any_is_overdue and not any_has_moved:
+                raise TimeoutError(f"no rank has made progress for {patience:.0f} s; check the file system")
 
     with ThreadPoolExecutor(1, "progress") as thread:
         exchanged = thread.submit(exchange)

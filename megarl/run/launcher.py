@@ -86,7 +86,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
         resume = ", continue with --resume" if (logs.parent / "checkpoints/LATEST").exists() else ""
         why = f": {said}" if said else f" {describe_exit(code)}"
         if (attempt := last_attempt(logs.parent)) != earlier:
-            note_failure(logs.parent, attempt, LAUNCHER, f"rank {rank}{why}")
+            note_failure(logs.parent, min(attempt, earlier + 1), LAUNCHER, f"rank {rank}{why}")
         raise RunFailed(f"rank {rank}{why}", f"; logs are in {logs}{resume}", was_killed=code < 0)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.run.attempts import LAUNCHER, last_attempt, note_failure
 from megarl.run.metrics_file import read_metrics
-from megarl.run.stopping import ask_slurm, job_end, stop_files
+from megarl.run.stopping import ask_slurm, job_end, stop_files, write_seconds
 from megarl.runtime.distributed.outcomes import Claim, Outcome
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
 from megarl.runtime.threads import within
@@ -17,6 +17,7 @@ from megarl.runtime.threads import within
 UNAVAILABLE = 69  # exit status, EX_UNAVAILABLE: the run can continue, but not in this allocation
 # With less time left in a Slurm job, the start might outlast it, and a job that times out isn't requeued.
 LAST_SECONDS, LAST_SHARE = 1800.0, 0.25
+PASSES = 4  # over a checkpoint, in addition: verify and load one, then write and hash the next
 READ_SECONDS = 900.0  # for the run folder: long enough for a file server's failover
 
 
@@ -33,7 +34,7 @@ class Restarts:
         folder = self.run_folder = Path(claim.folder)
 
         def note() -> None:
-            if (number := last_attempt(folder)) != claim.earlier_attempt:
+            if (number := claim.earlier_attempt + 1) <= last_attempt(folder):  # a later one is another job's
                 note_failure(folder, number, LAUNCHER, end.cause)
 
         if not end.is_final:  # the ranks record the others themselves
@@ -45,12 +46,13 @@ class Restarts:
             return failure._replace(cause=failure.cause * (failure.status == UNAVAILABLE))
         if not (found := within(READ_SECONDS, self._look, otherwise=None)):
             return Outcome(UNAVAILABLE, f"{failure.cause}; {self.run_folder} hangs, so no restart follows", True)
-        *reached, is_stopped = found
-        if (furthest := tuple(map(max, reached, self._furthest))) != self._furthest:
+        saved, done, write, is_stopped = found
+        if (furthest := tuple(map(max, (saved, done), self._furthest))) != self._furthest:
             self._furthest, self._in_a_row = furthest, 0
         if is_stopped:
             return Outcome(UNAVAILABLE, f"{failure.cause}; a stop was requested, so no restart follows", True)
-        if (end := ask_slurm() or job_end()) - time.time() < min(LAST_SECONDS, LAST_SHARE * (end - self._began)):
+        end = ask_slurm() or job_end()
+        if end - time.time() < min(LAST_SECONDS, LAST_SHARE * (end - self._began)) + PASSES * write:
             return Outcome(UNAVAILABLE, f"{failure.cause}; the job's time limit is too near for a restart", True)
         if self._in_a_row == self._most:
             return Outcome(
@@ -59,11 +61,12 @@ class Restarts:
         self._in_a_row += 1
         return None
 
-    def _look(self) -> tuple[int, int, bool]:
-        """Return the run's last saved step, its last finished one, and whether it is asked to stop."""
+    def _look(self) -> tuple[int, int, float, bool]:
+        """Return the run's last saved step, its last finished one, the time of a save, and whether it is to stop."""
         with suppress(OSError):
             if folder := self.run_folder:
                 saved = max(map(step_of, complete_checkpoints(folder / "checkpoints")), default=0)
                 done = max((int(row["step"]) for row in read_metrics(folder)), default=0)
-                return saved, done, any(file.exists() for file in stop_files(folder))
-        return 0, 0, False
+                write = write_seconds(folder / "checkpoints") or 0.0
+                return saved, done, write, any(file.exists() for file in stop_files(folder))
+        return 0, 0, 0.0, False

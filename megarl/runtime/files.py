@@ -111,7 +111,12 @@ def locked(folder: Path, key: str, holder: str) -> Iterator[int]:
             lock.seek(0)
             held = lock.read().strip() or holder
             raise UserError(f"{key}={folder}: {held} is running there; wait for it, or name another")
-        with leased(folder, key, own, on_beat=lambda: is_free or lock.closed or _flock(lock)):
+
+        def has_flock() -> bool:
+            return is_free or lock.closed or _flock(lock)
+
+        # While that flock lasts, the lease must stay: it is what admits the next attempt.
+        with leased(folder, key, own, on_beat=has_flock, releases=has_flock):
             lock.seek(0)
             if is_own(folder / "lock", HOLDERS) and lock.read() != holder:  # any other file serves as a lock unchanged
                 lock.truncate(0)

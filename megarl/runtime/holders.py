@@ -51,7 +51,7 @@ class Holder:
     def may_restart(self, other: Holder) -> bool:
         """Whether the two share what a restart keeps, but what two live jobs can share too: a restarted pod has its
         host name, and torchrun's run id may be the same in every job."""
-        names = ("host", "slurm_job", "launch", "torchrun")
+        names = ("host", "launch", "torchrun")
         return any(getattr(self, name) and getattr(self, name) == getattr(other, name) for name in names)
 
     def sees_alive(self, other: Holder) -> bool | None:

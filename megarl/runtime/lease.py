@@ -46,8 +46,17 @@ class _Found(NamedTuple):
 
 
 @contextmanager
-def leased(folder: Path, key: str, own: Holder, on_beat: Callable[[], object] = lambda: None) -> Iterator[None]:
-    """Hold the lease on `folder`, which the setting `key` names. Raises UserError if its holder is alive."""
+def leased(
+    folder: Path,
+    key: str,
+    own: Holder,
+    on_beat: Callable[[], object] = lambda: None,
+    releases: Callable[[], bool] = lambda: True,
+) -> Iterator[None]:
+    """Hold the lease on `folder`, which the setting `key` names. Raises UserError if its holder is alive.
+
+    At the end, the lease is removed if `releases` says so, and else left to expire.
+    """
     lease = _Lease(folder.absolute() / LEASE, f"{key}={folder}", own)
     lease.take()
     _held.append(lease)
@@ -60,7 +69,8 @@ def leased(folder: Path, key: str, own: Holder, on_beat: Callable[[], object] = 
         _held.remove(lease)
         ended.set()
         beating.join(BEAT_SECONDS)
-        lease.release()
+        if releases():
+            lease.release()
 
 
 def fence(unless_within: float = 0.0) -> None:

@@ -17,7 +17,7 @@ import psutil
 
 from megarl.runtime.bounded_log import bounded_log
 from megarl.runtime.cgroups import memory_kills, memory_limit
-from megarl.runtime.distributed.rank import LAUNCHER_VARIABLES
+from megarl.runtime.distributed.rank import is_of_launcher
 from megarl.runtime.fork.standby import take_standby
 from megarl.runtime.shared import refresh
 
@@ -59,7 +59,7 @@ def start_child(
     interpreter, which sees only megarl of this one's packages. `inherited` and `folder` replace this process's
     environment and working folder."""
     given = os.environ if inherited is None else inherited
-    kept = {name: value for name, value in given.items() if not name.startswith(LAUNCHER_VARIABLES)}
+    kept = {name: value for name, value in given.items() if not is_of_launcher(name)}
     connected.setblocking(True)
     if log:
         refresh(log).parent.mkdir(parents=True, exist_ok=True)

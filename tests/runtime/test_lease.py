@@ -158,6 +158,7 @@ def variables(text):
         ("far", ",,,,mine", ",,,,mine", lease.BRIEF_SECONDS),
         (socket.gethostname(), ",,a,0,", ",,b,0,", lease.BRIEF_SECONDS),  # a pod
         ("far", ",,,,none", ",,,,none", lease.EXPIRY_SECONDS),
+        ("far", "7,,a,0,", "7,,b,0,", lease.EXPIRY_SECONDS),  # another launch in the same allocation
         ("far", "7,,a,0,", "8,1,b,1,", lease.EXPIRY_SECONDS),
     ],
 )
@@ -177,7 +178,9 @@ def test_a_restart_supersedes_an_attempt_that_still_has_the_flock(start, run, mo
     monkeypatch.setattr(lease, "BEAT_SECONDS", 0.02)
     if has_ended:
         take(run)
-        assert "its lease.megarl was removed; this job ends" in first.communicate("\n")[0]
+        monkeypatch.setenv("MEGARL_ATTEMPT", "2")
+        take(run)  # the flock is still held
+        assert "has taken it over; this job ends" in first.communicate("\n")[0]
         return
     with locked(run, "run.dir", "megarl sft") as lock:
         assert f"megarl sft on {socket.gethostname()} has taken it over" in first.communicate("\n")[0]

@@ -14,6 +14,7 @@ from megarl.runtime.distributed.rank import (
     first_host,
     is_loss_of_a_rank,
     join_launcher,
+    leave_launcher,
     srun_variables,
 )
 from megarl.runtime.processes import python_command, python_path
@@ -207,3 +208,10 @@ def test_a_rank_has_expandable_segments_unless_the_user_sets_up_the_allocator(mo
 def test_nccls_own_errors_are_not_the_loss_of_another_rank(monkeypatch, message, lost):
     monkeypatch.setenv("WORLD_SIZE", "2")
     assert is_loss_of_a_rank(RuntimeError(message)) is lost
+
+
+def test_leaving_a_launcher_keeps_the_users_variables_that_begin_like_its_own(monkeypatch):
+    own = dict.fromkeys(("GROUP_SIZE", "ROLE_PROMPT", "RANKING_MODEL"), "1")
+    monkeypatch.setattr(os, "environ", own | dict.fromkeys(("RANK", "GROUP_RANK", "TORCHELASTIC_RUN_ID"), "0"))
+    leave_launcher()
+    assert os.environ == own

@@ -61,6 +61,7 @@ from megarl.types import UserError
 
 T = TypeVar("T")
 Models = Mapping[str, Trainable | Stage]  # a Stage is a reference: it has no optimizer
+FREEING_SECONDS, LARGE_BYTES = 300.0, 1 << 30  # parallel file systems free the space of large files in the background
 PARTIAL = re.compile(r"step_\d+(\.\d+)?\.partial")
 
 
@@ -82,6 +83,7 @@ class CheckpointStore:
         self._size: int | None = None
         self.write_seconds: float | None = None  # that the last checkpoint took in the background, or that one would
         self.patience = math.inf  # see `commit`
+        self._removed = -math.inf  # when a large checkpoint was last removed
         self._advanced = 0.0  # when this rank's writer was last seen to have made progress
 
     def latest(self) -> Path | None:
@@ -159,11 +161,13 @@ class CheckpointStore:
         if checkpoint.is_symlink():
             return
         names = [*self._hf_files, *(recorded(checkpoint) or ())]
+        is_large = sum(file.stat().st_size for file in checkpoint.glob("__*.distcp") if file.is_file()) > LARGE_BYTES
         remove_own(checkpoint, r"metadata\.json")
         remove_own(checkpoint, "|".join([f"((critic|reference)/)?({OWN_FILES})", *map(re.escape, names)]))
         for name in ("hf", "critic", "reference", ""):  # they may have been empty from the start
             with suppress(OSError):
                 (checkpoint / name).rmdir()
+        self._removed = time.monotonic() if is_large else self._removed
 
     def _remove_partials(self, hf_folder: str | Path) -> None:
         """Remove what a run has left that ended while it was writing."""
@@ -190,7 +194,10 @@ class CheckpointStore:
         if self.mesh.rank == 0:
             last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
             needed = max(needed, sum(size for size, _ in (last and recorded(last) or {}).values()))
-            if (free := free_bytes(self.folder)) < needed:
+            while (free := free_bytes(self.folder)) < needed and time.monotonic() - self._removed < FREEING_SECONDS:
+                time.sleep(1)
+                get_on()
+            if free < needed:
                 refusal = (
                     f"{self.folder} has {int(free) >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make "
                     f"room and continue with --resume{f', from {last.name}' if last else ''}"

@@ -12,7 +12,7 @@ from typing import Any
 import xxhash
 
 from megarl.learner.checkpoints.shards import Shards, Unreadable
-from megarl.learner.mesh import Mesh
+from megarl.learner.mesh import TIMEOUT, Mesh
 from megarl.learner.shared_progress import shared_progress
 from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import get_on
@@ -68,7 +68,7 @@ def find_damage(checkpoint: Path, mesh: Mesh) -> str | None:
     written = mesh.broadcast(recorded(checkpoint) if mesh.rank == 0 else None)
     if written is None:
         return f"{FILES} can't be read"
-    with shared_progress(mesh):
+    with shared_progress(mesh, TIMEOUT.total_seconds()):
         own = _hash_damage(checkpoint, written, mesh) if written else _crc_damage(checkpoint, mesh)
     return next(filter(None, mesh.gather(own)), None)
 

@@ -31,8 +31,11 @@ LAUNCHER_VARIABLES = (
     "MASTER_ADDR",
     "MASTER_PORT",
     "SLURM_PROCID",
-    "GROUP_",
-    "ROLE_",
+    "GROUP_RANK",
+    "GROUP_WORLD_SIZE",
+    "ROLE_NAME",
+    "ROLE_RANK",
+    "ROLE_WORLD_SIZE",
     "TORCHELASTIC_",
     OUTCOMES,
 )
@@ -103,9 +106,14 @@ def _limit_threads() -> None:
     torch.set_num_threads(int(threads))  # torch read the variable when it was imported
 
 
+def is_of_launcher(variable: str) -> bool:
+    """A user's GROUP_SIZE or RANKING_MODEL is not."""
+    return variable in LAUNCHER_VARIABLES or variable.startswith("TORCHELASTIC_")
+
+
 def leave_launcher() -> None:
     """Remove the variables of a launcher, including an earlier one in this shell: this process works alone."""
-    for name in [name for name in os.environ if name.startswith(LAUNCHER_VARIABLES)]:
+    for name in [name for name in os.environ if is_of_launcher(name)]:
         del os.environ[name]
 
 
