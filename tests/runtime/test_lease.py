@@ -177,9 +177,10 @@ def test_a_restart_supersedes_an_attempt_that_still_has_the_flock(start, run, mo
     monkeypatch.setenv("MEGARL_ATTEMPT", "1")
     monkeypatch.setattr(lease, "BEAT_SECONDS", 0.02)
     if has_ended:
-        take(run)
-        monkeypatch.setenv("MEGARL_ATTEMPT", "2")
-        take(run)  # the flock is still held
+        for attempt in ("1", "2"):  # the flock is still held, so each leaves its lease for the next
+            monkeypatch.setenv("MEGARL_ATTEMPT", attempt)
+            with locked(run, "run.dir", "megarl sft"):
+                fence()
         assert "has taken it over; this job ends" in first.communicate("\n")[0]
         return
     with locked(run, "run.dir", "megarl sft") as lock:
