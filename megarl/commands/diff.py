@@ -112,14 +112,12 @@ def sample(config: Config, prompt_ids: list[list[int]], scratch: Path) -> list[R
 
 @contextmanager
 def _keeping_named_logs(scratch: Path) -> Iterator[None]:
-    """Move a log that an error names out of `scratch`, which is removed before the user reads the error."""
+    """If an engine fails, move its log out of `scratch`, which is removed before the user reads the error."""
     try:
         yield
-    except Exception as error:
-        if not (logs := [log for log in scratch.glob("*.log") if str(log) in str(error)]):
-            raise
+    except RolloutError as error:
         kept, words = tempfile.mkdtemp(prefix="megarl-diff-"), str(error)
-        for log in logs:
+        for log in scratch.glob("*.log"):
             words = words.replace(str(log), str(shutil.move(log, kept)))
         raise RolloutError(words) from error
 

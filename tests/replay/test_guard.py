@@ -28,7 +28,7 @@ class Checked:
 
     def __init__(self, larger):
         config = parse_config({"model": {"path": "m", "precision": "bf16"}, "data": {"train": "arithmetic"}})
-        job = SimpleNamespace(config=config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock())
+        job = SimpleNamespace(config=config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock(), store=mock.Mock())
         self.source, evidence = mock.Mock(), mock.Mock(**{"keep.return_value": ""})
         self.guard = EngineGuard(job, self.source, evidence)
         self.guard._measure = lambda learner, rollout: larger()
