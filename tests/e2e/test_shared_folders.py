@@ -102,6 +102,6 @@ def test_a_superseded_job_that_wakes_up_changes_nothing(qwen2, tmp_path, phase):
         said = first.communicate(timeout=120)[1]
     finally:
         first.kill()
-    assert first.returncode == 2 and f"its {LEASE} was removed; this job ends" in said, said
+    assert first.returncode == 2 and "has taken it over; this job ends" in said, said
     assert contents(run) == before
     assert [row["step"] for row in rows_of(run / "metrics.jsonl")] == [0, 1, 2, 3, 4, 5]
