@@ -81,7 +81,9 @@ def with_gap(learner, engine, low, high):
 
 def guarded(learner, groups):
     """Check a step until it is accepted. Any larger probe has the same beginning. Returns what the run has said."""
-    job = SimpleNamespace(config=learner.config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock(), store=mock.Mock())
+    job = SimpleNamespace(
+        config=learner.config, done=0, stop=SimpleNamespace(reason=0), log=mock.Mock(), store=mock.Mock()
+    )
     source = mock.Mock(**{"larger_probe.return_value": groups})
     guard = EngineGuard(job, source, mock.Mock(**{"keep.return_value": ""}))
     for _ in range(3):
