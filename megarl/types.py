@@ -71,6 +71,12 @@ class Image:
     digest: str  # SHA-256 of the file
     width: int  # this and the next: after the rotation that its EXIF data asks for
     height: int
+    discards_alpha: bool = field(default=False, compare=False, repr=False)  # data.image_alpha=discard
+
+    @classmethod
+    def stored(cls, path: str, digest: str, width: int, height: int, discards_alpha: bool = True) -> Image:
+        """Return the image of a record. The release that recorded only four fields discarded the alpha channel."""
+        return cls(path, digest, width, height, discards_alpha)
 
     def read(self) -> bytes:
         """Return the file's bytes. Raises UserError if it is gone or has changed."""
@@ -85,11 +91,16 @@ class Image:
         return content
 
     def open(self) -> PIL.Image.Image:
-        """Return the pixels, upright and in RGB, as transformers' load_image does."""
+        """Return the pixels, upright and in RGB, as vLLM reads them: transparent ones lie on white."""
         import PIL.Image
         import PIL.ImageOps
 
-        return PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(self.read()), "r", IMAGE_FORMATS)).convert("RGB")
+        pixels = PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(self.read()), "r", IMAGE_FORMATS))
+        if self.discards_alpha or pixels.mode == "RGB" or not pixels.has_transparency_data:
+            return pixels.convert("RGB")
+        page, pixels = PIL.Image.new("RGB", pixels.size, "white"), pixels.convert("RGBA")
+        page.paste(pixels, mask=pixels)
+        return page
 
     def data_url(self) -> str:
         return data_url(self.read())

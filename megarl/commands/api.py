@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from megarl.config import Config, dump_config, load_config, parse_config
+from megarl.config import Config, dump_config, load_config
+from megarl.config.load import parse_as_begun, run_folders
 from megarl.config.overrides import apply_overrides
 from megarl.preflight import check_run
 from megarl.run import launcher
@@ -44,7 +45,7 @@ def launch(
     if isinstance(config, dict):
         values = deepcopy(config)
         apply_overrides(values, list(overrides))
-        config, overrides = parse_config(values), ()
+        config, overrides = parse_as_begun(values, run_folders(values)), ()
     environment = dict(os.environ)  # the launcher adds variables for its ranks
     try:
         with tempfile.TemporaryDirectory() as scratch:

@@ -71,6 +71,9 @@ class DataConfig(Section):
     image_processor: dict[str, Any] = Field(
         {}, description="changes to the model's image processor, e.g. {do_image_splitting: false}"
     )
+    image_alpha: Literal["white", "discard"] = Field(
+        "white", description="transparent pixels; white: on white, as in vLLM; discard: opaque, as in transformers"
+    )
     max_image_pixels: Runtime[int] = Field(2**26, ge=1, description="an image with more pixels is refused")
     image_cache: Runtime[PathText | None] = Field(
         None,

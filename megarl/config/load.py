@@ -21,7 +21,7 @@ from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.mistakes import ELSEWHERE as ELSEWHERE
 from megarl.config.mistakes import validated as validated
 from megarl.config.old_defaults import old_values, with_old_defaults
-from megarl.config.overrides import apply_overrides
+from megarl.config.overrides import apply_overrides, keep_texts
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
@@ -46,15 +46,30 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     if folder and isinstance(run, dict) and realpath(expanduser(str(run.get("dir")))) != realpath(folder):
         run["dir"] = str(folder)
     apply_overrides(values, overrides or [])
-    run = values.get("run", {})
-    folders = [Path(expanduser(str(run.get("dir", RunConfig().dir))))] if isinstance(run, dict) else []
+    folders = run_folders(values)
     for key, old in old_values(path).items():
         section, name = key.split(".")
         is_given = any(override.startswith((f"{key}=", f"{section}=")) for override in overrides or [])
         with suppress(ValueError, OSError, LookupError, TypeError):  # no such run; if damaged, that is reported later
             if not is_given and _read_config(config_file(folders[0]))[section][name] == old:
                 values[section][name] = old
+    for begun in map(_begun_with, folders):
+        keep_texts(values, overrides or [], begun)
     return parse_as_begun(values, folders)
+
+
+def run_folders(values: dict[str, Any]) -> list[Path]:
+    """Return the run.dir of plain values; nothing if their section `run` is malformed."""
+    run = values.get("run", {})
+    return [Path(expanduser(str(run.get("dir", RunConfig().dir))))] if isinstance(run, dict) else []
+
+
+def _begun_with(run: Path) -> dict[str, Any]:
+    """Return the plain values that a run or an evaluation has recorded; nothing if the folder has none."""
+    with suppress(ValueError, OSError):  # a damaged record is reported later
+        if recorded_in(file := refresh(config_file(run))):
+            return _read_config(file)
+    return {}
 
 
 def _read_config(path: str | Path) -> dict[str, Any]:
@@ -68,6 +83,9 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = F
         return config.recipe.model_dump(), config.schedule.samples_per_prompt
 
     for run in runs:
+        with suppress(LookupError, TypeError):
+            if values["data"]["images"]:
+                values = values | {"data": {"image_alpha": _begun_with(run)["data"]["image_alpha"]} | values["data"]}
         with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
             if refresh(run / "metrics.jsonl").stat().st_size:
                 old = with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE)))

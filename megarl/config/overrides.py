@@ -7,17 +7,22 @@ If the key takes only text, the text is taken as it stands. Any other value is Y
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import reduce
+from operator import getitem
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from pydantic import BaseModel
+from pydantic import BaseModel, JsonValue
 
-from megarl.algorithms.recipe import BOUNDS_OF, Recipe
+from megarl.algorithms.recipe import BOUNDS_OF, Recipe, nearest
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import yaml12
+from megarl.config.section import RunSetting
 from megarl.config.sections import DEFAULT_RECIPE, Config
 from megarl.config.tasks import SECTIONS as OF_TASKS
 from megarl.config.tasks import TaskConfig
+from megarl.runtime.distributed.rank import warn_for_job
 from megarl.types import UserError
 
 LENGTHS = {"steps": "epochs", "epochs": "steps"}  # an override of one key of `run` replaces the other
@@ -33,8 +38,33 @@ def apply_overrides(values: dict[str, Any], overrides: Iterable[str], model: typ
         key = override.partition("=")[0]
         return key.count("."), key.removeprefix("recipe.") not in BOUNDS_OF
 
-    for override in sorted(overrides, key=order):
+    known, overrides = _task_names(values), sorted(overrides, key=order)
+    for override in overrides:
         _apply(values, override, model)
+    keys = {override.partition("=")[0] for override in overrides}
+    for name in _task_names(values) if known else ():
+        if name in known or keys & {"tasks", f"tasks.{name}"}:
+            continue
+        hint = nearest(name, known)
+        if hint and values["tasks"][name].keys() == {"weight"}:
+            raise UserError(f"tasks.{name} is not a task{hint}; to add a task, write tasks.{name}={{...}}")
+        warn_for_job([f"tasks.{name} is a new task beside {', '.join(known)}{hint}"])
+
+
+def _task_names(values: dict[str, Any]) -> list[str]:
+    return [*map(str, tasks)] if isinstance(tasks := values.get("tasks"), dict) else []
+
+
+def keep_texts(values: dict[str, Any], overrides: Iterable[str], begun: dict[str, Any]) -> None:
+    """Earlier releases read overrides in free mappings as text. Restore those that a run has `begun` with."""
+    for key, _, text in (override.partition("=") for override in overrides):
+        *parents, last = key.split(".")
+        with suppress(LookupError, TypeError):
+            node = reduce(getitem, parents, values)
+            is_free = declared(Config, key.split(".")) in (Any, JsonValue)
+            if is_free and reduce(getitem, parents, begun)[last] == text != node[last]:
+                node[last] = text
+                warn_for_job([f"{key}: this run began with the text {text!r}, and keeps it"])
 
 
 def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> None:
@@ -72,7 +102,7 @@ def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> Non
 
 def declared(model: Any, key: list[str]) -> Any:
     """Return the type of a key below `model`, a section, mapping or union with one; str if there is no such key."""
-    if not key:
+    if not key or model in (Any, JsonValue):  # a free mapping takes YAML at any depth
         return model
     options = _options(model)
     section = next((part for part in options if isinstance(part, type) and issubclass(part, BaseModel)), None)
@@ -84,7 +114,7 @@ def declared(model: Any, key: list[str]) -> Any:
         field = section.model_fields.get(key[0])
         return declared(field.annotation, key[1:]) if field else str
     of_values = next((get_args(part)[1] for part in options if get_origin(part) is dict), None)
-    if of_values is Any:  # settings of a run
+    if of_values == RunSetting:
         return declared(Config, key)
     return str if of_values is None else declared(of_values, key[1:])
 

@@ -6,7 +6,7 @@ section holds for all of its keys.
 
 from collections.abc import Iterator
 from os.path import expanduser
-from typing import Annotated, TypeVar, get_args
+from typing import Annotated, Any, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
@@ -16,6 +16,7 @@ TrainingOnly = Annotated[T, "training only"]  # may change when an evaluation is
 Runtime = Changeable[TrainingOnly[T]]  # both: where and how the work runs, and what it saves
 Checkpointed = Annotated[T, "checkpointed"]  # a checkpoint's tensors depend on it, so a new stage must keep it too
 Controlled = Annotated[T, "controlled"]  # the same in all runs of a study: one start, one test, one verifier
+RunSetting = Annotated[Any, "run setting"]  # a value in a mapping whose keys are those of a run
 
 
 class Section(BaseModel):

@@ -24,6 +24,7 @@ OF_ALL_TASKS = (  # keys of `data`
     "assistant_turns",
     "images",
     "image_processor",
+    "image_alpha",
 )
 OF_ONE_REWARD = ("correct_at", "correct_term", "grade_truncated")  # a task with another reward doesn't inherit them
 OF_TERMS = {"judge": "judge", "code": "code", "lenient": "math"}  # nor these keys, unless it has that term

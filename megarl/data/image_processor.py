@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from copy import copy
-from functools import lru_cache
+from copy import copy, deepcopy
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -40,14 +40,30 @@ class ImageProcessor:
         for name in sorted(settings.keys() - known):
             raise UserError(f"{KEY}.{name} can't be set for this model; it has {', '.join(known)}")
         self.token_id: int = keys["image_token_id"]
+        self._folder, self._settings = folder, settings
         try:
-            self._processor = kind.from_pretrained(folder, local_files_only=True, **settings)
+            self._processor = kind.from_pretrained(folder, local_files_only=True, **deepcopy(settings))
             self._process(np.zeros((32, 32, 3), np.uint8))
         except Exception as error:  # transformers raises a different type for each kind of failure
             reason, fix = " ".join(str(error).split()), f"check {KEY}" if settings else "save one with the model"
             raise UserError(
                 f"model.path={folder}: its image processor fails: {shortened(reason, 200)}; {fix}"
             ) from None
+
+    @cached_property
+    def token(self) -> str:
+        return str(load_tokenizer(self._folder).convert_ids_to_tokens(self.token_id))
+
+    def misread(self) -> str | None:
+        """Return one line if the processor would take a setting for something else than it says."""
+        for name, value in self._settings.items():
+            if name.startswith("do_") and isinstance(value, str):
+                return f"{KEY}.{name}={value!r} is a text, which counts as true; write true or false"
+        size = self._settings.get("size")
+        for edge, bound in (("shortest_edge", "min_pixels"), ("longest_edge", "max_pixels")):
+            if isinstance(size, dict) and edge in size and size[edge] != (used := self._processor.size[edge]):
+                return f"{KEY}.size.{edge} is overruled by the processor's {bound}={used}; set {KEY}.{bound}"
+        return None
 
     def tokens(self, image: Image) -> np.ndarray:
         """Return the tokens that replace the chat template's one `token_id`, i32[N], without reading the image."""

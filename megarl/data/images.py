@@ -44,6 +44,7 @@ class ImageStore:
         """The bytes of a `known` image aren't stored again."""
         default = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "megarl/images"
         self._cache, self._most = Path(data.image_cache or default).absolute(), data.max_image_pixels
+        self._discards_alpha, self._doubts = data.image_alpha == "discard", set[str]()
         self._known: dict[Path | str, Image] = {image.digest: image for image in known}  # or by path
         warnings.filterwarnings("ignore", module=r"PIL\.")  # of odd metadata, and of sizes that have a limit here
 
@@ -79,7 +80,7 @@ class ImageStore:
             except OSError as error:
                 raise BadImage(f"({_shown(path)}) can't be read: {error.strerror}") from None
             size = self._checked(content, f"({_shown(path)}) ")
-            self._known[path] = Image(str(path), hashlib.sha256(content).hexdigest(), *size)
+            self._known[path] = Image(str(path), hashlib.sha256(content).hexdigest(), *size, self._discards_alpha)
         return self._known[path]
 
     def _cached(self, content: bytes) -> Image:
@@ -92,7 +93,7 @@ class ImageStore:
                 partial = path.with_suffix(f".{os.uname().nodename}.{threading.get_native_id()}")
                 partial.write_bytes(content)
                 partial.replace(path)
-        return self._known.setdefault(digest, Image(str(path), digest, *size))
+        return self._known.setdefault(digest, Image(str(path), digest, *size, self._discards_alpha))
 
     def _checked(self, content: bytes, name: str = "") -> tuple[int, int]:
         """Decode an image; return its width and height when it is upright."""
@@ -107,6 +108,9 @@ class ImageStore:
                 one.draft(None, (1, 1))  # a JPEG is read whole, but decoded at an eighth of its size
                 one.load()
                 is_turned = one.getexif().get(ORIENTATION) in (5, 6, 7, 8)
+                if (doubt := _what_is_lost(one)) and doubt not in self._doubts:
+                    self._doubts.add(doubt)
+                    warn(f"an image {name}{doubt}", "data.images")
         except BadImage:
             raise
         except PIL.Image.DecompressionBombError:
@@ -131,7 +135,7 @@ class RowImages:
         in their order. Raises UserError."""
         data, column = self._data, self._column(where, row)
         value = _unpacked(row, column) if column else None
-        given = [one for one in (value if isinstance(value, list) else [value]) if not _is_blank(one)]
+        given = [one for one in (value if isinstance(value, list) else [value]) if not is_blank(one)]
         of_column = [self._reference(where, f"{i} of {column}", one, folder) for i, one in enumerate(given, 1)]
         if column:
             row = _with(row, column, of_column if isinstance(value, list) else next(iter(of_column), None))
@@ -165,7 +169,7 @@ class RowImages:
         if key := self._data.image_key:
             return key if has(row, key) else None
         found = [name for name in COLUMNS if has(row, name)]
-        filled = [name for name in found if not _is_blank(value_of(row, name))]
+        filled = [name for name in found if not is_blank(value_of(row, name))]
         if len(filled) > 1:
             raise UserError(f"{where} has the columns images and image ({listed(row)}); name one in data.image_key")
         return next(iter(filled or found), None)
@@ -190,6 +194,15 @@ def check_places(where: str, problem: Problem) -> None:
         raise UserError(f"{where} has an image in the assistant's turn; move it to a message of the user or a tool")
 
 
+def _what_is_lost(pixels: Any) -> str | None:
+    """Say what the model doesn't see of an image in 8-bit RGB, here as in vLLM."""
+    if pixels.mode.startswith("I") and pixels.getextrema()[1] > 255:
+        return "has 16-bit grey values, and the model sees all above 255 as white; scale them to 8 bits"
+    if pixels.format != "MPO" and getattr(pixels, "is_animated", False):  # a camera's JPEG may include a preview
+        return "is animated, and the model sees only its first frame; give the frames as images"
+    return None
+
+
 def _looks_like_image(value: Any) -> bool:
     if isinstance(value, dict | list):
         return any(map(_looks_like_image, value.values() if isinstance(value, dict) else value))
@@ -198,10 +211,10 @@ def _looks_like_image(value: Any) -> bool:
     return is_image(value)
 
 
-def _is_blank(value: Any) -> bool:
+def is_blank(value: Any) -> bool:
     """Return whether a cell has no image. pandas writes NaN for one, a typed table a mapping of nulls."""
     if isinstance(value, dict | list):
-        return all(map(_is_blank, value.values() if isinstance(value, dict) else value))
+        return all(map(is_blank, value.values() if isinstance(value, dict) else value))
     return value is None or value != value or isinstance(value, str) and not value.strip()
 
 

@@ -13,7 +13,8 @@ from megarl.config.evaluation_sets import GYM, VERIFIERS, set_name
 from megarl.data import arithmetic, gym, verifiers
 from megarl.data.benchmarks import EARLIER_SETS, EVALUATION_SETS, Layout, ProblemSet, UnusableRow, training_set
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
-from megarl.data.images import RowImages, check_places, unread_column
+from megarl.data.images import RowImages, check_places
+from megarl.data.media import UnseenMedia
 from megarl.data.origins import REVISION, Origins, commit_key, split_key
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems
@@ -170,11 +171,9 @@ class _Loader:
         rows.begun_on = self._begun_on(source, rows.name)
         doubts = _Doubts(rows, self.strict and rows.is_local)
         count = unusable = 0
-        pictures, unread = RowImages(data) if data.images else None, None
+        pictures, media = RowImages(data) if data.images else None, UnseenMedia(data.images, self.strict)
         for where, row in rows:
             row, images = pictures.taken(where, row, rows.folder) if pictures else (row, ())
-            if not pictures and not unread and (unread := unread_column(row)):
-                warn(f"{where}: the model doesn't see the column {unread}; set data.images=true", "data.images")
             try:
                 problem = (known.layout_of(row) if known else own).problem_of(where, row)
             except UnusableRow:
@@ -183,6 +182,7 @@ class _Loader:
                 unusable += 1
                 continue
             _check_turns(data, where, problem.turns)
+            media.check(where, row, problem)
             if images:
                 check_places(where, problem)
             doubts.check(where, problem)
@@ -205,8 +205,9 @@ class _Loader:
             if count == limit:
                 break
         doubts.report()
-        if pictures and count and not pictures.count and not (self.environment and self.environment.has_episodes):
-            warn(f"{rows.setting}={rows.name} has no images; name their column in data.image_key", "data.image_key")
+        if pictures and not pictures.count and media.image_column:
+            words = f"{rows.setting}={rows.name} has no images; name their column in data.image_key"
+            warn(f"{words}, perhaps {media.image_column!r}", "data.image_key")
         if unusable:
             warn(f"{rows.setting}={source}: {unusable} rows have no answer, and are left out")
         if not count:

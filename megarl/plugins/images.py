@@ -88,6 +88,16 @@ def marked(message: Turn) -> Turn:
     return message | {"content": text, IMAGE_FILES: files}
 
 
+def escaped(value: Any, token: str) -> Any:
+    """Return messages or tools with UNSEEN wherever a text has the model's image token. Images keep their marks."""
+    if isinstance(value, dict):
+        kept = (IMAGE_FILES, "content") if value.get(IMAGE_FILES) and token == IMAGE_MARK else (IMAGE_FILES,)
+        return {key: inner if key in kept else escaped(inner, token) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [escaped(inner, token) for inner in value]
+    return value.replace(token, UNSEEN) if isinstance(value, str) else value
+
+
 def placed(chat: Sequence[Turn], images: Sequence[Image]) -> list[Turn]:
     """Give each message the next images for its marks. Without any marks, they begin the first user message."""
     turns, files = [*chat], [vars(image).copy() for image in images]
@@ -174,7 +184,9 @@ def _file_of(part: Any) -> bytes | dict[str, Any]:
     if _is_pixels(value):
         import PIL.ImageOps
 
-        file, upright = io.BytesIO(), PIL.ImageOps.exif_transpose(value).convert("RGB")
+        file, upright = io.BytesIO(), PIL.ImageOps.exif_transpose(value).convert("RGBA")
+        if value.mode == "RGB" or upright.getchannel("A").getextrema() == (255, 255):
+            upright = upright.convert("RGB")
         upright.info.clear()  # equal pixels are one image
         upright.save(file, "PNG", compress_level=1)
         return file.getvalue()

@@ -32,6 +32,9 @@ def check_data(config: Config, command: str, resume: bool = False) -> Splits:
         words = f"{', '.join(unused)}: no task takes that from the top level; set it as tasks.NAME.{unused[0]}"
         warn(words, unused[0])
     problems = load_tasks(config, command, resume, begun_origins(config))
+    needs_images = config.data.images and not config.has_episodes  # which may bring their own
+    if needs_images and not any(problem.images for members in problems.values() for problem in members):
+        warn("data.images=true, but the data has no images; name their column in data.image_key", "data.image_key")
     if command != "eval" and config.schedule.prompts_per_step > len(problems["train"]):
         raise UserError(
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "

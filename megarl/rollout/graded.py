@@ -97,7 +97,10 @@ def read_graded(folder: Path, step: int) -> Rollout:
         return responses[seed].as_sample(index, status=RewardStatus(status), score=score)
 
     def group(stored: dict[str, Any]) -> SampleGroup:
-        newer = {"task": stored.get("task", ""), "images": tuple(Image(*one) for one in stored.get("images", ()))}
+        newer = {
+            "task": stored.get("task", ""),
+            "images": tuple(Image.stored(*one) for one in stored.get("images", ())),
+        }
         prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **newer)
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))
         return SampleGroup(prompt, samples, unused, greedy[0] if greedy else None)

@@ -310,7 +310,7 @@ def _decode(content: bytes) -> tuple[int, Response] | None:
             fields[name] = np.frombuffer(data, dtype, int(np.prod(shape)), offset).reshape(shape).copy()
             offset += fields[name].nbytes
         if "images" in header:
-            fields["images"] = tuple(Image(*image) for image in header["images"])
+            fields["images"] = tuple(Image.stored(*image) for image in header["images"])
         return int(header["seed"]), Response(**fields)
     except (RefusedPickle, ValueError, TypeError, KeyError, AttributeError):
         return None

@@ -7,10 +7,11 @@ from typing import Annotated, Any
 from pydantic import Field, field_validator
 
 from megarl.config import Config, Section
+from megarl.config.section import RunSetting
 from megarl.config.sections import PathText
 from megarl.study.published import TABLES
 
-Settings = dict[str, Any]  # "section.key" -> value
+Settings = dict[str, RunSetting]  # "section.key" -> value
 MAPPINGS = ("data.train", "data.eval", "data.chat_template_kwargs")  # values with keys that the user chooses
 CLAIMED = ("avg", "early", "entropy", "kl")  # the quantities of claims.CLAIMS
 

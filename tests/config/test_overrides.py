@@ -148,3 +148,19 @@ def test_every_key_that_takes_text_is_read_as_text():
 def test_a_recipe_field_of_the_wrong_type_is_refused_by_its_key(load, override):
     with pytest.raises(UserError, match=f"^recipe.{override.partition('.')[0]}="):
         load(f"recipe.{override}")
+
+
+@pytest.mark.parametrize(
+    "mapping",
+    [
+        "data.image_processor",
+        "tasks.a.reward.judge.request",
+        "environment.verifiers.env",
+        "rollout.vllm.compilation_config",
+    ],
+)
+def test_a_free_mapping_takes_yaml_at_any_depth(mapping):
+    by_keys, whole = {}, {}
+    apply_overrides(by_keys, [f"{mapping}.a=false", f"{mapping}.b.c.d=5", f"{mapping}.run.dir=[1]", f"{mapping}.b.e=x"])
+    apply_overrides(whole, [f"{mapping}={{a: false, b: {{c: {{d: 5}}, e: x}}, run: {{dir: [1]}}}}"])
+    assert by_keys == whole

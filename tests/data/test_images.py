@@ -2,6 +2,7 @@
 
 import base64
 import csv
+import io
 import json
 import pickle
 
@@ -13,12 +14,15 @@ import pytest
 from pictures import ONLY_PARTS, QWEN_IMAGE, encoded, pixels, png, url_part, with_patches, with_tiles, write_rows
 from transformers.image_utils import load_image
 
-from megarl.config import DataConfig, parse_config
+from megarl.config import DataConfig, dump_config, load_config, parse_config
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.image_processor import image_processor
+from megarl.data.images import ImageStore
+from megarl.data.problems import further_digests
 from megarl.data.prompt_checks import check_prompts
 from megarl.data.prompts import load_problems, load_prompts, prompt_texts
 from megarl.data.tokenizer import load_tokenizer
+from megarl.plugins.images import marked
 from megarl.run.resume import check_inputs, run_folder
 from megarl.runtime.terminal import findings_of
 from megarl.types import UserError, data_url
@@ -148,8 +152,10 @@ PIXELS = {
 }
 
 
-def test_pixels_and_sizes_are_those_of_transformers_loader(data):
-    problems = load_problems(data(*({"image": data_url(content)} for content in PIXELS.values())), "train")
+def test_without_alpha_pixels_and_sizes_are_those_of_transformers_loader(data):
+    problems = load_problems(
+        data(*({"image": data_url(content)} for content in PIXELS.values()), image_alpha="discard"), "train"
+    )
     for name, problem in zip(PIXELS, problems, strict=True):
         (image,), expected = problem.images, load_image(data_url(PIXELS[name]))
         assert (image.width, image.height) == expected.size, name
@@ -299,3 +305,56 @@ def test_each_sequence_of_sft_has_the_images_of_its_context(data, tmp_path, fami
     first, second = (QWEN_IMAGE.replace("<|image_pad|>", "<|image_pad|>" * count) for count in (6, 10))
     whole = tokenizer.decode(np.concatenate(found[-2]))
     assert f"user\n{first}One?<|im_end|>" in whole and f"user\nTwo?{second}<|im_end|>" in whole
+
+
+def test_videos_and_audio_are_refused_or_named(data):
+    def warnings(*rows, **settings):
+        return [one.message for one in findings_of(lambda: load_problems(data(*rows, **settings), "train"))]
+
+    pictures = [{"images": ["a.png"], "videos": []}] * 70
+    assert warnings(*pictures, {"question": "What is HTML's <video>?", "answer": "a.mp4"}) == []
+    with pytest.raises(UserError, match="71.* column videos, as megarl takes no video"):
+        load_problems(data(*pictures, {"question": "<video>Who?", "videos": ["a.mp4"]}), "train")
+    assert "column clip, as megarl takes no audio" in warnings({"clip": {"path": "a.wav"}}, images=False)[0]
+    assert "column figure; set data.images=true and data.image_key" in warnings({"figure": "a.png"}, images=False)[0]
+    assert warnings({"url": "https://example.invalid/1"}) == [], "a source of text may stand beside those of images"
+    assert "first frame" in warnings({"image": data_url(PIXELS["png animated"])})[0]
+    assert "16-bit" in warnings({"image": data_url(encoded(PIL.Image.new("I;16", (8, 8), 9000)))})[0]
+
+
+@pytest.mark.slow
+def test_pixels_of_rows_and_tools_are_those_that_vllm_serves(data):
+    from vllm.multimodal.media.image import ImageMediaIO
+
+    store = ImageStore(data({}))
+    for name, content in (
+        PIXELS | {"colour key": encoded(PIL.Image.new("RGB", (4, 4)), transparency=(0, 0, 0))}
+    ).items():
+        (of_tool,) = marked({"content": PIL.Image.open(io.BytesIO(content))})["image_files"]
+        for given in (content, of_tool):
+            assert np.array_equal(store.reference(given, None).open(), ImageMediaIO().load_bytes(content).media), name
+
+
+def test_a_run_of_an_earlier_release_keeps_its_pixels(data, tmp_path):
+    values = {"run": {"dir": str(tmp_path)}, "model": {"path": "m"}, "data": data({}).model_dump(exclude_unset=True)}
+    (file := tmp_path / "mine.yaml").write_text(json.dumps(values))
+    override = "data.image_processor.do_image_splitting="
+    new = load_config(file, [f"{override}false"]).data
+    assert (new.image_alpha, new.image_processor) == ("white", {"do_image_splitting": False})
+    recorded = dump_config(load_config(file, [f"{override}'false'"])).replace("  image_alpha: white\n", "")
+    for name, content in {"config.yaml": recorded, "versions.json": '{"megarl": "1"}', "metrics.jsonl": ""}.items():
+        (tmp_path / name).write_text(content)
+    resumed = load_config(file, [f"{override}false"])
+    assert (resumed.data.image_alpha, resumed.data.image_processor) == ("discard", {"do_image_splitting": "false"})
+    assert resumed == load_config(tmp_path / "config.yaml")
+    digests = [
+        further_digests(load_problems(data({"image": "a.png"}, image_alpha=x), "train")) for x in ("white", "discard")
+    ]
+    assert digests[0] == digests[1]
+
+
+def test_a_setting_that_the_processor_would_misread_is_named(qwen, smol):
+    size = {"size": {"shortest_edge": 64, "longest_edge": 512}}
+    assert image_processor(qwen.name_or_path, size).misread() is None
+    assert "overruled" in image_processor(qwen.name_or_path, size | {"max_pixels": 999}).misread()
+    assert "counts as true" in image_processor(smol.name_or_path, {"do_image_splitting": "no"}).misread()

@@ -83,6 +83,13 @@ async def last(episode):
     await episode.generate()
     episode.say(file(1), role="user")
 
+async def mentions(episode):
+    episode.say("<|image_pad|>?", role="user")
+    await episode.generate()
+    episode.say("1<|image_pad|>2", role="user")
+    episode.say([file(1), "3<|image_pad|>"], role="user")
+    await episode.generate()
+
 async def blind(episode):
     episode.begin([{"role": "user", "content": episode.problem}])
     await episode.generate()
@@ -277,3 +284,9 @@ def test_no_image_of_an_episode_goes_unseen_without_a_word(here):
     for environment in ({"name": "kit:cut"}, {"tools": ["kit:look"]}):
         (response,) = Played(here, environment, policy, [{"question": "1?"}], images=False).responses
         assert "set data.images=true" in response.failure
+
+
+def test_a_text_may_mention_the_image_token_beside_an_image(here):
+    played = Played(here, {"name": "kit:mentions"})
+    assert played.responses[0].failure is None and numbers(played.responses[0].images) == [0, 1]
+    assert all(text in played.contexts[-1] for text in ("[image]?", "1[image]2", "3[image]"))

@@ -143,3 +143,12 @@ def test_a_top_level_key_that_no_task_takes_is_named(override):
     found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
     said = f"{key}: no task takes that from the top level; set it as tasks.NAME.{key}"
     assert found == [said] * (key != "data.eval_limit")
+
+
+def test_a_mistyped_name_makes_no_task_without_a_word(capsys):
+    with pytest.raises(UserError, match="tasks.smus is not a task, did you mean sums"):
+        load_config("tasks.yaml", ["tasks.smus.weight=0"])
+    load_config("tasks.yaml", ["tasks.smus.data.train=a/test.jsonl"])
+    assert "tasks.smus is a new task beside sums, tests" in capsys.readouterr().err
+    assert "sums2" in load_config("tasks.yaml", ["tasks.sums2={weight: 0}"]).tasks
+    assert "sums2" not in capsys.readouterr().err

@@ -86,7 +86,8 @@ class Dialogue:
             )
         if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
             raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
-        token_ids = self._encoded(render(data, tokenizer, conversation, where, tools=tools))
+        chat, described = self.tree.codes.escaped((conversation, tools), beside=conversation)
+        token_ids = self._encoded(render(data, tokenizer, chat, where, tools=described))
         token_ids = self.tree.codes.expanded(token_ids, images_of(conversation), where)
         if not token_ids or len(token_ids) > data.max_prompt_tokens and not self.tree.read:  # later ones use the budget
             raise Unwritable(
@@ -125,6 +126,7 @@ class Dialogue:
                 if turn["role"] == "tool" and (call_id := next(ids, None)):
                     messages[i] = {"tool_call_id": call_id} | turn
             data, tokenizer = self._config.data, self._reader.tokenizer
+            messages = self.tree.codes.escaped(messages, beside=messages)
             token_ids = messages_behind(data, tokenizer, messages, called=self._called(messages[0]))
             token_ids = self.tree.codes.expanded(token_ids, images_of(messages), "the environment's reply")
             if token_ids and (self.has_ended or token_ids[0] == self._last_token):

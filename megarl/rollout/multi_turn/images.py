@@ -16,7 +16,7 @@ from megarl.data.image_processor import ImageProcessor
 from megarl.data.images import ImageStore
 from megarl.data.templates import Unwritable
 from megarl.environments.messages import Open, Say, Turn
-from megarl.plugins.images import IMAGE_FILES, BadImage
+from megarl.plugins.images import IMAGE_FILES, BadImage, escaped, images_of
 from megarl.types import Image, UserError
 
 
@@ -64,6 +64,10 @@ class ImageCodes:
                     self._known.append((image, coded[start], len(self.processor.tokens(image))))
                 coded[start] = self._codes.setdefault(image, -len(self._known))
         return coded
+
+    def escaped(self, value: Any, beside: Sequence[Turn]) -> Any:
+        """Return messages or tools to render with those `beside`: no text may pass for the place of their images."""
+        return escaped(value, self.processor.token) if self.processor and images_of(beside) else value
 
     def expanded(self, token_ids: list[int], images: Sequence[Image], where: str) -> list[int]:
         """Return what a chat template has written with the tokens and codes of its images. Raises Unwritable."""
