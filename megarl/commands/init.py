@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from dataclasses import replace
-from os.path import expanduser
+from itertools import islice
+from os.path import exists, expanduser
 from pathlib import Path
+from typing import Any
 
 from megarl.config import Config, load_config
 from megarl.data.benchmarks import training_set
 from megarl.data.columns import Row, has, names_of, value_of
+from megarl.data.images import COLUMNS, unread_column
+from megarl.data.media import SEARCHED, image_column, kind_of
 from megarl.data.sources import Rows
 from megarl.data.tokenizer import load_tokenizer
 from megarl.migration.text import one_line
 from megarl.migration.translation import translate
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.storage.find_model import model_folder
+from megarl.models.wrappers import wrapper_of
 from megarl.planner.flops import GPUS, Gpu, gpu_named
 from megarl.planner.search import _ranked, layouts
 from megarl.rewards.extraction import is_solution
 from megarl.runtime.machine import unusable_gpus, usable_gpus
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 PROMPTS = ("question", "problem", "prompt", "instruction", "query", "input")
@@ -80,9 +87,11 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
     is_known = training_set(data) is not None
     keys, found, template, notice = dict[str, str](), "its columns are known", "{problem}" + INSTRUCTION, ""
     if not is_known:
-        row = _first_row(data, subset)
-        keys, found = _columns(data, subset, row)
-        template, notice = _template(row, keys["prompt_key"])
+        rows = _first_rows(data, subset)
+        keys, found = _columns(data, subset, rows[0])
+        template, notice = _template(rows[0], keys["prompt_key"])
+        keys |= _image_keys(data, rows, keys["prompt_key"], folder)
+        found += "; the rows have images, and the vision encoder stays frozen" * ("images" in keys)
     longest = min(arch.max_position_embeddings // 2, 2048 if gpus else 256)
     text = TEXT.format(
         out=out,
@@ -115,14 +124,44 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
 def write_translation(source: Path, overrides: list[str], out: Path) -> str:
     """Translate a file of verl or TRL to `out`, which must not exist yet. Return what to know. Raises UserError."""
     _check_is_new(out)
-    draft = translate(source, overrides, f"runs/{out.stem}")
+    draft = translate(source, overrides, f"runs/{out.stem}", _has_images)
     with out.open("x", encoding="utf-8") as file:
         file.write(draft.text())
     trainer = draft.source.keys.trainer
     lines = [f"{out}, from {source} as {trainer} reads it. Ignored keys, listed at its end: {len(draft.ignored)}"]
-    for title, items in ((f"Differences from {trainer}:", draft.differences), ("Before training:", draft.steps)):
-        lines += [title, *(f"  {item}" for item in items)] if items else []
+    for title, items in draft.notices().items():
+        lines += [title, *(f"  {item}" for item in items)]
     return "\n".join(map(one_line, lines))
+
+
+def _has_images(train: Any, column: str | None) -> bool | None:
+    """Return whether the first rows of a job's files have images; None if that needs files that aren't here."""
+    found: bool | None = False
+    for file in (expanduser(str(one)) for one in (train if isinstance(train, list) else [train])):
+        rows = []
+        with suppress(UserError):
+            rows = _first_rows(file, None) if exists(file) else []
+        if any(unread_column({"images": row.get(column)} if column else row) or _has_parts(row) for row in rows):
+            return True
+        if not rows or any(name in rows[0] for name in ([column] if column else COLUMNS)):  # later rows may have some
+            found = None
+    return found
+
+
+def _has_parts(row: Row) -> bool:
+    return any(isinstance(row.get(name), list) and kind_of(row[name]) == "image" for name in PROMPTS)
+
+
+def _image_keys(data: str, rows: list[Row], prompt: str, folder: Path | str) -> dict[str, str]:
+    """Return the settings for the rows' images, if they have any."""
+    if not (column := next(filter(None, map(image_column, rows)), None)):
+        return {}
+    if not ((wrapper := wrapper_of(folder)) and wrapper.encoder):
+        warn(
+            f"{data} has images in the column {column!r}, which this model won't see; docs/images.md lists those that do"
+        )
+        return {}
+    return {"images": "true"} | ({} if column in (prompt, *COLUMNS) else {"image_key": json.dumps(column)})
 
 
 def _check_is_new(out: Path) -> None:
@@ -156,11 +195,10 @@ def _planned(text: str, config: Config, arch: Architecture, gpus: int, name: str
     return text.replace("\nrollout:\n", f"\n{lines['learner']}{lines['rollout']}", 1)
 
 
-def _first_row(data: str, subset: str | None) -> Row:
-    first = next(iter(Rows("DATA", data, subset)), None)
-    if first is None:
+def _first_rows(data: str, subset: str | None) -> list[Row]:
+    if not (rows := [row for _, row in islice(Rows("DATA", data, subset), SEARCHED)]):
         raise UserError(f"{data} has no rows")
-    return first[1]
+    return rows
 
 
 def _template(row: Row, prompt: str) -> tuple[str, str]:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+from typing import Any
+
 from megarl.config import LearnerConfig
 from megarl.migration.draft import Draft
 
@@ -9,6 +13,14 @@ LARGE_PACKAGES = ("verl", "trl", "open_r1")  # they import torch
 DECAY = "Weight decay also applies to norms and biases."
 WARM_UP = "Warm-up starts at lr / warmup_steps, not at 0."
 LONG_PROMPTS = "Prompts above data.max_prompt_tokens are dropped, not truncated."
+ENDS = "A response also ends at the chat template's end of turn, which a base model may not list as a stop token."
+VISION_MODEL = re.compile(r"(?:[-_.]|smol)vlm?(?![a-z])[^/]*/?$", re.IGNORECASE)
+# (data.train, the column or None for the usual ones) -> whether the rows have images; None: they aren't here.
+ImageFinder = Callable[[Any, str | None], bool | None]
+
+
+def unread(files: Any, column: str | None) -> None:
+    """An ImageFinder that reads nothing."""
 
 
 def reward_functions(draft: Draft, functions: list[str]) -> None:
@@ -33,6 +45,7 @@ def sampling(draft: Draft, section: str, temperature: str, top_p: str, top_k: st
 
 def chat_template(draft: Draft, kwargs: str) -> None:
     draft.set("data.chat_template", True)
+    draft.differences.append(ENDS)
     if values := draft.source.below(kwargs):
         draft.set("data.chat_template_kwargs", values, why=kwargs)
 
@@ -45,6 +58,25 @@ def lora(draft: Draft, rank: str, alpha: str, targets: str, usual: list[str]) ->
         "learner.lora", values | {"targets": [layers] if isinstance(layers, str) else layers}, rank, alpha, targets
     )
     draft.differences.append("LoRA's A has megarl's initialization, and the parts of a fused layer share one A.")
+    draft.differences.append("Routed experts, routers and a vision encoder get no adapters.")
+
+
+def images(draft: Draft, find: ImageFinder, column: str | None = None) -> None:
+    """Set data.images by the rows, if they can be read here; else if the job names their `column` or a vision model."""
+    found = find(draft.values["data.train"], column)
+    if (
+        found is None
+        and not column
+        and not VISION_MODEL.search(draft.values.get("model.base", draft.values["model.path"]))
+    ):
+        draft.steps.append("If the rows have images, set data.images=true; the vision encoder stays frozen.")
+    elif found is not False:
+        why = "the rows have images" if found else "the job names a column of images or a vision model"
+        draft.set("data.images", True, why=why)
+        if column:
+            draft.set("data.image_key", column, "data.image_key")
+        draft.differences.append("The vision encoder and its projection are frozen. Videos and audio are not read.")
+        draft.differences.append("Only the model's processor resizes an image, and transparent pixels lie on white.")
 
 
 def engines(draft: Draft, tensor_parallel: str) -> None:

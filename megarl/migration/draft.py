@@ -22,6 +22,7 @@ class Draft:
         self.differences: list[str] = []  # from the source's training
         self.steps: list[str] = []  # what the user has to do or check
         self.ignored: list[str] = []
+        self.assumed: list[str] = []  # defaults that other releases of the source's trainer have otherwise
 
     def set(self, key: str, value: Any, *origins: str, why: str = "") -> None:
         self.values[key] = value
@@ -33,11 +34,20 @@ class Draft:
         self.set(key, value, origin)
         return value
 
+    def notices(self) -> dict[str, list[str]]:
+        """Return what the user has to read, by title."""
+        titled = {
+            f"Differences from {self.source.keys.trainer}:": self.differences,
+            "Assumed defaults that earlier releases had otherwise; to use those, append version=RELEASE:": self.assumed,
+            "Before training:": self.steps,
+        }
+        return {title: items for title, items in titled.items() if items}
+
     def text(self) -> str:
         source = self.source
         lines = _comment(f"Translated from {source.file}, with the keys and defaults of {source.keys.trainer}.", [])
-        lines += _comment("Before training:", self.steps)
-        lines += _comment(f"Differences from {source.keys.trainer}:", self.differences) if self.differences else []
+        for title, items in self.notices().items():
+            lines += _comment(title, items)
         for section in SECTIONS:
             if keys := [key for key in self.values if key.startswith(f"{section}.")]:
                 lines += [f"{section}:", *self._lines(keys)]

@@ -117,6 +117,8 @@ def _parsed(key: str, text: str, where: str) -> Iterator[tuple[str, Setting]]:
     """Read a value as Hydra does: a number, a boolean, null, a quoted text, a list, a mapping, or else plain text."""
     if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
         value: Any = text[1:-1]
+    elif key == "version":  # 0.20 is not 0.2
+        value = text
     elif text.startswith(("[", "{")) or text not in ("", "~") and NOT_TEXT.fullmatch(text):
         try:
             value = yaml12.load(re.sub(r"([{,]\s*\w+):", r"\1: ", text) if text[0] == "{" else text)

@@ -1,4 +1,4 @@
-"""Split a launch script into words, without executing or expanding anything."""
+"""Split a launch script into words, without executing anything. Only the script's own constants are expanded."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ HERE_DOCUMENT = re.compile(r"""<<-?[ \t]*['"\\]?([A-Za-z_]\w*)['"]?""")
 EXPANSION = re.compile(r"`|\$[\w{('@*#?$!-]")
 DOTTED = re.compile(r"\+*\w+\.[\w.]+=")
 SETTING = re.compile(r"[+~]*[a-z][^=]*=")  # in the place of a command
+VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
+ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=([^\s~]{1,1000})")  # a shell splits a value at spaces, and expands a ~
+ALONE = re.compile(r"[ \t\r]*(?:#.*)?$", re.MULTILINE)
 CLOSING = {"(": ")", "{": "}", "'": "'", "`": "`"}
 
 
@@ -33,6 +36,8 @@ def words(file: str, script: str) -> Iterator[Word]:
     at, line, depth = 0, 1, 0
     command = previous = delimiter = array = ""
     is_guarded, program = False, 0  # guarded: after && or ||
+    constants: dict[str, str] = {}
+    groups = 0  # open braces and parentheses: a function or a subshell
     while at < len(script):
         start, character = at, script[at]
         at += 1
@@ -49,6 +54,7 @@ def words(file: str, script: str) -> Iterator[Word]:
             delimiter, at = "", end.end() if end else len(script)
         elif character in "\n;&|()":
             if character in "()":
+                groups += 0 if depth else 1 if character == "(" else -1
                 is_array = character == "(" and previous.endswith("=") and script[start - 1] == "="
                 array = previous.rstrip("+=") if is_array else ""
             if not array:
@@ -56,9 +62,18 @@ def words(file: str, script: str) -> Iterator[Word]:
                 command, is_guarded = "", character in "&|" or continues
         elif not character.isspace() and character not in "<>":
             try:
-                previous, expands, at = _word(script, start)
+                previous, expands, at = _word(script, start, constants)
             except IndexError:
                 raise UserError(f"{file}, line {line}: a quote or bracket is never closed; close it") from None
+            if not command and not array:
+                groups += (previous == "{") - (previous == "}")
+                is_certain = not (depth or groups or is_guarded or expands) and ALONE.match(script, at)
+                if previous in ("source", ".", "eval"):
+                    constants.clear()
+                elif is_certain and (given := ASSIGNMENT.fullmatch(previous)) and _is_set_once(script, given[1]):
+                    constants[given[1]] = given[2]
+            elif command == "function":
+                groups += previous == "{"
             if not command and not array and previous not in BEFORE_COMMAND:
                 command, program = previous, 0 if SETTING.match(previous) else line
                 depth = max(depth + (command in OPENS) - (command in CLOSES), 0)
@@ -69,12 +84,19 @@ def words(file: str, script: str) -> Iterator[Word]:
         line += script.count("\n", start, at)
 
 
+def _is_set_once(script: str, name: str) -> bool:
+    otherwise = (
+        rf"^[^#\n]*\b(?:for|select|read|readarray|mapfile|getopts|unset|let|printf)\s.*\b{name}\b|\(\(.*\b{name}\b"
+    )
+    return len(re.findall(rf"(?<![\w.]){name}(?:\+?=|\[)", script)) == 1 and not re.search(otherwise, script, re.M)
+
+
 def _end_of_line(script: str, at: int) -> int:
     end = script.find("\n", at)
     return len(script) if end < 0 else end
 
 
-def _word(script: str, at: int) -> tuple[str, bool, int]:
+def _word(script: str, at: int, constants: dict[str, str]) -> tuple[str, bool, int]:
     """Return the text of the word that starts here, whether it expands, and its end.
 
     Unlike in a shell, spaces within the brackets of an override's list don't end it.
@@ -88,6 +110,8 @@ def _word(script: str, at: int) -> tuple[str, bool, int]:
             text += character
         elif character == "\\" and (not quote or script[end] in '$`"\\\n'):
             text, end = text + script[end : end + 1].strip("\n"), end + 1
+        elif (named := VARIABLE.match(script, at)) and (value := constants.get(named[1] or named[2])):
+            text, end = text + value, named.end()
         elif EXPANSION.match(script, at) and not (quote and script.startswith("$'", at)):
             end = _end_of_expansion(script, at)
             text, expands = text + script[at:end], True

@@ -79,6 +79,15 @@ class Source:
         keys = [key for key in self.settings if key.startswith(f"{section}.")]
         return {key.removeprefix(f"{section}."): self.either(key, *KINDS) for key in keys}
 
+    def is_assumed(self, key: str) -> bool:
+        """Return whether the translation has read this key's default."""
+        return key in self._used and key not in self.settings
+
+    def meaning(self, default: Any) -> Any:
+        """Return a default, or the value of the key that it refers to."""
+        found = isinstance(default, str) and REFERENCE.fullmatch(default)
+        return self._resolved(found[1]).value if found else default
+
     def origin(self, key: str) -> str:
         """Return the key for a comment, marked if the file leaves it at its default."""
         return key if key in self.settings else f"{key} (default)"
@@ -127,6 +136,8 @@ class Source:
 
     def _checked(self, key: str, kinds: tuple[type, ...], may_be_null: bool) -> Any:
         self._used.add(key)
+        if key not in self.settings and (found := REFERENCE.fullmatch(str(self.keys.defaults.get(key)))):
+            self._used.add(found[1])
         setting = self._resolved(key)
         value = setting.value
         if setting.doubt:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from megarl.config import parse_config, yaml12
 from megarl.migration import trl, trl_keys, verl, verl_keys
+from megarl.migration.common import ImageFinder, unread
 from megarl.migration.draft import Draft
 from megarl.migration.reading import read
 from megarl.migration.text import one_line
@@ -15,13 +16,13 @@ from megarl.types import UserError
 VERL_SECTIONS = {key.partition(".")[0] for key in (*verl_keys.DEFAULTS, *verl_keys.RENAMED)}
 
 
-def translate(path: Path, overrides: list[str], run_folder: str) -> Draft:
+def translate(path: Path, overrides: list[str], run_folder: str, find_images: ImageFinder = unread) -> Draft:
     """Translate a file, with further key=value settings of its trainer. Raises UserError with a line per mistake."""
     file, settings = one_line(str(path)), read(path)
     if settings.keys() & trl_keys.DEFAULTS.keys():
-        draft = trl.translate(file, settings, overrides)
+        draft = trl.translate(file, settings, overrides, find_images)
     elif {key.partition(".")[0] for key in settings} & VERL_SECTIONS:
-        draft = verl.translate(file, settings, overrides)
+        draft = verl.translate(file, settings, overrides, find_images)
     else:
         raise UserError(f"{file} has no key of {verl_keys.KEYS.trainer} or {trl_keys.KEYS.trainer}; give their config")
     if mistakes := draft.source.mistakes:

@@ -8,8 +8,9 @@ from megarl.config import DataConfig
 from megarl.migration import common
 from megarl.migration.draft import Draft
 from megarl.migration.reading import Settings, overridden
+from megarl.migration.releases import VERSION_KEY, Release
 from megarl.migration.source import Source
-from megarl.migration.trl_keys import KEYS
+from megarl.migration.trl_keys import HISTORY, KEYS, OLDEST
 from megarl.migration.trl_recipe import translate_recipe
 from megarl.migration.trl_reward import OPEN_R1, translate_reward
 
@@ -19,12 +20,18 @@ SCHEDULES = {name: name for name in ("linear", "constant", "cosine")}
 SCHEDULES |= {"constant_with_warmup": "constant", "cosine_with_min_lr": "cosine"}
 
 
-def translate(file: str, settings: Settings, overrides: list[str]) -> Draft:
+def translate(
+    file: str, settings: Settings, overrides: list[str], find_images: common.ImageFinder = common.unread
+) -> Draft:
     draft = Draft(source := Source(file, overridden(settings, overrides), KEYS))
+    release = Release(source, HISTORY, source.optional(VERSION_KEY, str) or "", OLDEST)
     updates = _batches(draft)
     _run(draft, updates)
     _model(draft)
     _data(draft, is_open_r1=bool({*translate_reward(draft)} & {*OPEN_R1.values()}))
+    common.images(draft, find_images)
+    if not release.name and "reward.as_messages" in draft.values:
+        draft.steps.append("This job has open-r1's keys, and open-r1 pins TRL 0.18: translate it with version=0.18.")
     draft.copy("rollout.max_response_tokens", "max_completion_length", int)
     common.sampling(draft, "rollout", "temperature", "top_p", "top_k")
     _evaluation(draft, updates)
@@ -39,7 +46,7 @@ def translate(file: str, settings: Settings, overrides: list[str]) -> Draft:
     common.micro_batch(draft)
     if source.hint("gradient_checkpointing", bool):
         draft.set("learner.recompute", "full", "gradient_checkpointing")
-    draft.ignored = source.ignored()
+    draft.assumed, draft.ignored = [*release.assumed()], source.ignored()
     return draft
 
 
@@ -97,8 +104,12 @@ def _model(draft: Draft) -> None:
     path, revision = source.get("model_name_or_path", str), source.optional("model_revision", str)
     draft.set("model.path", path if revision in (None, "main") else f"{path}@{revision}", "model_name_or_path")
     draft.set("model.precision", "fp32" if source.optional("bf16", bool) is False else "bf16", "bf16")
+    if "bfloat16" in (source.hint("dtype", str), source.hint("torch_dtype", str)):
+        draft.differences.append("The optimizer keeps fp32 master weights; TRL may update the bf16 weights directly.")
     if (balancing := source.optional("router_aux_loss_coef", float)) is None:
         draft.differences.append("A mixture of experts gets no load-balancing loss; see learner.router_aux_loss.")
+    elif balancing and "router_aux_loss_coef" not in source.settings:
+        draft.differences.append(f"A mixture of experts gets no load-balancing loss; TRL's has weight {balancing}.")
     elif balancing:
         source.refuse("router_aux_loss_coef", "megarl has Megatron's loss; use 0, and see learner.router_aux_loss")
     if source.get("use_peft", bool):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from megarl.migration.releases import History
 from megarl.migration.source import Fixed, Keys
 
 VERSION = "1.16.0"
@@ -32,6 +33,24 @@ DEFAULTS: dict[str, Any] = dict(
     "dataset_prompt_column", "system_prompt", "max_prompt_length", "warmup_ratio",  # open-r1's
 ))
 
+OLDEST = "0.15"  # before it, the batch size counted prompts
+HISTORY: History = {
+    "beta": {"0.19": 0.04},
+    "use_bias_correction_kl": {"1.10": False},
+    "loss_type": {"0.16": "grpo", "0.22": "bnpo"},
+    "temperature": {"0.18": 0.9},
+    "top_k": {"0.16": 0, "0.18": 50},
+    "max_prompt_length": {"0.26": 512},
+    "max_completion_length": {"1.10": 256},
+    "bf16": {"0.19": False},
+    "ref_model_mixup_alpha": {"0.16": 0.9},
+    "ref_model_sync_steps": {"0.16": 64},
+    "router_aux_loss_coef": {"1.7": 0.0, "1.14": 0.001},
+    "vllm_importance_sampling_correction": {"0.23": False},
+    "vllm_importance_sampling_mode": {"0.26": "token_truncate"},
+    "vllm_importance_sampling_clip_max": {"0.26": 2.0},
+}
+
 OFF, NULL = Fixed((False,)), Fixed(())
 FIXED: dict[str, Fixed] = {
     **dict.fromkeys((
@@ -42,6 +61,7 @@ FIXED: dict[str, Fixed] = {
         "lora_target_parameters", "lora_modules_to_save", "vllm_structured_outputs_regex", "optim_args",
         "optim_target_modules", "neftune_noise_alpha", "generation_kwargs", "generation_kwargs.*", "model_init_kwargs",
         "model_init_kwargs.*", "lr_scheduler_kwargs", "lr_scheduler_kwargs.*", "chat_template_kwargs",
+        "vllm_guided_decoding_regex",
     ), NULL),
     "min_p": Fixed((0,), "use top_p"),
     "repetition_penalty": Fixed((1,)),
@@ -73,6 +93,7 @@ IRRELEVANT = tuple("""
     dataset_streaming streaming ignore_bias_buffers bnb_4bit_* use_bnb_nested_quant vllm_mode vllm_model_impl
     vllm_enable_sleep_mode vllm_server_* vllm_group_port vllm_gpu_memory_utilization vllm_max_model_length
     use_transformers_* transformers_continuous_batching_config* vespo_* entropy_coef_* entropy_target
+    use_liger_loss vllm_device vllm_dtype vllm_enable_prefix_caching vllm_max_model_len
 """.split())  # noqa: SIM905
 # fmt: on
 

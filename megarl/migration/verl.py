@@ -5,36 +5,51 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from megarl.config import LoraConfig
 from megarl.migration import common
 from megarl.migration.draft import Draft
 from megarl.migration.reading import Settings, overridden
 from megarl.migration.source import Source
+from megarl.migration.text import as_yaml
 from megarl.migration.verl_keys import ACTOR, DEFAULTS, KEYS, MODEL, RENAMED, ROLLOUT
 from megarl.migration.verl_recipe import ESTIMATOR, translate_recipe
+from megarl.migration.verl_releases import release_of
 from megarl.migration.verl_reward import translate_reward
 
 BASE_CONFIGS = ("_self_", "ppo_trainer", "ppo_megatron_trainer")
 LAYOUT = ("tensor_model", "pipeline_model", "context", "expert_model", "expert_tensor")
 BATCH, MINI_BATCH, STEPS = "data.train_batch_size", f"{ACTOR}.ppo_mini_batch_size", "trainer.total_training_steps"
+ADAPTER = f"{MODEL}.lora_adapter_path"
+OF_VISION = re.compile(r"[\w.*+^(\\]*(visual|vision|multi_modal_projector|connector|merger)[\w.*+$)\\]*")  # a pattern
 
 
-def translate(file: str, settings: Settings, overrides: list[str]) -> Draft:
+def translate(
+    file: str, settings: Settings, overrides: list[str], find_images: common.ImageFinder = common.unread
+) -> Draft:
     old = {key: setting for key, setting in settings.items() if _renamed(key) != key}
     given = {_renamed(key): setting for key, setting in old.items() if setting.value is not None}
     current = {key: setting for key, setting in settings.items() if key not in old} | given
     draft = Draft(source := Source(file, overridden(current, [*map(_renamed, overrides)]), KEYS))
-    if given:
+    is_megatron = _is_megatron(source)
+    release = release_of(source, is_megatron)
+    if any(key.startswith("reward.") for key in given) and not (release.name and release.may_precede("0.7.1")):
         draft.differences.append(
             "The reward's keys under reward_model and custom_reward_function apply, although this version's main_ppo "
             "reads them only under reward."
         )
-    is_megatron = _is_megatron(source)
     _run(draft)
     _model(draft, is_megatron)
     _data(draft)
+    _images(draft, find_images)
     _sampling(draft)
     translate_reward(draft)
     translate_recipe(draft)
+    if "model.base" in draft.values and draft.values["recipe.kl_coef"]:
+        draft.set(
+            "model.reference", draft.values["model.base"], why="verl's KL refers to the model without the adapter"
+        )
+    if release.may_precede("0.8") and draft.values["recipe.aggregation"] == "token_mean":
+        draft.differences.append("token_mean is over a mini-batch; before verl 0.8 it was over each micro-batch.")
     for key, (value, origin) in _optimizer(source, f"{ACTOR}.optim", is_megatron).items():
         draft.set(f"optim.{key}", value, origin)
     _warm_up(draft, "optim", f"{ACTOR}.optim")
@@ -45,6 +60,7 @@ def translate(file: str, settings: Settings, overrides: list[str]) -> Draft:
     elif source.get("trainer.critic_warmup", int) > 1:
         source.refuse("trainer.critic_warmup", "holds the policy although there is no critic; use 0", ESTIMATOR)
     _layout(draft, is_megatron)
+    draft.assumed = [*release.assumed()]
     draft.ignored = source.ignored(() if has_critic else ["critic.*"])
     return draft
 
@@ -87,9 +103,46 @@ def _model(draft: Draft, is_megatron: bool) -> None:
     rank, alpha, targets = (f"{MODEL}.{key}" for key in _lora_keys(is_megatron))
     if source.get(rank, int) > 0:
         common.lora(draft, rank, alpha, targets, ["all-linear"])
+    if not is_megatron and source.optional(ADAPTER, str):
+        _adapter(draft)
+    for key in (f"{MODEL}.exclude_modules", f"{MODEL}.lora.exclude_modules"):
+        excluded = source.either(key, str, list) or []
+        patterns = excluded if isinstance(excluded, list) else excluded.split("|")
+        if not all(OF_VISION.fullmatch(str(pattern)) for pattern in patterns):
+            source.refuse(
+                key, f"megarl excludes only the vision encoder; append {key}=, and list the rest in {targets}"
+            )
     other = f"{MODEL}.{_lora_keys(not is_megatron)[0]}"
     if source.get(other, int) > 0 and "learner.lora" not in draft.values:
         source.refuse(other, f"this is the key of the other training engine; set {rank}", rank)
+
+
+def _adapter(draft: Draft) -> None:
+    draft.copy("model.base", f"{MODEL}.path", str)
+    draft.copy("model.path", ADAPTER, str)
+    draft.differences.append("The adapter is merged into the model and a new one is trained; verl trains it further.")
+    if "learner.lora" not in draft.values:
+        draft.set("learner.lora", LoraConfig().model_dump(), why="megarl's defaults")
+    draft.steps.append("Set learner.lora to the r, lora_alpha and target_modules of the adapter's adapter_config.json.")
+
+
+def _images(draft: Draft, find: common.ImageFinder) -> None:
+    source, kwargs = draft.source, "data.mm_processor_kwargs"
+    column = source.optional("data.image_key", str)
+    is_whole_config = column == "images" and "data.video_key" in source.settings and "data.tokenizer" in source.settings
+    common.images(draft, find, None if is_whole_config else column)
+    if not (settings := source.below(kwargs)):
+        return
+    nested: dict[str, Any] = {}
+    for key, value in settings.items():
+        outer, dot, inner = key.partition(".")
+        nested[outer] = (
+            (nested[outer] if isinstance(nested.get(outer), dict) else {}) | {inner: value} if dot else value
+        )
+    if "data.images" in draft.values:
+        draft.set("data.image_processor", nested, why=kwargs)
+    else:
+        draft.steps.append(f"With data.images=true, also set data.image_processor={as_yaml(nested)}.")
 
 
 def _lora_keys(is_megatron: bool) -> tuple[str, str, str]:
@@ -211,6 +264,10 @@ def _layout(draft: Draft, is_megatron: bool) -> None:
             draft.set(f"learner.{name}", size, f"{megatron}.{name}")
     if source.hint(key := f"{megatron}.override_transformer_config.recompute_granularity", str):
         draft.set("learner.recompute", "full", key)
+    if draft.values.get("learner.expert_model_parallel_size", 1) > 1:
+        draft.differences.append(
+            "Routers get no load-balancing loss and no bias updates, whatever the model's config says."
+        )
     replay = source.choice(key := f"{megatron}.router_replay.mode", {"disabled": "", "R2": "R2", "R3": "R3"})
     values = draft.values
     has_updates = values["schedule.epochs"] * values["schedule.prompts_per_step"] > values["schedule.minibatch_prompts"]

@@ -24,6 +24,9 @@ RENAMED = {  # earlier name of a key or section -> today's
     "reward_model.reward_loop_source": "reward.reward_manager.source",
     "reward_model.enable": "reward.reward_model.enable",
     "sandbox_fusion": "reward.sandbox_fusion",
+    "critic.model.fsdp_config": "critic.fsdp",
+    f"{ROLLOUT}.val_temperature": f"{ROLLOUT}.val_kwargs.temperature",  # this and the next: of DeepScaleR's fork
+    f"{ROLLOUT}.n_val": f"{ROLLOUT}.val_kwargs.n",
 }
 
 
@@ -38,7 +41,7 @@ def _named(sections: str | Iterable[str], names: str) -> list[str]:
 
 # fmt: off
 DEFAULTS: dict[str, Any] = {
-    "defaults": [], "model_engine": "dp",
+    "defaults": [], "model_engine": "dp", f"{ACTOR}.grad_clip": 1.0, "critic.grad_clip": 1.0,
     **_in("data", dict(
         train_files="~/data/rlhf/gsm8k/train.parquet", val_files="~/data/rlhf/gsm8k/test.parquet", prompt_key="prompt",
         train_max_samples=-1, val_max_samples=-1, max_prompt_length=512, max_response_length=512, train_batch_size=1024,
@@ -102,7 +105,7 @@ FIXED: dict[str, Fixed] = {
     **_in("data", {
         "tokenizer": OWN_FOLDER, "reward_fn_key": Fixed(("data_source",), "name the column data_source"),
         "custom_cls.path": Fixed((), "save its rows to a file"), "tool_config_path": Fixed((), EPISODES),
-        "function_tool_path": Fixed((), EPISODES),
+        "function_tool_path": Fixed((), EPISODES), "video_key": Fixed(("videos",)), "audio_key": Fixed(("audios",)),
     }),
     **_in(MODELS, {
         **dict.fromkeys(("hf_config_path", "tokenizer_path", "custom_chat_template"), OWN_FOLDER),
@@ -129,6 +132,7 @@ FIXED: dict[str, Fixed] = {
         "agent.default_agent_loop": Fixed(("single_turn_agent",), EPISODES),
         "agent.agent_loop_config_path": Fixed((), EPISODES), "agent.agent_loop_manager_class": Fixed((), EPISODES),
         "engine_kwargs.vllm.kv_cache_dtype": Fixed(("auto",), "set rollout.kv_cache_dtype"),
+        "engine_kwargs.vllm.mm_processor_kwargs*": Fixed((), "set data.image_processor"),
         "engine_kwargs.vllm.*": Fixed((), "see rollout.vllm"), "repetition_penalty": Fixed((1,)),
     }),
     "algorithm.use_pf_ppo": OFF,
@@ -143,7 +147,7 @@ FIXED: dict[str, Fixed] = {
         "val_only": Fixed((False,), "use megarl eval"), "resume_from_path": Fixed((), "export it as the model"),
         "v1.trainer_mode": Fixed(("sync",), "see schedule.max_staleness"), "v1.sampler.custom_sampler.path": NULL,
     }),
-    "skip.*.enable": OFF,
+    "skip.*.enable": OFF, "trainer.remove_clip": OFF, "trainer.rejection_sample": OFF,
 }
 
 # Hardware, memory, kernels, logging, and the details of features whose switch is in FIXED or DEFAULTS.
@@ -155,7 +159,7 @@ _OF_ENGINES = """param_offload optimizer_offload grad_offload seed entropy_from_
 IRRELEVANT = (
     "hydra.*", "global_profiler.*", "ray_kwargs.*", "transfer_queue.*", "reward_model.*",
     *_named("actor_rollout_ref", "hybrid_engine nccl_timeout ref.megatron.override_transformer_config"),
-    *_named("data", """use_shm val_batch_size return_* dataloader_num_workers image_* video_key audio_key
+    *_named("data", """use_shm val_batch_size return_* dataloader_num_workers image_key image_patch_size
         validation_shuffle filter_overlong_prompts_workers truncation trust_remote_code custom_cls.name
         mm_processor_kwargs.*"""),
     *_named(MODELS, """use_shm trust_remote_code enable_activation_offload use_remove_padding use_liger
@@ -163,7 +167,9 @@ IRRELEVANT = (
         mtp.detach_encoder mtp.mtp_* mtp.*speculative* mtp.method lora.merge lora.dropout_position
         lora.lora_A_init_method lora.a2a_experimental lora.dtype lora.freeze_*"""),
     *_named((ACTOR, REF, "critic"), _OF_WORKERS),
-    *_named((ACTOR, "critic"), "grad_clip"),  # verl clips by optim.clip_grad alone
+    # Of earlier releases and their forks.
+    "ray_init.*", f"{ROLLOUT}.micro_rollout_batch_size", f"{ROLLOUT}.update_weights_bucket_megabytes",
+    *_named("trainer", "remove_previous_ckpt* val_generations_to_log_to_wandb use_legacy_worker_impl"),
     *_named(ACTOR, """freeze_vision_tower calculate_entropy calculate_sum_pi_squared use_prefix_grouper
         use_fused_kernels use_remove_padding policy_loss.*_cov_* policy_loss.ppo_kl_coef policy_loss.dro_beta"""),
     *_named((ACTOR, *FSDP, *MEGATRON), "qat.mode qat.group_size qat.ignore_patterns qat.activation_* qat.quant*"),
@@ -187,7 +193,8 @@ IRRELEVANT = (
         multi_turn.num_repeat_rollouts agent.num_workers agent.custom_async_server.* checkpoint_engine.* trace.*
         skip_tokenizer_init enable_rollout_routing_replay moe_load_balance_metrics_interval prometheus.* profiler.*
         mtp mtp.* qat qat.* disaggregation.* engine_kwargs.sglang.* engine_kwargs.trtllm.*
-        engine_kwargs.vllm.compilation_config.* engine_kwargs.vllm.max_model_len engine_kwargs.vllm.mm_*"""),
+        engine_kwargs.vllm.compilation_config.* engine_kwargs.vllm.max_model_len engine_kwargs.vllm.mm_*cache*
+        engine_kwargs.vllm.mm_encoder_*"""),
     *_named("algorithm", "kl_ctrl.horizon kl_ctrl.target_kl pf_ppo.* filter_groups.max_inflight_gen_batches"),
     *_named("reward", """num_workers reward_manager.module.* reward_model.enable_resource_pool reward_model.n*
         reward_model.model_path reward_model.rollout.* sandbox_fusion.m* reward_kwargs.overlong_buffer_cfg.log"""),

@@ -6,6 +6,7 @@ from typing import Any
 
 from megarl.migration.draft import Draft
 from megarl.migration.verl_keys import ACTOR, CORRECTION, ROLLOUT
+from megarl.migration.verl_releases import FORK_ESTIMATORS, FORK_LOSS, is_fork
 
 ESTIMATOR, LOSS, AGGREGATION = "algorithm.adv_estimator", f"{ACTOR}.policy_loss.loss_mode", f"{ACTOR}.loss_agg_mode"
 BASELINES = {
@@ -51,7 +52,10 @@ def translate_recipe(draft: Draft) -> None:
 
 def _advantages(draft: Draft) -> str:
     source = draft.source
-    baseline = source.choice(ESTIMATOR, BASELINES)
+    baseline = source.choice(ESTIMATOR, BASELINES | dict.fromkeys(FORK_ESTIMATORS, "none"))
+    if baseline == "none":
+        _without_baseline(draft)
+        return baseline
     draft.set("recipe.name", "ppo" if baseline == "critic" else "grpo", ESTIMATOR)
     if baseline == "critic":
         draft.copy("recipe.gamma", "algorithm.gamma", float)
@@ -70,8 +74,31 @@ def _advantages(draft: Draft) -> str:
     return baseline
 
 
+def _without_baseline(draft: Draft) -> None:
+    """Minimal-RL's estimators: the score is the advantage, and what they filter out stays in the batch with 0."""
+    source, is_binary = draft.source, ":" not in draft.values["reward.name"]
+    draft.set("recipe.dropped", "zero", ESTIMATOR)
+    if source.get(ESTIMATOR, str) == "raft":
+        draft.set("recipe.name", "raft" if source.get(FORK_LOSS, str) == "vanilla" else "raft_pp", ESTIMATOR, FORK_LOSS)
+        if not is_binary:
+            draft.set("reward.correct_at", 1e-9, why="RAFT keeps every positive score")
+        return
+    draft.set("recipe.name", "reinforce_rej", ESTIMATOR)
+    if is_binary:
+        draft.differences.append(
+            "A wrong response gets -1, as in the paper. The released code gives it 0; for that, set recipe.wrong_reward=0."
+        )
+    else:
+        draft.set("recipe.wrong_reward", 0.0, why="your function's scores are the advantages")
+        draft.set("recipe.group_filter", "zero_variance", ESTIMATOR)
+
+
 def _objective(draft: Draft) -> str:
     source = draft.source
+    if is_fork(source) and source.choice(FORK_LOSS, {"plusplus": False, "vanilla": True}):
+        draft.set("recipe.ratio", "none", FORK_LOSS)
+        draft.set("recipe.clip", "none", FORK_LOSS)
+        return "none"
     ratio, clip = source.choice(LOSS, LOSSES)
     if (ratio, clip) != LOSSES["vanilla"]:
         draft.set("recipe.ratio", ratio, LOSS)
@@ -83,8 +110,11 @@ def _objective(draft: Draft) -> str:
     for side in ("low", "high"):
         key = f"{ACTOR}.clip_ratio_{side}"
         draft.copy(f"recipe.clip_{side}", f"{ACTOR}.clip_ratio" if source.optional(key, float) is None else key, float)
-    if (ratio, clip) == LOSSES["vanilla"] or clip.startswith("dppo"):
-        draft.copy("recipe.dual_clip" if clip == "ppo" else "recipe.ratio_cap", f"{ACTOR}.clip_ratio_c", float)
+    cap = f"{ACTOR}.clip_ratio_c"
+    if clip.startswith("dppo"):
+        draft.copy("recipe.ratio_cap", cap, float)
+    elif (ratio, clip) == LOSSES["vanilla"]:
+        draft.set("recipe.dual_clip", source.optional(cap, float), cap)
     return clip
 
 
@@ -112,7 +142,9 @@ def _aggregation(draft: Draft, clip: str) -> None:
     source, scale = draft.source, f"{ACTOR}.loss_scale_factor"
     aggregation = source.choice(AGGREGATION, AGGREGATIONS)
     draft.set("recipe.aggregation", aggregation, AGGREGATION)
-    if clip in ("sapo", "token_log") and aggregation != "seq_mean_token_mean":
+    if is_fork(source) and aggregation != "token_mean":
+        source.refuse(AGGREGATION, "Minimal-RL applies it to KL and entropy, not to the policy loss; use token-mean")
+    elif clip in ("sapo", "token_log") and aggregation != "seq_mean_token_mean":
         draft.set("recipe.aggregation", "seq_mean_token_mean", LOSS, why="this loss has its own")
         if "recipe.kl_estimator" in draft.values or "recipe.entropy_coef" in draft.values:
             why = "the policy loss would be aggregated in another way than KL and entropy"

@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from megarl.migration.common import reward_functions
 from megarl.migration.draft import Draft
 from megarl.migration.verl_keys import OVERLONG
+from megarl.migration.verl_releases import is_fork
 from megarl.plugins.loader import FUNCTION
 
 PATH, NAME = "reward.custom_reward_function.path", "reward.custom_reward_function.name"
@@ -23,8 +24,17 @@ def translate_reward(draft: Draft) -> None:
             source.refuse(key, "not a name that Python can import; use letters, digits and _")
         draft.set("reward.name", function, PATH, NAME)
         draft.set("reward.correct_at", None, why="scores only; for pass rates, give the score that counts as correct")
+    elif is_fork(source):
+        draft.set("reward.name", function := "verl_math_verify", why="Minimal-RL's reward for NuminaMath and MATH")
+        draft.differences.append(
+            "math-verify grades every data_source; Minimal-RL has other graders for GSM8K and AIME."
+        )
     else:
         draft.set("reward.name", function := BY_DATA_SOURCE, why="verl's reward for each data_source")
+        draft.steps.append(
+            "A fork of verl may have its own reward and defaults: name its function in reward.name, or for Minimal-RL "
+            "append version=minimal_rl."
+        )
     reward_functions(draft, [function])
     is_dapo = source.choice("reward.reward_manager.name", {"naive": False, "dapo": True})
     if is_dapo and source.get(f"{OVERLONG}.enable", bool):

@@ -86,3 +86,12 @@ def test_a_config_for_gpus_has_the_planners_layout(qwen2, tmp_path):
     write_config(str(qwen2), "gsm8k", tmp_path / "mine.yaml", 8)
     config = load_config(tmp_path / "mine.yaml", [])
     assert config.learner.world_size == config.rollout.engines * config.rollout.tensor_parallel_size == 8
+
+
+@pytest.mark.parametrize(("column", "key"), [("image", None), ("figure", "figure")])
+def test_images_are_found_behind_rows_of_text(vision_model, tmp_path, column, key):
+    rows = [{"question": "1+2=", "answer": "3", column: file} for file in (None, "a.png")]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    said = write_config(str(vision_model("idefics3")), str(tmp_path / "rows.jsonl"), tmp_path / "mine.yaml")
+    data = load_config(tmp_path / "mine.yaml").data
+    assert data.images and data.image_key == key and "frozen" in said

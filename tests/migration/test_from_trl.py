@@ -99,3 +99,34 @@ def test_the_values_of_ignored_keys_are_not_copied():
         == "One\n#### two"
     )
     assert Path("mine.yaml").read_text().endswith("#   hub_token\n") and "private" not in Path("mine.yaml").read_text()
+
+
+def test_defaults_that_have_changed_are_listed_unless_the_job_sets_or_never_reads_them():
+    translated("temperature=0.7")
+    text = Path("mine.yaml").read_text()
+    assert "beta=0.0; it was 0.04 before 0.19" in text and "grpo before 0.16, bnpo before 0.22" in text
+    assert "temperature=" not in text and "vllm_importance_sampling_mode=" not in text
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [
+        ("0.15.2", (0.04, "none", "seq_mean_token_mean", 256)),
+        ("0.18", (0.04, "none", "token_mean", 256)),
+        ("0.20", (0, "none", "token_mean", 256)),
+        ("v0.23.0", (0, "token_tis", "token_mean", 256)),
+        ("1.10", (0, "seq_tis", "token_mean", 512)),
+    ],
+)
+def test_a_job_of_a_named_release_gets_its_defaults(version, expected):
+    with pytest.raises(UserError, match="version=latest: expected a release from 0.15 on"):
+        translated("version=latest")
+    keys = attrgetter("recipe.kl_coef", "recipe.mismatch", "recipe.aggregation", "rollout.max_response_tokens")
+    assert keys(translated(f"use_vllm=true version={version}")) == expected
+
+
+@pytest.mark.parametrize(("row", "expected"), [('{"prompt": "1", "image": "a.png"}', True), ('{"prompt": "1"}', False)])
+def test_local_rows_decide_whether_the_job_has_images(row, expected):
+    Path("rows.jsonl").write_text(row)
+    model = "org/model" if expected else "org/Model-VL-2B"
+    assert translated(f"dataset_name=rows.jsonl model_name_or_path={model}").data.images == expected

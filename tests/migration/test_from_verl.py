@@ -8,7 +8,7 @@ import pytest
 
 from megarl import cli
 from megarl.commands.init import write_translation
-from megarl.config import load_config
+from megarl.config import load_config, parse_config
 from megarl.types import UserError
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}" for name in ("actor", "model", "rollout"))
@@ -79,6 +79,22 @@ def test_verls_defaults_are_written_out():
         ("custom_reward_function.path=./scorers/mine.py", {"reward.name": "scorers.mine:compute_score"}),
         ("reward.custom_reward_function={path:/opt/a-b/mine.py,name:f}", {"reward.name": "mine:f"}),
         ("+data.apply_chat_template_kwargs.think=False", {"data.chat_template_kwargs": {"think": False}}),
+        (
+            "data.image_key=figures +data.mm_processor_kwargs.size={shortest_edge:4,longest_edge:9}",
+            {"data.image_key": "figures", "data.image_processor": {"size": {"shortest_edge": 4, "longest_edge": 9}}},
+        ),
+        (f"{MODEL}.path=Qwen/Qwen3-VL-8B-Instruct", {"data.images": True}),
+        ("data.image_key=images data.video_key=videos data.tokenizer=null", {"data.images": False}),
+        (f"{MODEL}.lora_rank=8 {MODEL}.exclude_modules='.*visual.*'", {"learner.lora.rank": 8}),
+        (
+            f"{MODEL}.lora_adapter_path=tuned {ACTOR}.use_kl_loss=True",
+            {
+                "model.path": "tuned",
+                "model.base": "models/small",
+                "model.reference": "models/small",
+                "learner.lora.rank": 32,
+            },
+        ),
         ("data.max_response_length=20000", {"learner.micro_batch_tokens": 20512}),
         (
             f"--config-name ppo_megatron_trainer.yaml {ACTOR}.megatron.tensor_model_parallel_size=2 "
@@ -114,6 +130,9 @@ def test_settings_keep_their_meaning(given, expected):
         (f"{OVERLONG} data.max_response_length=1024", "reward.reward_kwargs.max_resp_len"),
         (f"algorithm.adv_estimator=gae {ACTOR}.optim.weight_decay=0.1", "critic.optim.weight_decay"),
         ("algorithm.adv_estimator=gae critic.model.path=other", "critic.model.path"),
+        (f"{MODEL}.exclude_modules='.*visual.*|.*o_proj'", f"{MODEL}.exclude_modules"),
+        (f"{MODEL}.exclude_modules='^(?!visual).*'", f"{MODEL}.exclude_modules"),
+        ("data.video_key=clips", "data.video_key"),
         ("--config-name=my_own", "defaults"),
     ],
 )
@@ -189,3 +208,38 @@ def test_the_dapo_recipes_keys_for_its_penalty_are_not_ignored():
 def test_a_limit_of_rows_is_shared_out_among_the_files():
     data = translated(f"{GRPO}data.train_max_samples=4000 data.val_max_samples=50").data
     assert (data.train_limit, data.eval_limit) == (2000, 50)
+
+
+def test_changed_defaults_are_listed_or_follow_the_named_release():
+    job = f"{GRPO}{ACTOR}.use_kl_loss=True {ACTOR}.clip_ratio=0.1 {ACTOR}.grad_clip=0.5"
+    translated(job)
+    assert re.findall(r"(\w+=\S+); it was (\S+)", Path("mine.yaml").read_text()) == [
+        ("entropy_coeff=0.0", "0.001"),
+        ("clip_ratio_c=3.0", "null"),
+        ("clip_ratio_low=0.2", "0.1"),
+        ("clip_ratio_high=0.2", "0.1"),
+        ("clip_grad=1.0", "0.5"),
+    ]
+    Path("mine.yaml").unlink()
+    keys = attrgetter("recipe.entropy_coef", "recipe.dual_clip", "recipe.clip_high", "optim.grad_clip")
+    assert keys(translated(job, "version=0.3.0.post1")) == (0.001, None, 0.1, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("given", "recipe"),
+    [
+        (f"algorithm.adv_estimator=raft {ACTOR}.policy_loss=vanilla", "raft"),
+        (f"algorithm.adv_estimator=raft {ACTOR}.policy_loss=plusplus", "raft_pp"),
+        ("algorithm.adv_estimator=reinforce_rej", "reinforce_rej"),
+        ("version=minimal_rl", "grpo"),
+    ],
+)
+def test_the_jobs_of_the_papers_authors_become_the_recipes_of_their_setting(given, recipe):
+    config = translated(f"{GRPO}{ACTOR}.use_kl_loss=True", *given.split())
+    values = {"setting": "minimal_rl", "model": {"path": "m"}, "data": {"train": "d"}}
+    expected = parse_config(values | {"recipe": {"name": recipe, "mismatch": "none"}}).recipe
+    assert (
+        config.recipe.model_dump(exclude={"dropped"} if recipe == "grpo" else None).items()
+        <= expected.model_dump().items()
+    )
+    assert config.reward.name == "verl_math_verify"

@@ -1,4 +1,4 @@
-"""Launch scripts and files of overrides: what is read, and that nothing is expanded."""
+"""Launch scripts and files of overrides: what is read, and that nothing is guessed."""
 
 import pytest
 
@@ -82,3 +82,32 @@ def test_only_the_overrides_of_one_job_count(settings):
     assert len(settings("model_engine=megatron\n+a.x=1 a.y=2\npython -m t a.z=3\n")) == 4
     with pytest.raises(UserError, match="lines 1 and 3 each start a job"):
         settings("V=1 python -m sft \\\n a.x=1\npython -m rl a.y=2\n")
+
+
+def test_a_scripts_constants_are_expanded(settings):
+    found = settings(
+        """n=4 # samples\nset=sums\nfile=./$set/a\nall="['${file}']"\npython -m t a.n=$n a.f="$all" a.t='$n'"""
+    )
+    assert [(one.value, one.doubt) for one in found.values()] == [(4, ""), (["./sums/a"], ""), ("$n", "")]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "n=4\nif x; then n=5; fi",
+        "if x; then\nn=4\nfi",
+        "x &&\nn=4",
+        "n=4 ls",
+        "n=${n:-4}",
+        "n=4\nread n",
+        "n=4\n((n++))",
+        "n=4\nsource other.sh",
+        "f() {\nn=4\n}",
+        "function f {\nn=4\n}",
+        "(\nn=4\n)",
+        "n='4 a.m=1'",
+        "n=4\nn+=0",
+    ],
+)
+def test_a_variable_that_may_have_another_value_is_not_expanded(settings, text):
+    assert settings(f"{text}\npython -m t a.n=$n")["a.n"].doubt
