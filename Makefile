@@ -84,7 +84,7 @@ programs:
 		[ -z "$$missing" ] || { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y $$missing >/dev/null; } \
 		|| { echo "The tests need these packages; install them as root:" $$missing; exit 1; }
 
-# TRL, which test-full compares gradients with; apart from the environment, whose torch and transformers it uses.
+# TRL and PEFT, which test-full compares with; apart from the environment, whose torch and transformers it uses.
 trl: $(VENV)/trl/.ready
 $(VENV)/trl/.ready: tests/requirements/trl.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/trl -r tests/requirements/trl.lock
@@ -131,7 +131,7 @@ lock: $(if $(wildcard $(VENV)/bin/uv),,env)
 base-model: env
 	@rm -rf runs/base_model
 	@$(VENV)/bin/python tools/build_base_model.py build runs/base_model configs/base_model_sft.yaml
-	@cp runs/base_model/run/hf/* megarl/data/base_model/
+	@cp runs/base_model/run/hf/*.json runs/base_model/run/hf/*.safetensors megarl/data/base_model/
 
 # configs/study_minimal.yaml starts from a half-trained built-in model, whose samples are all wrong for over half of the prompts.
 STUDY_BASE := runs/study_base

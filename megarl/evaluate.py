@@ -32,7 +32,7 @@ from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import served
 from megarl.rollout.sampler import Sampler
 from megarl.run.eval_store import EvaluationFolder, Row, check_continues, scores_of
-from megarl.run.models import pinned_models
+from megarl.run.models import pinned_models, with_base
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 
 
@@ -41,7 +41,9 @@ def evaluate(config: Config) -> None:
     if not config.eval_sets:
         raise UserError("data.eval is required: what to evaluate on, e.g. data.eval=arithmetic or data.eval=[math500]")
     check_packages(config, "eval")
-    config = _with_room(_with_model(config, find_model(pinned_models(config).path)))
+    names = pinned_models(config)
+    found = with_base(config.model.model_copy(update={"path": str(find_model(names.path)), "base": names.base}))
+    config = _with_room(config.model_copy(update={"model": found}))
     check_continues(config)
     check_machine(config.model_copy(update={"learner": type(config.learner)(world_size=1)}))  # nothing is trained here
     problems = check_data(config, "eval")
@@ -69,7 +71,7 @@ def _sample(config: Config, prompts: PromptSet, tokenizer: object, folder: Evalu
     todo, size = prompts.prompts[len(folder.rows) :], config.eval.problems_per_batch
 
     def weights() -> Iterator[tuple[str, Tensor]]:
-        return HuggingFaceFiles(path).tensors(arch)
+        return HuggingFaceFiles(path, config.model.adapter).tensors(arch)
 
     with Sampler(config, tokenizer, served(config, manifest(arch)), folder) as sampler:
         sampler.pool.update_weights(weights(), version=0)
@@ -82,7 +84,7 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
     n = config.eval.samples_per_prompt
     found = results(as_a_whole(config, prompts.prompts, folder.rows), n)
     report = {
-        "model": config.model.path,
+        "model": config.model.adapter or config.model.path,
         "samples_per_prompt": n,
         "temperature": used_temperature(config.eval.temperature),
         "max_response_tokens": config.eval.max_response_tokens or config.rollout.max_response_tokens,
@@ -90,7 +92,7 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder) -> Non
         "sets": _as_json(found),
     }
     folder.write("eval.json", json.dumps(report, indent=2) + "\n")
-    table = Table(title=f"{config.model.path}, {n} samples a problem", title_justify="left")
+    table = Table(title=f"{report['model']}, {n} samples a problem", title_justify="left")
     table.add_column("set")
     table.add_column("metric")
     for column in ("value", "95%: problems", "95%: samples"):

@@ -8,7 +8,6 @@ from megarl.batch import Batch, build_demonstration_batch
 from megarl.config import Config
 from megarl.data.demonstrations import STATE, Demonstrations, Sequences, is_legacy
 from megarl.data.prompts import Splits
-from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
@@ -31,10 +30,10 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
     Stopped after a save because of SIGTERM or a time limit.
     """
     config = resolved(config, "sft", resume)
-    with checked(config, "sft", problems, resume) as found, Job(config, resume) as job:
+    with checked(config, "sft", problems, resume) as found, Job(config, resume, "sft") as job:
         config, mesh, log, legacy = job.config, job.mesh, job.log, is_legacy(job.checkpoint)
-        chosen, held_out, ends = _load(job, found, legacy) if mesh.rank == 0 else (None, None, None)
-        ends, validates = mesh.broadcast((ends or set(), held_out is not None))
+        chosen, held_out = _load(job, found, legacy) if mesh.rank == 0 else (None, None)
+        validates = mesh.broadcast(held_out is not None)
         learner = Learner(_without_reference(config), SFT, read_hf_config(config.model.path), mesh)
         job.restore(learner)
         job.check_disk(learner)
@@ -44,7 +43,8 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
             log.say(f"validation loss before training: {before['validation/loss']:.4f}")
 
         def save() -> None:
-            job.store.write(job.done, learner.stored, config.model.path, {} if legacy else dict(STATE), ends)
+            state = {} if legacy else dict(STATE)
+            job.store.write(job.done, learner.stored, config.model.path, state, texts=job.files.of_model)
 
         for step in job.steps(save):
             batch = _batch(chosen.at_step(step)) if chosen else None
@@ -59,7 +59,7 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
             job.checkpoint_if_due()
             job.record(learner, updates, metrics)
         if config.run.export and not job.stop.reason:
-            learner.export(log.folder / "hf", ends)
+            learner.export(log.folder / "hf", files=job.files)
             log.say(f"trained model: {log.folder}/hf")
 
 
@@ -67,8 +67,8 @@ def _batch(sequences: Sequences) -> Batch:
     return build_demonstration_batch(sequences, sequences.images)
 
 
-def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Demonstrations | None, set[int]]:
-    """Return the demonstrations to train and to validate on, and the tokens that end them. For rank 0."""
+def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Demonstrations | None]:
+    """Return the demonstrations to train and to validate on. For rank 0."""
     config, say = job.config, job.log.say
     tokenizer = load_tokenizer(config.model.path)
     chosen = Demonstrations(config, tokenizer, problems["train"], legacy=legacy)
@@ -84,7 +84,7 @@ def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Dem
         say(f"validation: {held_out}")
     elif config.data.eval:
         say("sft doesn't use data.eval; for a validation loss, set data.validation")
-    return chosen, held_out, ends_of_turn(config.data, config.model.path, tokenizer)
+    return chosen, held_out
 
 
 def _validate(job: Job, learner: Learner, held_out: Demonstrations | None) -> Metrics:

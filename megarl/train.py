@@ -10,7 +10,6 @@ from megarl.batch import Kept
 from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.data.prompts import Splits
-from megarl.data.templates import ends_of_turn
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement
 from megarl.learner.learner import Learner
@@ -80,7 +79,6 @@ class Trainer:
         self._started, self._has_warned = time.time(), False
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
-        self._ends = ends_of_turn(self.config.data, self.config.model.path, self._tokenizer)  # for the model's files
         tensors = policy_manifest(self.config, architecture(self._hf_config))
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
         self.evidence = Evidence(job, self.source)
@@ -179,13 +177,13 @@ class Trainer:
 
     def save(self) -> None:
         self.state.kl_coef, self.state.retired = self.learner.kl_coef, self.source.retired
-        stored = self.state.as_json()
-        self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, stored, self._ends)
+        stored, texts = self.state.as_json(), self.job.files.of_model
+        self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, stored, texts=texts)
 
     def export(self) -> None:
         if self.config.run.export:
             with self.log.phase("export"):
-                self.learner.export(self.log.folder / "hf", self._ends)
+                self.learner.export(self.log.folder / "hf", files=self.job.files)
 
     def finish(self) -> None:
         """Export the model and show the summary."""
@@ -225,7 +223,6 @@ def _export_again(job: Job) -> None:
             learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
             job.restore(learner)
         if config.run.export:
-            ends = ends_of_turn(config.data, config.model.path, load_tokenizer(config.model.path))
-            learner.export(log.folder / "hf", ends)
+            learner.export(log.folder / "hf", files=job.files)
             log.say(f"trained model: {log.folder / 'hf'}")
     job.mesh.close()

@@ -68,7 +68,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
             config = load_config(name, overrides)
             folder = Path(config.run.dir)
             named, config = config, with_models(config, resume=True, weights=False)
-            findings["config"] = check_config(config, weights=named == config)
+            findings["config"] = check_config(config, weights=named == config or _is_local_adapter(config))
             needed = checkpoints_gib(config)
         except UserError as error:
             findings["config"] = Finding(str(error), "fails")
@@ -424,6 +424,14 @@ def _finding(check: Callable[[], Finding]) -> Finding:
 
 def _listed(found: dict[str, str]) -> str:
     return ", ".join(f"{name} {version}" for name, version in found.items())
+
+
+def _is_local_adapter(config: Config) -> bool:
+    """Return whether the run starts from an adapter, and none of its models has weights to download."""
+    from megarl.models.storage.hub import pinned_name
+
+    names = config.model.adapter, config.model.path, config.model.reference
+    return bool(names[0]) and all(pinned_name(name) == name for name in names if name)
 
 
 def _table(findings: dict[str, Finding]) -> Table:

@@ -21,7 +21,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.migration.text import one_line
 from megarl.migration.translation import translate
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.storage.find_model import model_folder
+from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
 from megarl.models.wrappers import wrapper_of
 from megarl.planner.flops import GPUS, Gpu, gpu_named
 from megarl.planner.search import _ranked, layouts
@@ -80,6 +80,8 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         raise UserError(f"--gpus {gpus}: expected 0 or more")
     data = expanduser(data)
     folder = model_folder(expanduser(model), "", weights=False)
+    if is_adapter(folder):
+        folder = base_folder(folder, weights=False)
     hf_config, is_here = read_hf_config(folder), gpus is None
     gpus = usable_gpus() if gpus is None else gpus
     machine = f"{gpus} GPU{'s' * (gpus > 1)}" if gpus else "CPU cores"
@@ -157,9 +159,7 @@ def _image_keys(data: str, rows: list[Row], prompt: str, folder: Path | str) -> 
     if not (column := next(filter(None, map(image_column, rows)), None)):
         return {}
     if not ((wrapper := wrapper_of(folder)) and wrapper.encoder):
-        warn(
-            f"{data} has images in the column {column!r}, which this model won't see; docs/images.md lists those that do"
-        )
+        warn(f"{data} has images in the column {column!r}, which this model won't see; see docs/images.md")
         return {}
     return {"images": "true"} | ({} if column in (prompt, *COLUMNS) else {"image_key": json.dumps(column)})
 

@@ -69,7 +69,8 @@ def _on_ranks(
             check = partial(check_run, config, options.command, options.resume)
             problems = found_by_launch() if launched_by_megarl() else check()
             if not is_rank:
-                found = {key: getattr(config.model, key) for key in ("path", "reference")}  # ranks need no hub
+                found = {key: getattr(config.model, key) for key in ("base", "reference")}  # ranks need no hub
+                found["path"] = config.model.adapter or config.model.path
                 fetched = [f"model.{k}={v}" for k, v in found.items() if v != getattr(named.model, k)]
                 fetched += [f"run.steps={config.run.steps}"] if named.run.epochs else []
                 launch(config, [*options.arguments, *fetched], problems)

@@ -40,7 +40,7 @@ class ImageProcessor:
         for name in sorted(settings.keys() - known):
             raise UserError(f"{KEY}.{name} can't be set for this model; it has {', '.join(known)}")
         self.token_id: int = keys["image_token_id"]
-        self._folder, self._settings = folder, settings
+        self._folder, self._settings, self._known = folder, settings, known
         try:
             self._processor = kind.from_pretrained(folder, local_files_only=True, **deepcopy(settings))
             self._process(np.zeros((32, 32, 3), np.uint8))
@@ -53,6 +53,15 @@ class ImageProcessor:
     @cached_property
     def token(self) -> str:
         return str(load_tokenizer(self._folder).convert_ids_to_tokens(self.token_id))
+
+    def unlike(self, folder: Path) -> dict[str, Any]:
+        """Return the settings in which the processor saved in a folder differs; none if it has no processor."""
+        try:
+            theirs = type(self._processor).from_pretrained(folder, local_files_only=True)
+        except (OSError, ValueError):
+            return {}
+        own, other = (json.loads(one.to_json_string()) for one in (self._processor, theirs))
+        return {name: other[name] for name in self._known if name in other and other[name] != own.get(name)}
 
     def misread(self) -> str | None:
         """Return one line if the processor would take a setting for something else than it says."""

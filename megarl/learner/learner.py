@@ -46,6 +46,7 @@ from megarl.learner.passes import Head, run_pass
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.hugging_face import export_model
 from megarl.models.weights import to_store
 from megarl.types import Metrics
@@ -94,7 +95,7 @@ class Learner:
 
         def trainable(build: Callable[..., Any], optim: Any) -> Trainable:
             module = build(hf_config, transformer(), mesh)
-            load_hf_weights(module, self.arch, mesh, config.model.path)
+            load_hf_weights(module, self.arch, mesh, config.model.path, config.model.adapter)
             if config.learner.lora:
                 add_adapters(module, config.learner.lora, mesh, self.arch)
             return Trainable(module, optim, shard_optimizer, config.learner)
@@ -329,18 +330,19 @@ class Learner:
             yield shards
             shards.forget()
 
-    def export(self, folder: Path, ends: Iterable[int] = ()) -> None:
+    def export(self, folder: Path, ends: Iterable[int] = (), files: PolicyFiles | None = None) -> None:
         """Write the policy as a Hugging Face folder, on rank 0, and its adapters, if it has any, beside it.
 
         ends: tokens that end a response, for the folder's generation_config.json.
         """
         self._gather_weights()
+        model, files = self.config.model, files or PolicyFiles({}, {})
         if lora := self.config.learner.lora:
-            base = self.config.model.path
-            save_adapters(folder.with_name("adapter"), self.policy.module, self.arch, lora, self.mesh, base)
+            beside, module = folder.with_name("adapter"), self.policy.module
+            save_adapters(beside, module, self.arch, lora, self.mesh, model.path, model.adapter, files.of_adapter)
         tensors = self.hf_weights()
         if self.mesh.rank == 0:
-            export_model(folder, self.config.model.path, to_store(tensors, self.arch), ends)
+            export_model(folder, model.path, to_store(tensors, self.arch), ends, files.of_model)
         else:
             list(tensors)
 

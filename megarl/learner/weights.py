@@ -31,9 +31,11 @@ GROUPED_EXPERT = re.compile(r"(?<=\.experts\.)(linear_fc\d\.[a-z]+)(\d+)$")  # i
 Row = tuple[Weight, torch.Size, torch.dtype]  # row of the weight table; shape and dtype of a shard
 
 
-def load_hf_weights(model: Stage, arch: Architecture, mesh: Mesh, folder: str | Path) -> None:
+def load_hf_weights(
+    model: Stage, arch: Architecture, mesh: Mesh, folder: str | Path, adapter: str | Path | None = None
+) -> None:
     """Fill this rank's parameters. Collective. Raises UserError on unknown or missing names and on wrong shapes."""
-    files = HuggingFaceFiles(folder)
+    files = HuggingFaceFiles(folder, adapter)
     files.check_names(arch, folder)
     with torch.no_grad(), shared_progress(mesh):
         for weight, param in named_weights(model, arch):

@@ -15,12 +15,11 @@ import torch
 from megarl.config import Config
 from megarl.data.batching import Update
 from megarl.data.prompts import Splits
-from megarl.data.templates import ends_of_turn
-from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.checkpoints.checkpoint import open_verified
 from megarl.learner.checkpoints.disk import free_bytes
 from megarl.learner.learner import Learner
 from megarl.learner.nodes import join_run
+from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarms import Alarms
 from megarl.monitoring.logger import RunLog
@@ -29,6 +28,7 @@ from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
 from megarl.run.attempts import AttemptLog, note_failure
 from megarl.run.epochs import counted_epochs
+from megarl.run.export_files import policy_files
 from megarl.run.incidents import forget_incidents
 from megarl.run.models import with_models
 from megarl.run.resume import run_folder
@@ -67,7 +67,7 @@ class Job:
     stop: Stop
     alarms: Alarms
 
-    def __init__(self, config: Config, resume: bool) -> None:
+    def __init__(self, config: Config, resume: bool, command: str = "train") -> None:
         self._began, self._resumes = time.time(), resume
         limit_kernel_caches()
         if config.learner.cpu_threads:
@@ -75,6 +75,7 @@ class Job:
         self.mesh, self.store, self.checkpoint = join_run(config, resume)
         self.config = config = config.with_steps(self.mesh.broadcast(config.run.steps))  # rank 0 has counted epochs
         self.store.spared, self.store.patience = partial(spared_steps, config), 60 * config.run.stall_minutes
+        self.files = policy_files(config, command) if self.mesh.rank == 0 else PolicyFiles({}, {})
         self.origin: Path | None = None  # another run's checkpoint, until this run has its own
         if config.run.init_from and not self.checkpoint:
             self.origin = self.mesh.broadcast(find_origin(config) if self.mesh.rank == 0 else None)
@@ -228,10 +229,8 @@ class Job:
         return bool(self.mesh.broadcast(is_best))
 
     def _export(self, learner: Learner) -> None:
-        path = self.config.model.path
         with self.log.phase("export"):
-            ends = ends_of_turn(self.config.data, path, load_tokenizer(path)) if self.mesh.rank == 0 else set()
-            learner.export(self._export_folder, ends)
+            learner.export(self._export_folder, files=self.files)
 
     @property
     def _export_folder(self) -> Path:

@@ -103,7 +103,7 @@ def _model(draft: Draft, is_megatron: bool) -> None:
     rank, alpha, targets = (f"{MODEL}.{key}" for key in _lora_keys(is_megatron))
     if source.get(rank, int) > 0:
         common.lora(draft, rank, alpha, targets, ["all-linear"])
-    if not is_megatron and source.optional(ADAPTER, str):
+    if not is_megatron and source.either(ADAPTER, str):
         _adapter(draft)
     for key in (f"{MODEL}.exclude_modules", f"{MODEL}.lora.exclude_modules"):
         excluded = source.either(key, str, list) or []

@@ -86,7 +86,7 @@ def _without_baseline(draft: Draft) -> None:
     draft.set("recipe.name", "reinforce_rej", ESTIMATOR)
     if is_binary:
         draft.differences.append(
-            "A wrong response gets -1, as in the paper. The released code gives it 0; for that, set recipe.wrong_reward=0."
+            "A wrong response gets -1, as in the paper. The released code gives it 0 (recipe.wrong_reward=0)."
         )
     else:
         draft.set("recipe.wrong_reward", 0.0, why="your function's scores are the advantages")

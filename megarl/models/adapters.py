@@ -9,6 +9,7 @@ from megarl.models.architecture import Architecture
 from megarl.models.weights import Layout, Manifest, Weight, lora_target, manifest, weight_table
 
 FUSED = ("linear_qkv", "linear_proj", "linear_fc1", "linear_fc2")
+RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # for which vLLM has buffers
 ABSORBED = "linear_kv_up_proj"  # vLLM's MLA decodes with this layer's weight folded into queries and outputs
 
 

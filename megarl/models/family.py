@@ -83,6 +83,11 @@ def read_hf_config(path: str | Path, *, dequantized: bool = False) -> Any:
         )
     refuse_broken_links(folder)
     if not (folder / "config.json").is_file():
+        if (folder / "adapter_config.json").is_file():
+            raise UserError(
+                f"model.path={path} is an adapter, which only a run's or an evaluation's policy may be; name its run's "
+                "hf/, or merge it with PEFT's merge_and_unload"
+            )
         raise UserError(f"model.path={path} has no config.json; expected a Hugging Face model folder")
     with _unusable_config(path):
         keys, wrapper, quantized = read_json(folder / "config.json"), wrapper_of(folder), is_quantized(folder)

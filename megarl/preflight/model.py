@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from typing import Any
@@ -10,16 +11,20 @@ import torch
 
 from megarl.config import Config
 from megarl.config.attention import missing_here
+from megarl.data.image_processor import image_processor
 from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
 from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
 from megarl.models.mtp import check_head
+from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
 from megarl.preflight.vision import check_same_images, check_vision
 from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.quantization import check_shapes
+from megarl.run.export_files import with_defaults
 from megarl.run.resume import held_by
+from megarl.runtime.files import read_json
 from megarl.runtime.imports import without_wandb
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.terminal import note, warn
@@ -29,8 +34,10 @@ from megarl.types import UserError
 def check_model(config: Config, command: str, *, weights: bool = True) -> None:
     """Raise UserError if `command` can't run the policy. Without `weights`, its weight files are not needed."""
     path = config.model.path
-    hf_config, arch = _checked_folder("model.path", path, weights)
+    hf_config, arch = _checked_folder("model.path", path, weights, config.model.adapter)
     tokenizer = load_tokenizer(path)
+    if config.model.adapter:
+        _describe_adapter(config, command, Path(config.model.adapter), tokenizer)
     check_vocabulary(tokenizer, arch.vocab_size, path)
     if command != "sft":
         check_stop_tokens(tokenizer, hf_config, path)
@@ -51,6 +58,30 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         raise UserError(too_long)
     if config.data.images:
         check_vision(config, path, command, weights)
+
+
+def _describe_adapter(config: Config, command: str, adapter: Path, tokenizer: Any) -> None:
+    """Say what becomes of the adapter that a run starts from, and which model the KL refers to."""
+    model, base = config.model, pinned_name(config.model.path)
+    words = f"model.path={pinned_name(str(adapter))} is an adapter, and is merged into {base}"
+    words += ", which rounds off its smallest changes in bf16" * (model.precision != "fp32")
+    if command != "eval":
+        words += "; a new adapter is trained on top" if config.learner.lora else "; all weights are trained"
+    if command == "train" and config.has_local_reference:
+        merged = f"the model with this adapter (model.reference={base}: without it)"
+        words += f"; the KL refers to {pinned_name(model.reference) if model.reference else merged}"
+    note(words, "model.path")
+    settings, file = adapter / "tokenizer_config.json", adapter / "chat_template.jinja"
+    own = read_json(settings).get("chat_template") if settings.is_file() else None
+    own = file.read_text(encoding="utf-8", errors="replace") if file.is_file() else own
+    used = tokenizer.chat_template
+    is_comparable = config.data.chat_template and isinstance(own, str) and isinstance(used, str)
+    if is_comparable and own not in (used, with_defaults(used, config.data.chat_template_kwargs)):
+        fix = "set the same data.chat_template_kwargs, or name a model.base that has this template"
+        warn(f"{adapter} has another chat template than its base model, whose template is used; {fix}", "model.base")
+    if config.data.images and (changed := image_processor(model.path, config.data.image_processor).unlike(adapter)):
+        fix = f"set data.image_processor={json.dumps(changed)}"
+        warn(f"{adapter} has other image settings than this run; for its own, {fix}", "data.image_processor")
 
 
 def check_reference(config: Config, *, weights: bool = True) -> None:
@@ -81,10 +112,10 @@ def check_reference(config: Config, *, weights: bool = True) -> None:
         raise UserError(words if words.startswith(key) else f"{key}: {words}") from None
 
 
-def _checked_folder(key: str, path: str, weights: bool) -> tuple[Any, Architecture]:
+def _checked_folder(key: str, path: str, weights: bool, adapter: str | None = None) -> tuple[Any, Architecture]:
     """Check a model's files; return its transformers configuration and its architecture."""
     hf_config = read_hf_config(path)
-    arch, files = architecture(hf_config), HuggingFaceFiles(path) if weights else None
+    arch, files = architecture(hf_config), HuggingFaceFiles(path, adapter) if weights else None
     if files is not None:
         files.check_names(arch, path)
     if config_corrections(path).get("tie_word_embeddings") is False:

@@ -10,6 +10,7 @@ from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
 from megarl.models.storage.hub import is_read
 from megarl.rollout import journal
 from megarl.rollout.graded import files_of
+from megarl.run.fingerprints import has_same_adapter
 from megarl.run.incidents import Incident, checkpoint_of, incidents_of
 from megarl.run.metrics_file import read_metrics
 from megarl.run.models import with_models
@@ -19,7 +20,7 @@ from megarl.runtime.files import fingerprint, read_json
 from megarl.runtime.records import config_file
 from megarl.types import UserError
 
-FREE = ("model.path", "model.reference", *(key for key in CHANGEABLE if key.startswith("learner.")))
+FREE = ("model.path", "model.reference", "model.base", *(key for key in CHANGEABLE if key.startswith("learner.")))
 
 
 @dataclass(frozen=True)
@@ -94,6 +95,8 @@ def replay_config(run: Path, overrides: list[str]) -> Config:
 
 def check_models(config: Config, run: Path) -> None:
     """Raise UserError unless the models' files are those that the run began with."""
+    if not has_same_adapter(config.model.adapter, read_json(run / "inputs.json")):
+        raise UserError(f"{run} and model.path don't start from the same adapter; name the run's own model")
     for name, expected in read_json(run / "inputs.json").items():
         key, _, file = name.partition("/")
         folder = getattr(config.model, key.removeprefix("model.")) if key in FREE[:2] and is_read(file) else None

@@ -18,6 +18,7 @@ from megarl.runtime.files import fingerprint
 from megarl.types import Prompt
 
 MODEL_FILES = (".safetensors", ".json", ".model", ".jinja", ".txt", ".tiktoken")  # weights, configuration, tokenizer
+ADAPTER, ADAPTER_FILES = "model.path (adapter)/", ("adapter_config.json", "adapter_model.safetensors")
 NEWER = (" (messages)", " (columns)")  # the records of earlier releases lack these
 
 
@@ -37,6 +38,7 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
         for file in sorted(folder.iterdir())
         if file.suffix in MODEL_FILES and is_read(file.name)
     }
+    files |= adapter_files(config.model.adapter)
     functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
     functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
     functions += [(f"recipe.{name}", getattr(config.recipe, name) or "") for name in ("advantage", "token_objective")]
@@ -57,6 +59,16 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
                 found[shown + REVISION] = revisions[name]
         found |= getattr(members, "origins", {})
     return found
+
+
+def adapter_files(adapter: str | Path | None) -> dict[str, Path]:
+    return {ADAPTER + name: Path(adapter, name) for name in ADAPTER_FILES} if adapter else {}
+
+
+def has_same_adapter(adapter: str | Path | None, record: Mapping[str, Any]) -> bool:
+    """Return whether the run of this record started from that adapter or, for None, without one."""
+    found = {name: file.is_file() and fingerprint(file) for name, file in adapter_files(adapter).items()}
+    return found == {name: value for name, value in record.items() if name.startswith(ADAPTER)}
 
 
 def compared(now: Mapping[str, Any], record: Mapping[str, Any]) -> list[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.model import ModelConfig
-from megarl.models.storage.find_model import model_folder
+from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
 from megarl.models.storage.hub import COMMIT, is_hub_id, revisions_of
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.distributed.rank import warn_for_job
@@ -20,13 +20,20 @@ def with_models(config: Config, resume: bool = False, *, weights: bool = True) -
         for key in ("path", "reference")
         if (name := getattr(names, key))
     }
-    return config.model_copy(update={"model": config.model.model_copy(update=found)})
+    return config.model_copy(update={"model": with_base(names.model_copy(update=found), weights=weights)})
+
+
+def with_base(model: ModelConfig, *, weights: bool = True) -> ModelConfig:
+    """If model.path is the folder of an adapter, return the section with its base model. Raises UserError."""
+    if model.adapter or not is_adapter(model.path):
+        return model
+    return model.on_base(str(base_folder(model.path, model.base, weights=weights)))
 
 
 def pinned_models(config: Config) -> ModelConfig:
     """Return the config's models; a hub id stands for the commit that the results in run.dir were begun with."""
     model, folder = config.model, Path(config.run.dir)
-    if not _hub_ids(model) or held_by(folder) is None:
+    if not (_hub_ids(model) or is_adapter(model.path)) or held_by(folder) is None:
         return model
     return same_commits(model, recorded_config(folder).model)
 
@@ -36,7 +43,7 @@ def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
 
     A name keeps its own meaning if it has a commit, or if `before` came from another branch or tag.
     """
-    same = {}
+    same = {"base": model.base or before.base}
     for key, name in _hub_ids(model).items():
         repo, _, revision = name.partition("@")
         pin = getattr(before, key) or ""
@@ -52,4 +59,4 @@ def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
 
 
 def _hub_ids(model: ModelConfig) -> dict[str, str]:
-    return {key: name for key in ("path", "reference") if (name := getattr(model, key)) and is_hub_id(name)}
+    return {key: name for key in ("path", "reference", "base") if (name := getattr(model, key)) and is_hub_id(name)}

@@ -11,6 +11,7 @@ from megarl.config.section import Checkpointed, marked
 from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
 from megarl.models.storage.hub import is_read
 from megarl.run.checkpoint_layout import check_layout
+from megarl.run.fingerprints import has_same_adapter
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.outputs import check_own
@@ -48,6 +49,8 @@ def find_origin(config: Config) -> Path | None:
             raise UserError(
                 f"{key} began with another {file.name} than model.path has; use that run's model unchanged, or {ANEW}"
             )
+    if not has_same_adapter(config.model.adapter, read_json(run / "inputs.json")):
+        raise UserError(f"{key} and model.path don't start from the same adapter; use that run's model.path, or {ANEW}")
     if config.recipe.needs_critic and not (checkpoint / "critic").is_dir():
         raise UserError(f"{key} holds no critic, which this run needs; {ANEW}")
     check_layout(config, checkpoint, ANEW)

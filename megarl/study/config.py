@@ -63,7 +63,10 @@ class Study:
 
     def with_model(self, model: ModelConfig) -> Study:
         """Return the study with this section in all its rows."""
-        trials, rows = ([row.changed("model", **dict(model)) for row in part] for part in (self.trials, self.rows))
+        trials, rows = (
+            [replace(row, config=row.config.model_copy(update={"model": model})) for row in part]
+            for part in (self.trials, self.rows)
+        )
         return replace(self, trials=trials, rows=rows)
 
     @property

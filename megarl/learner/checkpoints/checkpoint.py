@@ -103,11 +103,17 @@ class CheckpointStore:
         return None
 
     def write(
-        self, step: int, models: Models, hf_folder: str | Path, state: dict[str, Any], ends: Iterable[int] = ()
+        self,
+        step: int,
+        models: Models,
+        hf_folder: str | Path,
+        state: dict[str, Any],
+        ends: Iterable[int] = (),
+        texts: Mapping[str, str] | None = None,
     ) -> None:
         """Start to write a checkpoint, which `commit` makes the latest; the models may change once this returns.
 
-        `state` must be JSON; hf_folder and ends are as for `copy_model_files`.
+        `state` must be JSON; hf_folder, ends and texts are as for `copy_model_files`.
         """
         self.commit(wait=True)
         if refused := self.lacks_room(models, hf_folder):
@@ -116,7 +122,7 @@ class CheckpointStore:
         if self.mesh.rank == 0:
             for name in models:
                 _folder_of(name, partial).mkdir(parents=True, exist_ok=True)
-            copy_model_files(hf_folder, partial / "hf", ends)
+            copy_model_files(hf_folder, partial / "hf", ends, texts)
             (partial / "state.json").write_text(json.dumps({"step": step, **state}, indent=2))
         catch_up(self.mesh.broadcast(listing(partial) if self.mesh.rank == 0 else None))
         format = self._format_now()
@@ -174,7 +180,8 @@ class CheckpointStore:
         with shared_progress(self.mesh):
             if self.mesh.rank == 0:
                 names = [file.relative_to(hf_folder).as_posix() for file in model_files(hf_folder)]
-                self._hf_files = [f"hf/{name}" for name in (*names, "generation_config.json", CARRIED)]
+                names += ["generation_config.json", "chat_template.jinja", "README.md", CARRIED]
+                self._hf_files = [f"hf/{name}" for name in names]
                 for left in self.folder.glob("step_*.partial"):
                     if PARTIAL.fullmatch(left.name):
                         self._remove(left)

@@ -104,13 +104,13 @@ def to_hf(
     about = {"source": str(checkpoint), "source_verified": how_verified(checkpoint)}
     if base_model and not has_adapters(shards):
         raise UserError(f"{checkpoint} holds a whole model, not adapters; leave out --base-model")
-    base, lora = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None)
+    base, lora, initial = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None, None)
     carried = len(carried_tensors(base or hf_folder))
     model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
     with new_folder(out) as partial, _on_disk(model, partial.parent):
         if base and lora:
-            load_hf_weights(model, arch, mesh, base)
-            add_adapters(model, lora, mesh)
+            load_hf_weights(model, arch, mesh, base, initial)
+            add_adapters(model, lora, mesh, arch)
             about["adapters_merged_into"] = str(base)
         fill_model(model, mesh, shards)
         tensors = _in_precision(WeightStream(model, arch, mesh, merged(model)).tensors(), precision)

@@ -6,11 +6,9 @@ W + alpha / rank * B A; so do engines, unless they apply the adapters themselves
 
 from __future__ import annotations
 
-import json
 import math
-import re
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -29,9 +27,10 @@ from megarl.learner.model import Stage, is_value_head, name_in_chunk
 from megarl.learner.weights import global_name, named_weights
 from megarl.models.adapters import FUSED, adapted_rows, factor_rows, is_servable, trained_parts
 from megarl.models.family import Architecture
-from megarl.models.storage.export import exporting, save_tensors
+from megarl.models.storage.export import exporting
+from megarl.models.storage.hugging_face import copy_model_files
+from megarl.models.storage.peft import Factors, PeftAdapter, write_adapter
 from megarl.models.weights import Layout, Weight, join, lora_target, split, weight_table
-from megarl.models.wrappers import wrapper_of
 from megarl.runtime.patches import original
 
 CUTS_OUTPUTS = ("linear_qkv", "linear_fc1")  # outputs split over tensor-parallel ranks; other layers split inputs
@@ -179,8 +178,21 @@ def trained_state(model: Stage) -> dict[str, Any]:
     return state
 
 
-def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConfig, mesh: Mesh, base: str) -> None:
-    """Write the adapters, on rank 0, as a folder that PEFT and vLLM load beside the model `base`. Collective."""
+def save_adapters(
+    folder: Path,
+    model: Stage,
+    arch: Architecture,
+    lora: LoraConfig,
+    mesh: Mesh,
+    base: str,
+    initial: str | None = None,
+    texts: Mapping[str, str] | None = None,
+) -> None:
+    """Write the adapters, on rank 0, as a folder that PEFT and vLLM load beside the model `base`. Collective.
+
+    They include the `initial` adapter that the run started from. With `texts`, the folder also gets the base model's
+    tokenizer and processor, as from `copy_model_files`.
+    """
     adapters = model.adapters.items() if mesh.copy == 0 else ()
     # Copies: parameters are views of one buffer, all of which would be sent with each of them.
     copies = {name.replace("/", "."): [x.data.to("cpu", copy=True) for x in (own.a, own.b)] for name, own in adapters}
@@ -188,29 +200,18 @@ def save_adapters(folder: Path, model: Stage, arch: Architecture, lora: LoraConf
     if everyone is None:
         return
     rows = {weight.megatron.removesuffix(".weight"): weight for weight in weight_table(arch)}
-    tensors, targets, decoder = {}, set(), wrapper.in_memory if (wrapper := wrapper_of(base)) else "model."
+    factors: Factors = {}
     for name in dict.fromkeys(name for shards in everyone for name in shards):
         a, b = zip(*(shards[name] for shards in everyone if name in shards), strict=True)  # in the order of the ranks
         of_rows = rows[name].layout is not Layout.ROW
         whole_a = a[0] if of_rows else torch.cat(a, dim=1)
         for hf, part in zip(rows[name].hf, join(rows[name].layout, list(b), arch) if of_rows else b[:1], strict=True):
-            if not trained_parts(rows[name], lora.targets)[rows[name].hf.index(hf)]:
-                continue
-            module = decoder + hf.removeprefix("model.").removesuffix(".weight")
-            targets.add(module.rpartition(".")[2])
-            tensors[f"base_model.model.{module}.lora_A.weight"] = whole_a.clone()
-            tensors[f"base_model.model.{module}.lora_B.weight"] = part.contiguous().clone()
-    settings = {
-        "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base,
-        "r": lora.rank,
-        "lora_alpha": lora.alpha,
-        "lora_dropout": 0.0,
-        "bias": "none",
-        # A vision tower has modules of the same names; PEFT takes a string for a pattern of whole names.
-        "target_modules": rf"{re.escape(decoder)}.+\.({'|'.join(sorted(targets))})" if wrapper else sorted(targets),
-    }
+            if trained_parts(rows[name], lora.targets)[rows[name].hf.index(hf)]:
+                factors[hf] = whole_a, part
+    if initial:
+        factors = PeftAdapter(initial).stacked_with(factors, lora.scale)
     with exporting(folder, "adapter_model") as new:
-        save_tensors(tensors, new / "adapter_model.safetensors")
-        (new / "adapter_config.json").write_text(json.dumps(settings, indent=2) + "\n")
+        if texts:
+            copy_model_files(base, new, texts=texts)
+            (new / "config.json").unlink()  # with it, transformers would look for the base model's weights here
+        write_adapter(new, factors, None if initial else lora.alpha, base, arch)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from safetensors.torch import save_file
 from torch import Tensor
@@ -19,6 +20,13 @@ from megarl.runtime.phases import get_on
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
 LOADED = (".safetensors", ".json", ".jinja", ".model", "merges.txt", "vocab.txt")  # files that define a model
+
+
+class PolicyFiles(NamedTuple):
+    """Name -> text of the files that a run's exports have in place of model.path's, or in addition."""
+
+    of_model: Mapping[str, str]
+    of_adapter: Mapping[str, str]
 
 
 def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:

@@ -9,10 +9,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_folders
-from megarl.models.storage.hub import download, is_hub_id
+from megarl.models.storage.hub import SNAPSHOT, download, is_hub_id
 from megarl.runtime import outputs
+from megarl.runtime.files import read_json
 from megarl.runtime.processes import python_command, python_path
 from megarl.types import UserError
+
+ADAPTER_CONFIG = "adapter_config.json"
 
 
 def find_model(path: str, key: str = "model.path=", *, weights: bool = True) -> Path:
@@ -21,7 +24,7 @@ def find_model(path: str, key: str = "model.path=", *, weights: bool = True) -> 
     A run's hf/ may be older than that, so it is used only if no checkpoint is left. Errors begin with `key`.
     """
     folder = Path(path)
-    if (folder / "config.json").is_file():
+    if (folder / "config.json").is_file() or is_adapter(folder):
         return folder
     if (folder / "hf/config.json").is_file() and not _has_checkpoints(folder):
         return folder / "hf"
@@ -44,6 +47,32 @@ def model_folder(path: str, key: str = "model.path=", *, weights: bool = True) -
     return path
 
 
+def is_adapter(folder: str | Path) -> bool:
+    """Return whether a folder holds a PEFT adapter, and no model beside it."""
+    return os.path.isfile(Path(folder, ADAPTER_CONFIG)) and not any(Path(folder).glob("model*.safetensors"))
+
+
+def base_folder(adapter: str | Path, given: str | None = None, *, weights: bool = True) -> Path | str:
+    """Return the folder of an adapter's base model: `given`, or else the one that it names. Raises UserError."""
+    settings = read_json(Path(adapter, ADAPTER_CONFIG))
+    name = given or str(settings.get("base_model_name_or_path") or "")
+    if not given and is_hub_id(name) and settings.get("revision"):
+        name += f"@{settings['revision']}"
+    elif not os.path.isdir(name) and SNAPSHOT.search(name):  # in another machine's cache
+        name = "@".join(filter(None, published_name(name)))
+    if not (is_hub_id(name) or os.path.isdir(name)):
+        raise UserError(f"model.path={adapter} is an adapter of {name!r}, which is not here; name it in model.base")
+    return model_folder(name, f"model.path={adapter} is an adapter of model.base=", weights=weights)
+
+
+def published_name(folder: str) -> tuple[str, str | None]:
+    """Return how others find a model: the hub id and commit of a folder in a hub cache, or else its absolute path."""
+    for path in (os.path.abspath(folder), os.path.realpath(folder)):
+        if (found := SNAPSHOT.search(path)) and found.end() == len(path):
+            return f"{found[1]}/{found[2]}", found[3]
+    return os.path.abspath(folder), None
+
+
 def _has_checkpoints(folder: Path) -> bool:
     return (folder / "metadata.json").is_file() or bool(step_folders(folder / "checkpoints"))
 
@@ -54,7 +83,7 @@ def hf_folder(model: Path, scratch: Path, say: Callable[[str], object], held: Se
 
     Another process converts it, and keeps the files `held` open.
     """
-    if (model / "config.json").is_file():
+    if (model / "config.json").is_file() or is_adapter(model):
         yield model
         return
     say(f"converting {model} to the Hugging Face format")

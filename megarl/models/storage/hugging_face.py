@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from megarl.models.family import Architecture, config_corrections
 from megarl.models.storage.carried import carried_tensors
 from megarl.models.storage.export import exporting, remove_weights, save_tensors
 from megarl.models.storage.generation import generation_settings, stop_tokens
+from megarl.models.storage.peft import PeftAdapter
 from megarl.models.storage.quantization import FP8, how_to_dequantize
 from megarl.models.storage.tokenizer_files import SETTINGS, tokenizer_corrections
 from megarl.models.storage.weight_files import (
@@ -89,16 +90,21 @@ class HuggingFaceFiles(StoredTensors):
     """The tensors that transformers would load from a folder, read one at a time under the weight table's names.
 
     `unread` names the folder's other safetensors files, and tensors beside the language model, such as a value head.
-    The tensors that a multimodal model carries over are not among them.
+    The tensors that a multimodal model carries over are not among them. An `adapter` is merged into what is read.
     """
 
-    def __init__(self, folder: str | Path) -> None:
+    def __init__(self, folder: str | Path, adapter: str | Path | None = None) -> None:
+        self._adapter = PeftAdapter(adapter) if adapter else None
         stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
         super().__init__({name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))})
         index, files = weight_files(Path(folder))
         present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
         beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
         self.unread = sorted(present - {index, *files}) + sorted(beside)
+
+    def __getitem__(self, name: str) -> Tensor:
+        tensor = super().__getitem__(name)
+        return self._adapter.merged(name, tensor) if self._adapter else tensor
 
     def check_names(self, arch: Architecture, folder: str | Path) -> None:
         """Raises UserError, naming the tensors, if some are missing, have a wrong shape or are read by no layer here.
@@ -127,6 +133,8 @@ class HuggingFaceFiles(StoredTensors):
                 raise UserError(f"model.path={folder}: {name} has shape {shape}, config.json implies {implied}")
         if arch.tied_embeddings and {HEAD, EMBEDDING} <= present and has_own_head(Path(folder)):
             raise UserError(f"model.path={folder}: {HEAD} differs from {EMBEDDING}, but the architecture ties them")
+        if self._adapter:
+            self._adapter.check(arch)
 
     def _shapes(self, arch: Architecture) -> dict[str, tuple[int, ...]]:
         """Return the shapes that the tensors must have, in the form in which this folder stores them."""
@@ -151,11 +159,13 @@ def model_files(folder: str | Path) -> list[Path]:
     return [file for file in files if file.is_file() and not file.name.endswith(_WEIGHT_FILES)]
 
 
-def copy_model_files(source: str | Path, target: Path, ends: Iterable[int] = ()) -> None:
+def copy_model_files(
+    source: str | Path, target: Path, ends: Iterable[int] = (), texts: Mapping[str, str] | None = None
+) -> None:
     """Copy the contents of `model_files`, nothing else: a source may be read-only, links, or `target` itself.
 
     config.json and tokenizer_config.json get their corrections, and generation_config.json also names the tokens `ends`
-    as ends of a response. Files that need no change keep their bytes.
+    as ends of a response. Files that need no change keep their bytes. `texts` replace or add files, by name.
     """
     target.mkdir(parents=True, exist_ok=True)
     if target.samefile(source):
@@ -165,6 +175,9 @@ def copy_model_files(source: str | Path, target: Path, ends: Iterable[int] = ())
         copy.parent.mkdir(exist_ok=True)
         copy.unlink(missing_ok=True)
         shutil.copyfile(file, copy)
+    for name, text in (texts or {}).items():
+        (target / name).parent.mkdir(exist_ok=True)
+        (target / name).write_text(text, encoding="utf-8")
     if (target / "config.json").is_file():
         _change(target / "config.json", config_corrections(source), without=NAMED_FILE)
     if corrections := tokenizer_corrections(source):
@@ -207,6 +220,7 @@ def save_hf_model(
     tensors: Iterable[tuple[str, Tensor]],
     ends: Iterable[int] = (),
     carried_from: Path | None = None,
+    texts: Mapping[str, str] | None = None,
 ) -> None:
     """Write a Hugging Face folder with these weights, and everything else as `copy_model_files` does.
 
@@ -219,16 +233,20 @@ def save_hf_model(
     tensors = chain(tensors, ((name, stored.read()) for name, stored in carried.items()))
     copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
     with exporting(target) as new:
-        copy_model_files(source, new, ends)
+        copy_model_files(source, new, ends, texts)
         name_dtype(new, save_weights(new, copies))
 
 
 def export_model(
-    target: Path, source: str | Path, tensors: Iterable[tuple[str, Tensor]], ends: Iterable[int] = ()
+    target: Path,
+    source: str | Path,
+    tensors: Iterable[tuple[str, Tensor]],
+    ends: Iterable[int] = (),
+    texts: Mapping[str, str] | None = None,
 ) -> None:
     """Write a run's model. Earlier weights are removed first, so that a failed export never leaves an older model."""
     remove_weights(target)
-    save_hf_model(target, source, tensors, ends)
+    save_hf_model(target, source, tensors, ends, texts=texts)
 
 
 def save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.dtype | None:

@@ -59,13 +59,13 @@ def stored_tensors(folder: Path, files: Iterable[str] = ()) -> dict[str, Stored]
             raise UserError(f"{folder / file} is not a readable safetensors file ({error})") from None
         for name in handle.keys():  # noqa: SIM118, a handle is no dictionary
             stored = Stored(file, name, handle.get_slice(name), handle)
-            first = tensors.setdefault(_with_prefix(name), stored)
+            first = tensors.setdefault(causal_lm_name(name), stored)
             if first is not stored and not first.equals(stored):
                 raise UserError(f"model.path={folder}: {name} is both in {first.file} and in {file}; keep one")
     return tensors
 
 
-def _with_prefix(name: str) -> str:
+def causal_lm_name(name: str) -> str:
     """transformers adds or removes one "model.", so that it loads what a bare decoder or a wrapper has saved. A
     multimodal model has its causal LM under "language_model." or "text_model."."""
     if found := _DECODER.fullmatch(name):

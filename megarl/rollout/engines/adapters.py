@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from megarl.config import Config
-from megarl.models.adapters import adapted_rows, adapter_rank, is_servable, with_adapters
+from megarl.models.adapters import RANKS, adapted_rows, adapter_rank, is_servable, with_adapters
 from megarl.models.family import Architecture
 from megarl.models.mtp import with_head
 from megarl.models.vision import with_encoder
@@ -13,7 +13,6 @@ from megarl.models.weights import Manifest, manifest
 from megarl.runtime.terminal import note
 from megarl.types import UserError
 
-RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # for which vLLM has buffers
 ADAPTER_ID = 1  # that every request names
 
 

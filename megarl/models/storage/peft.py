@@ -1,0 +1,147 @@
+"""Read and write LoRA adapters as the folders of PEFT."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from megarl.models.architecture import Architecture
+from megarl.models.storage.export import save_tensors
+from megarl.models.storage.find_model import ADAPTER_CONFIG, published_name
+from megarl.models.storage.weight_files import Stored, causal_lm_name, listed, stored_tensors
+from megarl.models.weights import manifest
+from megarl.models.wrappers import wrapper_of
+from megarl.runtime.files import read_json
+from megarl.types import UserError
+
+WEIGHTS = "adapter_model.safetensors"
+FACTOR = re.compile(r"(?:base_model\.model\.)?(.+)\.lora_([AB])\.weight")
+# Settings with which a weight is not W + scale * B A. Most other variants also have tensors of their own.
+VARIANTS = re.compile(r"use_(?!rslora)\w+|(?!eva_|lora_ga_|megatron_|runtime_)\w+_config|alora_\w+|layer_replication")
+PLAIN_STARTS = ("true", "false", "gaussian", "eva", "orthogonal")  # the others, such as PiSSA, change the base model
+MERGE = "merge it with PEFT's merge_and_unload, and name the saved model"
+Factors = dict[str, tuple[Tensor, Tensor]]  # a weight of the causal LM -> A [rank, inputs] and B [outputs, rank]
+
+
+class PeftAdapter:
+    """A folder's adapter, read one layer at a time. Raises UserError for any that isn't a plain LoRA."""
+
+    def __init__(self, folder: str | Path) -> None:
+        self._key, settings = f"model.path={folder}", read_json(Path(folder, ADAPTER_CONFIG))
+        odd = [key for key, value in settings.items() if value and VARIANTS.fullmatch(key)]
+        odd += ["peft_type"] * (settings.get("peft_type", "LORA") != "LORA")
+        odd += ["init_lora_weights"] * (str(settings.get("init_lora_weights", True)).lower() not in PLAIN_STARTS)
+        if odd:
+            raise UserError(f"{self._key} is an adapter with {odd[0]}={settings[odd[0]]!r:.60}; {MERGE}")
+        if not Path(folder, WEIGHTS).is_file():
+            raise UserError(f"{self._key} is an adapter without {WEIGHTS}; save it again with PEFT's save_pretrained")
+        self._factors: dict[str, dict[str, Stored]] = {}
+        self._scales: dict[str, tuple[int, float]] = {}  # with the ranks
+        for stored in stored_tensors(Path(folder), [WEIGHTS]).values():
+            if not (found := FACTOR.fullmatch(stored.name)):
+                raise UserError(f"{self._key} is an adapter with {stored.name!r}, which is no LoRA matrix; {MERGE}")
+            name = causal_lm_name(f"{found[1]}.weight")
+            self._factors.setdefault(name, {})[found[2]] = stored
+            self._scales[name] = self._rank_and_scale(settings, found[1])
+        for name, pair in [*self._factors.items()]:
+            if len(pair) < 2:
+                raise UserError(f"{self._key}: the adapter has only one matrix for {name!r}; save it again")
+            if not name.startswith("model.layers.") and not pair["B"].read().any():  # an encoder that never had images
+                del self._factors[name]
+        if not self._factors:
+            raise UserError(f"{self._key}: the adapter has no tensors of the language model; save it again")
+
+    def check(self, arch: Architecture) -> None:
+        """Raises UserError unless all of it can be merged into a model of this architecture."""
+        shapes = manifest(arch).shapes
+        if unknown := self._factors.keys() - shapes.keys():
+            raise UserError(
+                f"{self._key}: the adapter changes {listed(unknown)}, which the language model has no separate weights "
+                f"for; check model.base, or {MERGE}"
+            )
+        for name, pair in self._factors.items():
+            found, rank = [pair[factor].view.get_shape() for factor in "AB"], self._scales[name][0]
+            if found != [[rank, *shapes[name][1:]], [shapes[name][0], rank]]:
+                raise UserError(
+                    f"{self._key}: the adapter's matrices {found} don't fit rank {rank} and {name} "
+                    f"{[*shapes[name]]}; set model.base to the model that it was trained on"
+                )
+
+    def merged(self, name: str, weight: Tensor) -> Tensor:
+        """Return a tensor of the base model; if it has an adapter, with that added, in float32."""
+        if name not in self._factors:
+            return weight
+        a, b = self._scaled(name)
+        return torch.addmm(weight.float(), b, a)
+
+    def stacked_with(self, others: Factors, scale: float) -> Factors:
+        """Return one adapter of scale 1 that adds what this one and `others` add. Zeros fill it up to one rank."""
+        stacked = {}
+        for name in sorted({*self._factors, *others}):
+            pairs = [self._scaled(name)] if name in self._factors else []
+            pairs += [(others[name][0].float(), scale * others[name][1].float())] if name in others else []
+            stacked[name] = torch.cat([a for a, _ in pairs]), torch.cat([b for _, b in pairs], dim=1)
+        rank = max(len(a) for a, _ in stacked.values())
+        return {
+            name: (F.pad(a, (0, 0, 0, rank - len(a))), F.pad(b, (0, rank - len(a)))) for name, (a, b) in stacked.items()
+        }
+
+    @property
+    def ranks(self) -> dict[str, int]:
+        return {name: self._scales[name][0] for name in self._factors}
+
+    def _scaled(self, name: str) -> tuple[Tensor, Tensor]:
+        a, b = (self._factors[name][factor].read().float() for factor in "AB")
+        return a, self._scales[name][1] * b
+
+    def _rank_and_scale(self, settings: Mapping[str, Any], module: str) -> tuple[int, float]:
+        def of_module(key: str, patterns: str) -> Any:
+            own = (settings.get(patterns) or {}).items()
+            return next((value for end, value in own if re.search(rf"(^|\.)({end})$", module)), settings[key])
+
+        try:
+            rank, alpha = of_module("r", "rank_pattern"), of_module("lora_alpha", "alpha_pattern")
+            return rank, alpha / (math.sqrt(rank) if settings.get("use_rslora") else rank)
+        except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError, re.error):
+            raise UserError(f"{self._key}: {ADAPTER_CONFIG} has no valid r and lora_alpha; save it again") from None
+
+
+def write_adapter(folder: Path, factors: Factors, alpha: float | None, base: str, arch: Architecture) -> None:
+    """Write an adapter of the model `base` into an empty folder. Without `alpha`, its scale is 1."""
+    decoder = wrapper.in_memory if (wrapper := wrapper_of(base)) else "model."
+    modules = {re.sub(r"^model\.", decoder, name).removesuffix(".weight"): pair for name, pair in factors.items()}
+    tensors = {
+        f"base_model.model.{module}.lora_{factor}.weight": matrix.contiguous().clone()
+        for module, pair in modules.items()
+        for factor, matrix in zip("AB", pair, strict=True)
+    }
+    save_tensors(tensors, folder / WEIGHTS)
+    (name, revision), rank = published_name(base), max(len(a) for a, _ in factors.values())
+    targets: str | list[str] = sorted({module.rpartition(".")[2] for module in modules})
+    if arch.experts or alpha is None:  # PEFT would take a bare down_proj for that of the routed experts
+        targets = sorted(modules)
+    elif wrapper:  # a vision tower has modules of the same names; PEFT takes a string for a pattern of whole names
+        targets = rf"{re.escape(decoder)}.+\.({'|'.join(targets)})"
+    settings: dict[str, Any] = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": name,
+        "revision": revision,
+        "r": rank,
+        "lora_alpha": alpha or rank,
+        "lora_dropout": 0.0,
+        "bias": "none",
+        "target_modules": targets,
+    }
+    if wrapper:  # for CAUSAL_LM, PEFT's auto classes load only the text model, whose modules have other names
+        mapping = {"base_model_class": wrapper.architecture, "parent_library": "transformers"}
+        settings |= {"task_type": None, "auto_mapping": mapping}
+    (folder / ADAPTER_CONFIG).write_text(json.dumps(settings, indent=2) + "\n")

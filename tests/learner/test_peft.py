@@ -1,0 +1,133 @@
+"""Runs that start from a PEFT adapter, and exported adapters in PEFT itself."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from model_families import FAMILIES
+from peft_folders import make_adapter
+from small_runs import metrics_of, rows_of, write_config
+from whole_runs import megarl, train
+
+from megarl.config import dump_config, parse_config, yaml12
+from megarl.learner.conversion.convert import convert
+from megarl.learner.learner import Learner
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.storage.find_model import base_folder, published_name
+from megarl.models.storage.hugging_face import HuggingFaceFiles
+from megarl.preflight import check_model
+from megarl.run.export_files import policy_files
+from megarl.run.models import with_models
+from megarl.types import UserError
+
+
+def config_of(path, **model):
+    values = {"model": {"path": str(path), **model}, "data": {"train": "arithmetic", "max_prompt_tokens": 16}}
+    return with_models(parse_config(values | {"learner": {"lora": {"rank": 2}}, "rollout": {"max_response_tokens": 8}}))
+
+
+def exported(path, mesh, run):
+    config = config_of(path)
+    learner = Learner(config, config.recipe, read_hf_config(config.model.path), mesh)
+    for adapter in learner.policy.module.adapters.values():
+        adapter.b.data.normal_(std=0.01, generator=torch.Generator().manual_seed(0))
+    learner.export(run / "hf", files=policy_files(config, "train"))
+    return run
+
+
+def distance(merged, base, adapter=None):
+    others = HuggingFaceFiles(base, adapter)
+    tensors = HuggingFaceFiles(merged).tensors(architecture(read_hf_config(base)))
+    return max(float((tensor - others[name]).abs().max()) for name, tensor in tensors)
+
+
+def test_an_exported_adapter_includes_the_initial_one(qwen2, mesh, tmp_path):
+    run = exported(initial := make_adapter(tmp_path / "tuned", qwen2), mesh, tmp_path)
+    assert distance(run / "hf", qwen2, run / "adapter") < 1e-6 < 1e-3 < distance(run / "hf", qwen2, initial)
+    assert json.loads((run / "adapter/adapter_config.json").read_text())["r"] == 5
+    recorded = yaml12.load(dump_config(config_of(initial)))["model"]
+    assert (recorded["path"], recorded["base"]) == (str(initial), str(qwen2))
+    assert config_of(**recorded | {"path": run / "hf"}).model.adapter is None, "it isn't merged a second time"
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"use_dora": True}, "use_dora=True; merge it"),
+        ({"init_lora_weights": "pissa"}, "init_lora_weights='pissa'; merge it"),
+        ({"peft_type": "IA3"}, "peft_type='IA3'; merge it"),
+        ({"r": 4}, "don't fit rank 4"),
+        ({"r": None}, "no valid r and lora_alpha"),
+        ({"base_model_name_or_path": "/gone"}, "is not here; name it in model.base"),
+    ],
+)
+def test_an_adapter_that_cannot_be_merged_is_refused(qwen2, tmp_path, settings, words):
+    with pytest.raises(UserError, match=words):
+        check_model(config_of(make_adapter(tmp_path, qwen2, **settings)), "train")
+
+
+def test_an_adapter_of_another_model_is_refused(qwen2, qwen3, tmp_path):
+    with pytest.raises(UserError, match=r"changes model.layers.4.* check model.base"):
+        check_model(config_of(make_adapter(tmp_path, qwen3), base=str(qwen2)), "train")
+
+
+def test_a_base_model_of_the_hub_is_named_by_id_and_commit(qwen2, hub, mesh, tmp_path):
+    commit = hub.push("models/org/tiny", qwen2)
+    run = exported("org/tiny", mesh, tmp_path)
+    settings = json.loads((run / "adapter/adapter_config.json").read_text())
+    assert (settings["base_model_name_or_path"], settings["revision"]) == ("org/tiny", commit)
+    elsewhere = f"/another/cache/models--org--tiny/snapshots/{commit}"  # as earlier releases wrote it
+    for adapter in (run / "adapter", make_adapter(tmp_path / "old", qwen2, base_model_name_or_path=elsewhere)):
+        assert published_name(str(base_folder(adapter))) == ("org/tiny", commit)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_peft_reads_every_familys_adapter_and_merges_its_own_as_megarl_does(
+    request, tiny_model, vision_model, qwen2, mesh, tmp_path
+):
+    if not (libraries := Path(sys.prefix, "trl")).joinpath("peft").is_dir():
+        (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs PEFT: make trl")
+    models = {name: tiny_model(name) for name in FAMILIES} | {
+        name: vision_model(name) for name in ("idefics3", "qwen3_vl")
+    }
+    models["stacked"] = make_adapter(tmp_path / "tuned", qwen2)
+    runs = [exported(model, mesh, tmp_path / name) for name, model in models.items()]
+    path = os.pathsep.join([str(libraries), os.environ.get("PYTHONPATH", "")])
+    offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": path}
+    command = [sys.executable, Path(__file__).with_name("peft_logits.py"), tmp_path, qwen2, *runs]
+    done = subprocess.run(command, env=os.environ | offline, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr[-4000:]
+    print(differences := json.loads((tmp_path / "differences.json").read_text()))
+    assert [name for name in models if not differences[name] < 1e-4] == []
+    assert distance(tmp_path / "merged", qwen2, tmp_path / "made") < 1e-6
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_a_run_from_an_adapter_names_its_reference_and_resumes_converts_and_evaluates(qwen2, mesh, tmp_path):
+    initial, run = make_adapter(tmp_path / "tuned", qwen2), tmp_path / "run"
+    sections = {
+        "learner": {"lora": {"rank": 2, "targets": ["q_proj", "up_proj"]}},
+        "rollout": {"max_response_tokens": 8},
+    }
+    sections |= {"recipe": {"name": "reinforce", "kl_coef": 0.1}, "eval": {"temperature": 0.0, "samples_per_prompt": 1}}
+    config = write_config(tmp_path, initial, 1, **sections)
+    done = train(config, run)
+    assert "the KL refers to the model with this adapter" in done.stdout + done.stderr
+    assert abs(metrics_of(run)[-1]["policy/kl_k3"]) < 1e-8
+    train(config, run, "run.steps=2", "run.export=true", "--resume")
+    convert("to-hf", run, tmp_path / "converted", None, mesh)
+    assert distance(tmp_path / "converted", run / "hf") < 1e-6 < distance(run / "hf", qwen2, initial)
+    assert (tmp_path / "converted/README.md").read_text() == (run / "hf/README.md").read_text()
+    train(run / "config.yaml", tmp_path / "eval", f"model.path={run / 'adapter'}", command="eval")
+    responses = [row["samples"][0]["response"] for row in rows_of(tmp_path / "eval/problems.jsonl")]
+    assert responses == [row["response"] for row in rows_of(run / "samples/eval_000002.jsonl")]
+    make_adapter(initial, qwen2, seed=1)
+    assert "adapter_model.safetensors has changed" in megarl("train", config, run, "run.steps=3", "--resume").stderr
+    with pytest.raises(UserError, match="on top of the adapter .* gone or has changed"):
+        convert("to-hf", run, tmp_path / "other", None, mesh)
