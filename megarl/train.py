@@ -34,7 +34,7 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
     """Run `config` to its last step, on rank 0's `problems` or else the config's. Collective.
 
     `train(config, True)` resumes, too. Raises UserError before anything is generated, and Stopped after a save because
-    of SIGTERM or a time limit.
+    of SIGTERM or a time limit. If a service stays down, it saves and raises ServiceDown.
     """
     given, resume = (None, problems) if isinstance(problems, bool) else (problems, resume)
     config = resolved(config, "train", resume)
@@ -98,7 +98,7 @@ class Trainer:
         job.mesh.wait_for_rank_0()
         self.source.placement.claim_memory()
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
-        self.source.give_up = job.stop.now
+        self.source.give_up, self.source.on_outage = job.stop.now, job.stop.for_outage
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
         job.restore(self.learner)

@@ -28,6 +28,10 @@ class UserError(ValueError):
     """A mistake by the user. The message names the key, file or row, and the fix; it is shown without a traceback."""
 
 
+class ServiceDown(UserError):
+    """A judge, a teacher or an MCP server stays unavailable. No restart helps until the user has brought it back."""
+
+
 class GuardError(RuntimeError):
     """A guard has ended the run for what it found."""
 

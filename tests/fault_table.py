@@ -266,6 +266,21 @@ FAULTS = [
         "tests/rewards/test_pool.py",
     ),
     Fault(
+        "a judge, teacher or MCP server is slow, limited or down",
+        "the run waits; samples and rewards stay the same",
+        "tests/services/test_outages.py::test_faults_of_all_services_change_no_sample_or_reward",
+    ),
+    Fault(
+        "a service stays down",
+        "the run saves and stops, and a resume repeats the step",
+        "tests/services/test_outages.py::test_a_run_stops_for_a_judge_that_stays_down_and_its_resume_waits_for_it",
+    ),
+    Fault(
+        "W&B is unreachable, dies or hangs",
+        "an alarm; the steps can be synced later",
+        "tests/monitoring/test_trackers.py::test_a_run_outlasts_wandb_and_the_command_of_its_alarm_uploads_all_steps",
+    ),
+    Fault(
         "a port is taken",
         "an error names it",
         "tests/launch/test_torchrun.py::test_what_a_second_node_needs_is_refused_in_one_line",

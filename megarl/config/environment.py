@@ -10,6 +10,7 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 from megarl.config.section import PathText, Runtime, Section
 from megarl.environments.verifiers.loading import module_of
 from megarl.plugins.loader import FUNCTION
+from megarl.services.policy import WAIT_MINUTES
 from megarl.types import UserError
 
 ENVIRONMENTS = {"calculator": "megarl.environments.calculator:play"}
@@ -21,7 +22,9 @@ class McpServerConfig(Section):
     command: PathText | None = Field(None, description="program that serves MCP on its standard input and output")
     args: list[str] = Field([], description="its arguments")
     env: dict[str, str] = Field({}, description="its environment variables; ${NAME} is one of megarl's")
-    url: str | None = Field(None, pattern="^https?://", description="of a running server, for streamable HTTP")
+    url: str | None = Field(
+        None, pattern=r"^(https?://|\$\{)", description="of a running server (streamable HTTP); ${NAME} is a variable"
+    )
     headers: dict[str, str] = Field({}, description="of each request to it; ${NAME} is an environment variable")
     tools: list[str] = Field([], description="the tools that the policy gets; empty: all")
 
@@ -78,6 +81,9 @@ class EnvironmentConfig(Section):
     )
     mcp_servers: dict[str, McpServerConfig] = Field(
         {}, description="servers whose tools the policy may call: {NAME: {command, args, env | url, headers; tools}}"
+    )
+    wait_minutes: Runtime[float] = Field(
+        WAIT_MINUTES, ge=0, description="how long to wait for an MCP server that is down; then the run saves and stops"
     )
     max_tool_rounds: int | None = Field(
         None, ge=1, description="turns whose tool calls are answered; null: until the episode's tokens are used up"

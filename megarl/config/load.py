@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from os.path import expanduser, realpath
 from pathlib import Path
@@ -26,7 +27,7 @@ from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
 from megarl.runtime.distributed.rank import warn_for_job
-from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_config
+from megarl.runtime.formats import FORMAT_VERSION, KEY, judges_of, migrate_config
 from megarl.runtime.records import config_file, recorded_in
 from megarl.runtime.shared import refresh
 from megarl.types import UserError
@@ -73,7 +74,7 @@ def _begun_with(run: Path) -> dict[str, Any]:
 
 
 def _read_config(path: str | Path) -> dict[str, Any]:
-    return migrate_config(read_yaml(path, "sections such as model, data and recipe"))
+    return migrate_config(read_yaml(path, "sections such as model, data and recipe")) | {KEY: FORMAT_VERSION}
 
 
 def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = False) -> Config:
@@ -87,12 +88,24 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = F
             if values["data"]["images"]:
                 values = values | {"data": {"image_alpha": _begun_with(run)["data"]["image_alpha"]} | values["data"]}
         with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
+            values = _with_probabilities_of(run, values)
             if refresh(run / "metrics.jsonl").stat().st_size:
                 old = with_old_defaults(values, *_base_and_changes(values.get("recipe", DEFAULT_RECIPE)))
                 if algorithm(_parse(old)[0]) == algorithm(_parse(_read_config(config_file(run)))[0]):
                     values = old
                     break
     return _parse(values)[0] if quiet else parse_config(values)
+
+
+def _with_probabilities_of(run: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the values with probabilities for the reward models that gave them to a run or an evaluation."""
+    results = (run / name for name in ("metrics.jsonl", "problems.jsonl", "rollouts"))
+    if judges_of(values) and any(refresh(path).is_dir() or path.exists() and path.stat().st_size for path in results):
+        values, begun = deepcopy(values), judges_of(_read_config(config_file(run)))
+        for task, judge in judges_of(values).items():
+            if begun.get(task, {}).get("probabilities"):
+                judge.setdefault("probabilities", True)
+    return values
 
 
 def parse_config(values: dict[str, Any]) -> Config:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 
 from megarl.algorithms.recipe import nearest
+from megarl.services.secrets import public
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -109,12 +110,13 @@ def _describe(model: type[BaseModel], prefix: tuple[str, ...], error: Any) -> st
         elif elsewhere and len(location) == 1:
             hint = f", did you mean {' or '.join(elsewhere)}?"
         return f"{key} is not a known key{hint}"
+    given = public(error["input"], key)
     if kind == "missing":
         return f"{key} is required"
     if kind == "value_error":  # from a validator, which says what is wrong; a section's validator also names the key
         message = str(error["ctx"]["error"])
-        return message if isinstance(error["ctx"]["error"], UserError) else f"{key}={error['input']!r}: {message}"
+        return message if isinstance(error["ctx"]["error"], UserError) else f"{key}={given!r}: {message}"
     if kind == "model_type":
-        return f"{key}={error['input']!r}: should be a section of keys"
+        return f"{key}={given!r}: should be a section of keys"
     message = error["msg"].replace("Input should be", "should be").replace("a valid ", "").replace("valid ", "")
-    return f"{key}={error['input']!r}: {message}{ADVICE.get(kind, '')}"
+    return f"{key}={given!r}: {message}{ADVICE.get(kind, '')}"

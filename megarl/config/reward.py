@@ -11,6 +11,7 @@ from megarl.config.section import Controlled, PathText, Runtime, Section
 from megarl.config.teacher import check_server
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
+from megarl.services.policy import WAIT_MINUTES
 from megarl.types import UserError
 
 REWARDS = tuple(REGISTRY)
@@ -19,7 +20,7 @@ REWARDS = tuple(REGISTRY)
 class JudgeConfig(Section):
     """An LLM judge or a reward model behind an OpenAI-compatible URL."""
 
-    url: Runtime[str] = Field(description="base URL, such as http://judge:8000/v1")
+    url: Runtime[str] = Field(description="base URL, such as http://judge:8000/v1; ${NAME} is a variable")
     model: str = Field(min_length=1, description="model name on that server")
     api: Literal["chat", "classify"] = Field(
         "chat", description="chat: an LLM writes a score; classify: a reward model behind vLLM's /classify"
@@ -35,7 +36,18 @@ class JudgeConfig(Section):
     request: dict[str, JsonValue] = Field({}, description="further fields of each request, such as temperature")
     concurrency: Runtime[int] = Field(64, ge=1, le=1000, description="requests in flight")
     timeout_seconds: Runtime[float] = Field(120.0, gt=0, description="timeout of one request")
-    retries: Runtime[int] = Field(3, ge=0, description="retries after 429, 5xx, a timeout or a reply without a score")
+    retries: Runtime[int] = Field(3, ge=0, description="retries of a request that fails while others succeed")
+    wait_minutes: Runtime[float] = Field(
+        WAIT_MINUTES, ge=0, description="how long to wait for a server that is down; then the run saves and stops"
+    )
+    probabilities: bool = Field(
+        False, description="classify: pass a model's only output through the server's sigmoid; false: the raw score"
+    )
+
+    @property
+    def is_unbounded(self) -> bool:
+        """Whether scores may lie outside 0 to 1."""
+        return self.api == "classify" and not self.probabilities
 
     @model_validator(mode="after")
     def _is_usable(self) -> JudgeConfig:

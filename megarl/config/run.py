@@ -58,7 +58,9 @@ class RunConfig(Section):
     prometheus_address: Runtime[str | None] = Field(
         None, description="address that the exporter listens on; null: loopback on one node, all interfaces on several"
     )
-    wandb_project: Runtime[str | None] = Field(None, description="also log to this Weights & Biases project")
+    wandb_project: Runtime[str | None] = Field(
+        None, description="also log to this Weights & Biases PROJECT or TEAM/PROJECT"
+    )
 
     @field_validator("profile_steps")
     @classmethod

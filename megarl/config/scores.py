@@ -20,12 +20,28 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
             f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts those "
             f"({', '.join(needs)}); set a threshold, or {other}"
         )
-    if needs and ":" not in reward.name and (doubt := ambiguity(reward)):
+    if needs and _is_bounded(reward) and (doubt := ambiguity(reward)):
         yield doubt
 
 
+def _is_bounded(reward: RewardConfig) -> bool:
+    """Whether every term gives 0 to 1."""
+    return ":" not in reward.name and not (reward.judge and reward.judge.is_unbounded)
+
+
+def raw_threshold(reward: RewardConfig) -> str | None:
+    """Return what counts as correct, if a reward model's raw score may decide it."""
+    decides = reward.correct_at is not None and reward.correct_term in (None, "sum", "judge")
+    if not (decides and reward.judge and reward.judge.is_unbounded):
+        return None
+    return (
+        "reward.judge: a model with one output gives raw scores, which count as correct from "
+        f"reward.correct_at={reward.correct_at:g} on; set a threshold on that model's scale, or null"
+    )
+
+
 def ambiguity(reward: RewardConfig) -> str | None:
-    """Return why it isn't clear which responses a sum counts as correct. megarl's own terms give 0 to 1."""
+    """Return why it isn't clear which responses a sum counts as correct."""
     weights = terms(reward.name)
     if reward.correct_term or reward.correct_at is None or [*weights.values()] == [1]:
         return None
@@ -33,7 +49,7 @@ def ambiguity(reward: RewardConfig) -> str | None:
     most = sum(weight for weight in weights.values() if weight > 0)
     name, at = f"reward.name={reward.name}", f"reward.correct_at={reward.correct_at:g}"
     fix = f"name the term that decides, as in reward.correct_term={main}"
-    if ":" in reward.name:
+    if not _is_bounded(reward):
         words = f"{name}: a response counts as correct if the whole sum reaches {at}"
         return f"{words}; {fix}, or confirm it with reward.correct_term=sum" if len(weights) > 1 else None
     if round(most, 9) < reward.correct_at:

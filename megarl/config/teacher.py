@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import urlsplit
 
 from pydantic import Field, model_validator
 
 from megarl.config.section import Runtime, Section
+from megarl.services.policy import WAIT_MINUTES
+from megarl.services.secrets import VARIABLE
 from megarl.types import UserError
 
 
 def check_server(section: str, url: str, variable: str) -> None:
     """Raises UserError. Its message repeats no value, which may be a key."""
-    parts, name = urlsplit(url), section.rpartition(".")[2]
-    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc or parts.query:
+    name, plain = section.rpartition(".")[2], re.fullmatch(r"(?i)https?://[^/?#@:][^/?#@]*([/#][^?]*)?\??", url.strip())
+    if not plain and not VARIABLE.search(url):
         raise UserError(
             f"{section}.url must be like http://{name}:8000/v1, without credentials or a query; the key belongs in "
-            f"the environment ({section}.api_key_variable)"
+            f"the environment ({section}.api_key_variable, or ${{NAME}} in the URL)"
         )
     if not re.fullmatch(r"[A-Z_][A-Z0-9_]*", variable):
         raise UserError(
@@ -28,12 +29,15 @@ def check_server(section: str, url: str, variable: str) -> None:
 class TeacherConfig(Section):
     """A model that vLLM serves, as the KL's reference."""
 
-    url: Runtime[str] = Field(description="base URL, such as http://teacher:8000/v1")
+    url: Runtime[str] = Field(description="base URL, such as http://teacher:8000/v1; ${NAME} is a variable")
     model: str = Field(min_length=1, description="model name on that server")
     api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
     concurrency: Runtime[int] = Field(64, ge=1, le=1000, description="requests in flight")
     timeout_seconds: Runtime[float] = Field(120.0, gt=0, description="timeout of one request")
-    retries: Runtime[int] = Field(3, ge=0, description="retries after 429, 5xx or a timeout")
+    retries: Runtime[int] = Field(3, ge=0, description="retries of a request that fails while others succeed")
+    wait_minutes: Runtime[float] = Field(
+        WAIT_MINUTES, ge=0, description="how long to wait for a server that is down; then the run saves and stops"
+    )
 
     @model_validator(mode="after")
     def _is_usable(self) -> TeacherConfig:

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from megarl.services.waits import Wait
+
 Turn = dict[str, Any]  # a message of a conversation: role, content
 Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too
 
@@ -129,6 +131,22 @@ class Unseen:
     """A text stands in for an image, as the run takes none."""
 
     number: int
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """A tool call waits for a service, whose policy limits its time."""
+
+    number: int
+    wait: Wait
+
+
+@dataclass(frozen=True)
+class Outage:
+    """A service stays down, and the run has to stop."""
+
+    number: int
+    reason: str
 
 
 @dataclass(frozen=True)

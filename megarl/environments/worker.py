@@ -14,11 +14,14 @@ from typing import Any
 
 from megarl.environments.chat_endpoint import LIMIT_CODE
 from megarl.environments.episode import Episode, OutOfTokens
-from megarl.environments.messages import Begin, Begun, End, Failed, Over, Ping, Pong, Said
+from megarl.environments.messages import Begin, Begun, End, Failed, Outage, Over, Ping, Pong, Said, Waiting
 from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer
 from megarl.environments.verifiers.adapter import Adapter
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
+from megarl.services.policy import CALLER, Caller
+from megarl.services.waits import REPORT_SECONDS
+from megarl.types import ServiceDown
 from megarl.workers.ipc import Stream
 from megarl.workers.user_code import MAX_ERROR, join_parent
 
@@ -78,11 +81,16 @@ def _forget(playing: dict[int, Any], number: int, _: asyncio.Task[None]) -> None
 
 async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, stream: Stream) -> None:
     stream.send(Begun(number))
+    if isinstance(play, ToolLoop):
+        seconds = min(REPORT_SECONDS, play.seconds / 4)
+        CALLER.set(Caller(lambda wait: stream.send(Waiting(number, wait)), seconds, episode.problem))
     try:
         score = await play(episode)
         stream.send(Over(number, None if score is None else number_of(score)))
     except asyncio.CancelledError:
         raise
+    except ServiceDown as down:
+        stream.send(Outage(number, str(down)))
     except BaseException as error:  # an environment may raise anything
         if not isinstance(error, OutOfTokens):
             traceback.print_exc()

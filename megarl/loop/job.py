@@ -105,7 +105,7 @@ class Job:
         if kind is None:
             self.mesh.barrier()  # a rank that exits with a status ends the others
             self.mesh.close()
-            self.stop.exit()
+            self.stop.exit(self.done)
 
     def _record_end(self, error: BaseException | None) -> None:
         cause, is_pause = self.stop.cause, error is None and self.stop.reason <= Reason.FILE
@@ -170,7 +170,7 @@ class Job:
             self._save()
         self.store.commit(wait=True)
         profiler.end()
-        if self.stop.reason:
+        if self.stop.reason not in (Reason.NONE, Reason.OUTAGE):  # an outage is the command's error
             self.log.say(self.stop.message(self.done))
 
     def is_due(self, every: int) -> bool:

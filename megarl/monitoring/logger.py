@@ -19,6 +19,7 @@ from rich.text import Text
 
 from megarl.config import Config, dump_config
 from megarl.monitoring.progress import Bars
+from megarl.monitoring.trackers import Trackers
 from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
 from megarl.runtime.console import PlainConsole
@@ -61,6 +62,7 @@ class RunLog:
         self._live = Live(self._bars, console=self.console)
         self._writer = ThreadPoolExecutor(1, "samples")
         self._writing: Future[None] | None = None  # the last step's samples
+        self._trackers: Trackers | None = None
         if not leads:
             return
         self._watch = Watch(self.say)
@@ -76,19 +78,7 @@ class RunLog:
         for name, text in records.items():
             write_whole(self.folder / name, text)
         self._metrics = (self.folder / METRICS).open("a")
-        from torch.utils.tensorboard import SummaryWriter
-
-        self._board = SummaryWriter(str(self.folder / "tensorboard"), purge_step=start + 1)
-        self._wandb = None
-        if config.run.wandb_project:
-            from megarl.monitoring.wandb_run import start_wandb
-
-            self._wandb = start_wandb(config, self.say)
-        self._exporter = None
-        if config.run.prometheus_port:
-            from megarl.monitoring.prometheus import Exporter
-
-            self._exporter = Exporter(config.run.prometheus_port, config.run.prometheus_address)
+        self._trackers = Trackers(config, start, self.console.print)
         if self.console.is_interactive:
             self._live.start()
 
@@ -137,7 +127,7 @@ class RunLog:
         if step and self._live.is_started:
             self._bars.end_step(step, metrics["time/step"], in_short(metrics))
         elif step:
-            self.console.print(f"step {step}/{self._steps}  {in_short(metrics)}")
+            self.say(f"step {step}/{self._steps}  {in_short(metrics)}")
 
     def flush(self) -> None:
         """Wait until the samples of all recorded steps are written. Raises the error if that failed."""
@@ -156,12 +146,8 @@ class RunLog:
         self._publish(step, metrics)
 
     def _publish(self, step: int, metrics: Metrics) -> None:
-        for name, value in metrics.items():
-            self._board.add_scalar(name, value, step)
-        if self._wandb:
-            self._wandb.log({"step": step, **metrics})
-        if self._exporter:
-            self._exporter.update(step, metrics)
+        if self._trackers:
+            self._trackers.put({"step": step, **metrics})
 
     def recorded(self) -> list[Metrics]:
         """Return the metrics of all recorded steps, including those before a resume; empty on ranks other than 0."""
@@ -206,6 +192,8 @@ class RunLog:
 
     def say(self, text: str) -> None:
         self.console.print(text)
+        if self._trackers:
+            self._trackers.put(text)
 
     def show(self, renderable: Any) -> None:
         """Print the last thing of a run, below the progress bars."""
@@ -223,11 +211,8 @@ class RunLog:
         if self._leads:
             self._watch.close()
             self._metrics.close()
-            self._board.close()
-            if self._wandb:
-                self._wandb.finish(exit_code=1 if failed else 0)
-            if self._exporter:
-                self._exporter.close()
+        if self._trackers:
+            self._trackers.close(bool(failed))
         if not error:
             self.flush()
 

@@ -1,36 +1,89 @@
-"""The Weights & Biases run of a run folder; the only file that imports wandb."""
+"""The process that logs a run to Weights & Biases; the only file that imports wandb.
+
+wandb can block in any call and at exit, and uploads its process's command line, where an override may hold a key. So
+it runs here. Standard input has a line of JSON with the arguments of wandb.init, then one for each event (trackers.py).
+Standard output gets only the reason of a failure.
+"""
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable
+import json
+import os
+import signal
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import wandb
+import psutil
 
-from megarl.config import Config
-from megarl.data.prompts import stable_hash
+from megarl.plugins.loader import first_line
+from megarl.runtime.distributed.rank import end_with_parent
+from megarl.types import UserError
+
+UPLOAD_SECONDS = 20.0  # after the run's end
+NOT_UPLOADED = 75  # exit status: all is on disk, in the folder whose name is printed
 
 
-def start_wandb(config: Config, say: Callable[[str], object]) -> Any:
-    """Start the run, or continue that of an earlier process. Without login or network it logs offline."""
-    folder = Path(config.run.dir)
-    token = folder / "wandb_id"  # so that a resumed run goes on there too, but not a copy of its folder
-    if not token.is_file():
-        token.write_text(secrets.token_hex(8))
-    arguments: dict[str, Any] = {
-        "project": config.run.wandb_project,
-        "name": folder.name,
-        "id": f"{stable_hash(token.read_text(), str(folder.resolve())):x}",
-        "dir": folder,
-        "config": config.model_dump(),
-    }
+def check_wandb(project: str) -> None:
+    """Raise UserError for a setting that wandb refuses. It contacts nobody."""
+    import wandb
+
     try:
-        run = wandb.init(**arguments, resume="allow")
-    except wandb.Error as error:
-        reason = (str(error).splitlines() or [type(error).__name__])[0]
-        say(f"alarm: W&B is unavailable ({reason}); logging offline. To upload: wandb sync {folder}/wandb/offline-*")
-        run = wandb.init(**arguments, mode="offline")
+        settings = wandb.Settings(**_place(project))
+    except (wandb.Error, ValueError) as error:
+        raise UserError(f"run.wandb_project={project}: {first_line(error)}; write PROJECT or TEAM/PROJECT") from None
+    for name in (name for name in os.environ if name.startswith("WANDB_")):
+        try:
+            settings.update_from_env_vars({name: os.environ[name]})
+        except (wandb.Error, ValueError):  # its message repeats the value
+            raise UserError(f"run.wandb_project is set, but wandb refuses {name}; correct or unset it") from None
+
+
+def _place(project: str) -> dict[str, Any]:
+    team, _, name = project.partition("/")
+    return {"entity": team, "project": name} if team and name else {"project": project}
+
+
+def _log() -> tuple[int, str]:
+    import wandb
+
+    events, exit_code = map(json.loads, sys.stdin), 1
+    arguments = next(events)
+    settings = wandb.Settings(finish_timeout=UPLOAD_SECONDS, finish_timeout_raises=True, x_stats_pid=os.getppid())
+    run = wandb.init(**arguments | _place(arguments["project"]), settings=settings)
     run.define_metric("*", step_metric="step")  # its own count of steps can't go back to a checkpoint
-    return run
+    folder = Path(run.dir).parent.name
+    for event in events:
+        if isinstance(event, dict):
+            run.log(event)
+        elif isinstance(event, str):
+            print(event.encode(errors="replace").decode())  # wandb captures it
+        else:
+            exit_code = event
+    try:
+        run.finish(exit_code)
+    except TimeoutError:
+        return NOT_UPLOADED, folder
+    return 0, ""
+
+
+def main() -> None:
+    end_with_parent()
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole job; the run decides when this ends
+        signal.signal(number, signal.SIG_IGN)
+    parent = os.dup(1)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+    try:
+        status, words = _log()
+    except Exception as error:  # wandb raises those of its socket and its files too
+        status, words = 1, first_line(error)[:200] or type(error).__name__
+    os.write(parent, words.encode(errors="replace"))
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            child.kill()
+    os._exit(status)
+
+
+if __name__ == "__main__":
+    main()

@@ -12,6 +12,7 @@ from megarl.preflight.data import check_data, check_lengths, check_prompts, chec
 from megarl.preflight.machine import check_machine, check_packages, check_precision
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
+from megarl.preflight.services import check_trackers
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
@@ -28,6 +29,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_run_folder(config, command, resume)
     check_precision(config)
     check_machine(config, generates=command != "sft")
+    check_trackers(config)
     check_model(config, command, weights=weights)
     if weights:
         find_origin(config)

@@ -9,7 +9,7 @@ from functools import partial, wraps
 from pathlib import Path
 
 from megarl.config import Config
-from megarl.config.scores import ambiguity, penalty_decides
+from megarl.config.scores import ambiguity, penalty_decides, raw_threshold
 from megarl.config.tasks import about, naming, unused_keys
 from megarl.data.loading import Splits
 from megarl.data.problems import Problems
@@ -17,6 +17,7 @@ from megarl.data.tasks import each_task, load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
+from megarl.preflight.services import impatient, unless_down
 from megarl.rewards import needs_rows
 from megarl.rewards.trial import check_tests, first_of_each_kind, try_reward
 from megarl.run.resume import begun_origins, held_by
@@ -66,9 +67,11 @@ def check_services(config: Config, command: str, problems: Splits) -> None:
 
     if config.environment.has_episodes and command != "sft":
         _check_python("environment.python", config.environment.python, config.environment.name != "calculator")
-        check_episodes(config, problems)
+        with unless_down(config):
+            check_episodes(config, problems)
     if config.teacher and command == "train" and "train" in problems:
-        check_teacher(config, load_tokenizer(config.model.path))
+        with unless_down(config):
+            check_teacher(config, load_tokenizer(config.model.path))
 
 
 def _check_python(key: str, python: str | None, is_used: bool) -> None:
@@ -171,6 +174,8 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
     _check_python("reward.python", config.reward.python, ":" in config.reward.name)
     if doubt := ambiguity(config.reward) or penalty_decides(config.reward):
         warn(doubt, "reward.correct_term")
+    if words := raw_threshold(config.reward):
+        note(words, "reward.correct_at")
     compares = set() if config.environment.may_score else CHECKED.keys() & terms(config.reward.name).keys()
     unanswered = [split for split, members in problems.items() if compares and not members[0].answer]
     if "eval" in unanswered or unanswered and config.learns_from_rewards:
@@ -185,7 +190,10 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
             check_tests(f"data.{split}", (problem.as_prompt() for problem in members), config.reward.code.tests_key)
     if gives_scores(config.reward.name) or needs_rows(config.reward.name):
         size = config.schedule.samples_per_prompt if ":" in config.reward.name else 1
-        with reward_pool(config.reward, say=lambda text: note(text, "reward.name")) as pool:
+        with (
+            unless_down(config, "check the server, its URL, model and key"),
+            reward_pool(impatient(config.reward), say=partial(note, key="reward.name")) as pool,
+        ):
             pool.check()
             for split, members in problems.items():
                 tried = partial(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
+from megarl.services.waits import read_waits
 from megarl.types import Metrics
 
 
@@ -20,10 +21,13 @@ class EvalStatus:
     problems: int  # that are evaluated
     results: dict[str, Metrics]  # set -> avg@k and pass@k, once finished
     go_on: str | None  # the command that resumes the evaluation
+    waits_for: list[str] = field(default_factory=list)  # services
 
     def sentences(self) -> Iterator[tuple[str, str]]:
         yield "evaluation", f"{self.folder}: {self.state}"
         yield "problems", f"{self.problems}{'' if self.state == 'finished' else ' so far'}"
+        for service in self.waits_for:
+            yield "waits for", service
         for name, results in self.results.items():
             yield "result", f"{name}: {', '.join(f'{metric} {value:.3f}' for metric, value in results.items())}"
         if self.go_on:
@@ -36,7 +40,7 @@ def read_eval_status(folder: Path, state: str) -> EvalStatus:
     problems = rows.read_bytes().count(b"\n") if rows.is_file() else 0
     if state == "running" or not summary.is_file():
         again = shlex.join(["megarl", "eval", str(config_file(folder))]) if state == "dead" else None
-        return EvalStatus(str(folder), state, problems, {}, again)
+        return EvalStatus(str(folder), state, problems, {}, again, read_waits(folder) if state == "running" else [])
     results = {
         name: {metric: estimate["value"] for metric, estimate in of_set.items() if "@" in metric}
         | ({"score": of_set["score"]} if _is_graded(of_set) else {})

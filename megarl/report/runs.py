@@ -16,6 +16,7 @@ from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
 from megarl.runtime.versions import package_versions
+from megarl.services.secrets import public
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
 
@@ -92,7 +93,7 @@ def _settings(folder: Path, remarks: list[str]) -> dict[str, Any]:
     """Return the settings as written: another version's config need not be valid in this version."""
     settings: dict[str, Any] = {}
     try:
-        settings |= flatten(read_yaml(config_file(folder), "sections of keys"))
+        settings |= flatten(public(read_yaml(config_file(folder), "sections of keys")))
         settings |= flatten(read_json(folder / "versions.json"), "versions.")
     except UserError as error:
         remarks.append(f"{error}: the {'versions' if settings else 'settings'} of {folder} are left out")

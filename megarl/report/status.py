@@ -22,6 +22,7 @@ from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import holder
 from megarl.runtime.records import config_file
 from megarl.runtime.terminal import printable
+from megarl.services.waits import read_waits
 from megarl.types import Metrics, UserError
 
 SHOWN_RESTARTS = 5  # the latest; --json and the report have all
@@ -47,6 +48,7 @@ class Status:
     goodput: float | None = None  # the share of `wall_seconds` that went into steps that were kept
     wall_seconds: float = 0.0
     ended: str | None = None  # why a dead run did, if that is recorded
+    waits_for: list[str] = field(default_factory=list)  # services
 
 
 def show_status(folder: Path, as_json: bool) -> None:
@@ -127,6 +129,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
         goodput=attempts.goodput,
         wall_seconds=attempts.wall_seconds,
         ended=attempts.ended if state == "dead" else None,
+        waits_for=read_waits(folder) if state == "running" else [],
     )
 
 
@@ -163,6 +166,8 @@ def _sentences(status: Status) -> Iterator[tuple[str, str]]:
         left = "" if status.seconds_left is None else f", about {span(status.seconds_left)} left"
         since = span(status.seconds_since_step)
         yield "time", f"{status.step_seconds:.1f} s a step{left}; the last one ended {since} ago"
+    for service in status.waits_for:
+        yield "waits for", service
     if status.metrics:
         yield "last step", in_short(status.metrics)
     if status.evaluations:

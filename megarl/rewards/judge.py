@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from megarl.plugins.images import IMAGE_FILES, UNSEEN, in_parts, placed, url_part
 from megarl.plugins.loader import Unusable
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
+from megarl.services.errors import CallFailed
+from megarl.services.model_server import ModelServer
+from megarl.services.policy import WAIT_MINUTES, Service
 from megarl.types import IMAGE_MARK, Image, Prompt
 
 PROMPT = """\
@@ -39,19 +42,15 @@ Explain briefly. Then end with the line "Score: 1" if the response's final answe
 PATTERN = r"(?i)score[\s:=*]*(-?\d+(?:\.\d+)?)[\s.*`\"]*$"
 FIELD = re.compile(r"\{([A-Za-z_]\w*|row\.[^{}]+)\}")
 WORDS = {"yes": 1.0, "true": 1.0, "correct": 1.0, "no": 0.0, "false": 0.0, "incorrect": 0.0}
-RETRY_AFTER_SECONDS = 120  # the longest wait between two attempts that the client grants a server
+UNFINISHED = ("content_filter", "abort", "error", "repetition")  # finish reasons, besides length
 SHOWN = 120  # characters of a reply, in the reason of an error
-
-
-class Unreadable(Exception):
-    """The server has replied, but with no score."""
+SILENT_SECONDS = 120.0  # after which a worker is stuck: one that waits for a service says so
 
 
 def limits(given: Limits, settings: Settings) -> Limits:
     judge = _section(settings)
-    seconds = (judge["retries"] + 1) * (judge["timeout_seconds"] + RETRY_AFTER_SECONDS)
-    more = {"wall_seconds": seconds, "cpu_seconds": max(given.cpu_seconds, 30.0), "recycle_after": 1 << 60}
-    return replace(given, workers=1, all_nodes=False, concurrency=judge["concurrency"], **more)
+    timed = replace(given, wall_seconds=SILENT_SECONDS, cpu_seconds=max(given.cpu_seconds, 30.0))
+    return replace(timed, workers=1, all_nodes=False, concurrency=judge["concurrency"], recycle_after=1 << 60)
 
 
 def scorer(settings: Settings) -> Scorer:
@@ -66,29 +65,24 @@ def _section(settings: Settings) -> Settings:
 
 class Judge:
     def __init__(self, settings: Settings) -> None:
-        import openai
-
-        self._settings, self._errors = settings, openai.OpenAIError
-        self._key = os.environ.get(settings["api_key_variable"], "").strip()
-        url = settings["url"].rstrip("/")
-        self._client = openai.AsyncOpenAI(
-            base_url=url.removesuffix("/v1") if settings["api"] == "classify" else url,
-            api_key=self._key or "none",  # the client wants one, also for a server that doesn't
-            timeout=settings["timeout_seconds"],
-            max_retries=settings["retries"],  # after 408, 409, 429, 5xx, timeouts and lost connections
-        )
+        self._settings, self._classifies = settings, settings["api"] == "classify"
+        self._wants_raw = not settings.get("probabilities")
+        self._server = ModelServer("reward.judge", settings, at_root=self._classifies)
+        minutes = settings.get("wait_minutes", WAIT_MINUTES)
+        self._service = Service(self._server.name, "reward.judge", minutes, settings["retries"], self._probe)
 
     async def score(self, batch: Batch) -> list[Score]:
-        ask = self._classify if self._settings["api"] == "classify" else self._chat
-        reason = ""
-        for _ in range(self._settings["retries"] + 1):
-            try:
-                return [Score(await ask(batch), warning=self._unfilled(batch))]
-            except Unreadable as error:
-                reason = str(error)
-            except self._errors as error:  # the client has done its retries
-                return [Score(None, f"the judge failed: {type(error).__name__}: {self._hidden(error)[: 2 * SHOWN]}")]
-        return [Score(None, reason)]
+        """Raises ServiceDown."""
+        ask = self._classify if self._classifies else self._chat
+        try:
+            value = await self._service.call(partial(ask, batch), batch.prompt.id)
+        except CallFailed as failure:
+            return [Score(None, f"the judge failed: {failure}")]
+        return [Score(value, warning=self._unfilled(batch))]
+
+    async def _probe(self) -> None:
+        turns = [{"role": "user", "content": "What is 1 + 1?"}, {"role": "assistant", "content": "2"}]
+        await (self._outputs(turns, raw=False) if self._classifies else self._choice(turns[0]["content"]))
 
     def _unfilled(self, batch: Batch) -> str:
         """Return a warning if the prompt names a column that the row lacks. LaTeX's \\boxed{x} names none."""
@@ -102,56 +96,60 @@ class Judge:
         problem = f"{problem}\n\n{prompt.turns[-1]['role']}: {prompt.turns[-1]['content']}" if problem else prompt.text
         own = {"problem": problem, "answer": prompt.answer, "response": batch.completions[0].text}
         text = filled(settings["prompt"] or PROMPT, _columns(prompt) | own)
-        raw = await self._client.chat.completions.with_raw_response.create(
-            model=settings["model"],
-            messages=[{"role": "user", "content": _with_images(_encodable(text), prompt.images)}],
-            extra_body=settings["request"],
-        )
-        choice = self._at(raw.text, "choices", 0)
-        reply = self._at(raw.text, "choices", 0, "message", "content")
-        if choice.get("finish_reason") == "length":  # a score in it may be a quote, or a first thought
-            raise Unreadable("the judge's reply was truncated; raise max_tokens in reward.judge.request")
-        matches = list(re.finditer(settings["pattern"] or PATTERN, str(reply).rpartition("</think>")[2]))
+        choice = await self._choice(_with_images(_encodable(text), prompt.images))
+        reply = self._server.at(choice, "message", "content")
+        if (end := choice.get("finish_reason")) == "length":  # a score in it may be a quote, or a first thought
+            raise CallFailed("its reply was truncated; raise max_tokens in reward.judge.request")
+        if end in UNFINISHED:
+            raise CallFailed(f"its reply was cut off ({end})")
+        verdict = _verdict_text(reply)
+        matches = list(re.finditer(settings["pattern"] or PATTERN, verdict))
         found = (matches[-1][1] or "").strip().lower() if matches else ""
         try:
             score = WORDS[found] if found in WORDS else float(found) / settings["max_score"]
         except ValueError:
             score = math.nan
         if not 0 <= score <= 1:
-            raise Unreadable(
-                f"the judge's reply has no score from 0 to {settings['max_score']:g} (reward.judge.pattern, "
-                f"max_score): {self._hidden(reply)[-SHOWN:]!r}"
+            raise CallFailed(
+                f"its reply has no score from 0 to {settings['max_score']:g} (reward.judge.pattern, "
+                f"max_score): {self._server.secrets.line(reply)[-SHOWN:]!r}"
             )
         return score
 
+    async def _choice(self, content: Any) -> Any:
+        body = {"messages": [{"role": "user", "content": content}]} | self._settings["request"]
+        return self._server.at(await self._server.post("/chat/completions", body), "choices", 0)
+
     async def _classify(self, batch: Batch) -> float:
-        """Ask vLLM's /classify about the conversation; the score is that of the last label."""
+        """Ask vLLM's /classify about the conversation: for the only output, or else the last label's probability."""
         turns = list(batch.prompt.turns) or [{"role": "user", "content": batch.prompt.text}]
         response = _encodable(batch.completions[0].text)
         if images := batch.prompt.images:
             turns = [in_parts(turn, url_part) if IMAGE_FILES in turn else turn for turn in placed(turns, images)]
             response = response.replace(IMAGE_MARK, UNSEEN)
         messages = [*turns, {"role": "assistant", "content": response}]
-        body = {"model": self._settings["model"], "messages": messages} | self._settings["request"]
-        text = await self._client.post("/classify", body=body, cast_to=str)
-        score = self._at(text, "data", 0, "probs", -1)
-        if not isinstance(score, (int, float)) or not math.isfinite(score):
-            raise Unreadable(f"the reward model's score is {self._hidden(score)[:SHOWN]!r}")
+        outputs = await self._outputs(messages, raw := self._wants_raw)
+        if raw and len(outputs) > 1:  # only the server knows whether its labels exclude each other
+            self._wants_raw, outputs = False, await self._outputs(messages, raw=False)
+        if type(score := outputs[-1]) not in (int, float) or not math.isfinite(score):
+            raise CallFailed(f"the reward model's score is {self._server.shown(score)!r}")
         return float(score)
 
-    def _at(self, text: str, *path: str | int) -> Any:
-        try:
-            value = json.loads(text)
-            for step in path:
-                value = value[step]
-        except (ValueError, LookupError, TypeError):
-            raise Unreadable(f"the judge's reply is not of its API: {self._hidden(text)[:SHOWN]!r}") from None
-        return value
+    async def _outputs(self, messages: list[dict[str, Any]], raw: bool) -> list[Any]:
+        body = {"messages": messages, **({"use_activation": False} if raw else {}), **self._settings["request"]}
+        outputs = self._server.at(await self._server.post("/classify", body), "data", 0, "probs")
+        if not (isinstance(outputs, list) and outputs):
+            raise self._server.unreadable(outputs)
+        return outputs
 
-    def _hidden(self, text: object) -> str:
-        """Return a server's words in one line and without the key, which it may quote."""
-        line = " ".join(str(text).split())
-        return line.replace(self._key, "***") if self._key else line
+
+def _verdict_text(content: Any) -> str:
+    """Return the text after a reply's reasoning. A null content, a refusal and unfinished reasoning have none."""
+    if isinstance(content, list):
+        texts = (part.get("text") for part in content if isinstance(part, dict) and part.get("type") == "text")
+        content = "".join(text for text in texts if isinstance(text, str))
+    text = content.rpartition("</think>")[2] if isinstance(content, str) else ""
+    return "" if text.lstrip().startswith("<think>") else text
 
 
 def _columns(prompt: Prompt) -> dict[str, Any]:

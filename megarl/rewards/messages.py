@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from megarl.rewards.scoring import Score, Settings
+from megarl.services.waits import Wait
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,14 @@ class Awaits:
 
 
 @dataclass(frozen=True)
+class Waiting:
+    """A call waits for a service, whose policy limits its time."""
+
+    number: int
+    wait: Wait
+
+
+@dataclass(frozen=True)
 class Done:
     number: int
     scores: list[Score]
@@ -50,6 +59,7 @@ class Failed:
     number: int
     reason: str
     worn: bool = False  # the worker should be replaced
+    is_outage: bool = False  # a service stays down, and the run has to stop
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from megarl.plugins.snapshot import Snapshot
-from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Waiting
 from megarl.rewards.scoring import Limits, Score
-from megarl.types import RewardStatus, UserError
+from megarl.runtime.phases import get_on
+from megarl.services.waits import note_wait
+from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
 from megarl.workers.user_code import load_code, waited_for_core
@@ -106,7 +108,10 @@ class Workers:
         return await self.ready() if self._batched is None else self._batched
 
     async def call(self, argument: Any, responses: int = 1) -> list[Score]:
-        """Return the scores of these responses. Raises NoVerdict; UserError or RuntimeError if no worker starts."""
+        """Return the scores of these responses.
+
+        Raises NoVerdict and ServiceDown; UserError or RuntimeError if no worker starts.
+        """
         limits, result = self._limits, asyncio.get_running_loop().create_future()
         times = limits.cpu_seconds * responses, limits.wall_seconds * min(responses, MOST_WALL_TIMES)
         self._waiting.append(_Call(argument, *times, result, limits.concurrency))
@@ -189,15 +194,22 @@ class Workers:
                 self._lost(worker, await process.wait())
                 return
 
-    def _hear(self, worker: _Worker, message: Awaits | Done | Failed | Cancelled) -> None:
+    def _hear(self, worker: _Worker, message: Awaits | Waiting | Done | Failed | Cancelled) -> None:
         if message.number == worker.computes:
             worker.computes = None
-        if not isinstance(message, Awaits):
+        if isinstance(message, Waiting):
+            worker.calls[message.number].seconds = 0.0
+            note_wait(message.wait)
+        elif not isinstance(message, Awaits):
+            get_on()
             call = worker.calls.pop(message.number)
             self._running -= 1
             if isinstance(message, Cancelled):
                 reason = f"no result within {call.wall_seconds:g} s (reward.timeout_seconds)"
                 _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, reason))
+            elif isinstance(message, Failed) and message.is_outage:
+                for one in (call, *self._waiting, *(own for other in self._workers for own in other.calls.values())):
+                    _settle(one.result, ServiceDown(message.reason))
             else:
                 worker.done.append(message.number)
                 outcome = message.scores if isinstance(message, Done) else NoVerdict(RewardStatus.ERROR, message.reason)

@@ -21,8 +21,10 @@ from typing import Any
 
 from megarl.plugins.loader import own_line
 from megarl.rewards import reward_named
-from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Waiting
 from megarl.rewards.scoring import Score, Scorer
+from megarl.services.policy import CALLER, Caller
+from megarl.types import ServiceDown
 from megarl.workers.user_code import MAX_ERROR, join_parent
 
 THREAD_BYTES = 32 << 20  # of the address space for each thread of asyncio.to_thread; its stack takes a quarter
@@ -104,6 +106,7 @@ class Worker:
 
     async def _await(self, number: int, scores: Awaitable[list[Score]]) -> None:
         reply: Done | Failed
+        CALLER.set(Caller(lambda wait: self._stream.send(Waiting(number, wait))))
         try:
             reply = Done(number, await scores)
         except BaseException as error:
@@ -125,6 +128,8 @@ class Worker:
 
 
 def _failed(number: int, error: BaseException) -> Failed:
+    if isinstance(error, ServiceDown):
+        return Failed(number, str(error), is_outage=True)
     if isinstance(error, MemoryError):
         return Failed(number, "out of memory", worn=True)
     return Failed(number, f"{type(error).__name__}{own_line(error)}: {' '.join(str(error).split())}"[:MAX_ERROR])

@@ -20,7 +20,7 @@ from megarl.rollout.engines.router import OnResponse
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.run.data_order import in_order
-from megarl.types import Prompt, Rollout, SampleGroup, Untrustworthy
+from megarl.types import Prompt, Rollout, SampleGroup, ServiceDown, Untrustworthy
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
 PROBE_PROMPTS, PROBE_TOKENS = 8, 32
@@ -43,6 +43,11 @@ class SamplingTask:
     def arrive(self, *_: object) -> None:
         self.arrived += 1
         self.advance(self.arrived)
+
+    @property
+    def outage(self) -> str:
+        """Of a task that is done: what it says of a service that stays down, if that has ended it."""
+        return str(error) if isinstance(error := self.future.exception(), ServiceDown) else ""
 
 
 class RolloutController:

@@ -51,12 +51,12 @@ class Grading:
     async def results(self) -> list[tuple[str, Verdict]]:
         """Return the text and the verdict of every response, in order, once all are graded. Raises the first error."""
         await self._decoding.finish()
-        left = [one for _, one in self._submitted.values() if not one.done()]
+        left = [asyncio.wrap_future(one) for _, one in self._submitted.values() if not one.done() or one.exception()]
         if left:
             with phase("grading", len(left)) as grading:
-                for done, verdict in enumerate(asyncio.as_completed(map(asyncio.wrap_future, left)), 1):
-                    await verdict
-                    grading.advance(done)
+                for verdict in left:
+                    verdict.add_done_callback(lambda _: grading.advance(grading.done + 1))
+                await asyncio.gather(*left)
         graded = self.graded
         return [graded[place] for place in range(len(self._groups) * self._size)]
 

@@ -38,6 +38,7 @@ from megarl.rollout.task import Task
 from megarl.rollout.task import reward_pool as reward_pool
 from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
+from megarl.services.waits import WaitReporter
 from megarl.types import Prompt, Rollout, SampleGroup
 
 T = TypeVar("T")
@@ -70,6 +71,7 @@ class Sampler:
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped, more_steps=more)
         self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
+        self._waits = WaitReporter(log.folder, log.say)
 
     @property
     def rewards(self) -> RewardPool:
@@ -261,6 +263,7 @@ class Sampler:
         return await self.sample(prompts, n, sampling, ("eval",), on_response=lambda: advance(next(arrived)))
 
     def close(self) -> None:
+        self._waits.close()
         self.pool.close()
         self._grader.shutdown(cancel_futures=True)
         for task in self.tasks.values():

@@ -40,6 +40,7 @@ class RolloutSource:
         self.config, self.ranks, self.log = config, ranks, log
         # Collective; if it returns True, a wait for samples ends with None, and nothing more can be sampled.
         self.give_up: Callable[[], bool] = lambda: False
+        self.on_outage: Callable[[str], None] = lambda outage: None  # may make `give_up` true; else rank 0 raises
         self._closed = False
         leaders = first_ranks(ranks)[: config.rollout.engine_nodes] if config.rollout.placement != "ray" else []
         self.controller: RolloutController | None = None
@@ -105,6 +106,8 @@ class RolloutSource:
         with self.log.phase(phase, task and task.total) as advance:
             while not self.placement.stop_engines:
                 needs_weights, done = self.ranks.broadcast(self._on_rank_0(lambda c: c.poll(task, advance)))
+                if done and (outage := self.ranks.broadcast(task and task.outage)):
+                    self.on_outage(outage)
                 if self.give_up():
                     self.placement.stop_engines = lambda: self._close(wait=True)
                 elif done:

@@ -33,6 +33,7 @@ from megarl.runtime.lease import fence
 from megarl.runtime.phases import get_on
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.runtime.shared import refresh
+from megarl.services.secrets import public
 from megarl.types import UserError
 
 CHANGEABLE = tuple(marked(Config, Changeable))
@@ -231,10 +232,13 @@ def recorded_config(folder: Path) -> Config:
 
 
 def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[str, Any, Any]]:
-    """Return (section.key, value now, value before) of the keys that differ, except for those in `free`."""
+    """Return (section.key, value now, value before) of the keys that differ, except for those in `free`.
+
+    The values are for messages and records, so they hold no secret.
+    """
     old = keys_of(before)
     return [
-        (key, value, old.get(key))
+        (key, public(value, key), public(old.get(key), key))
         for key, value in keys_of(now).items()
         if value != old.get(key) and without_task(key) not in free
     ]

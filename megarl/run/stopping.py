@@ -1,4 +1,4 @@
-"""Stopping a run before its last step, with a checkpoint: on a STOP file, on SIGTERM, or before Slurm's time limit."""
+"""Stopping a run before its last step, with a checkpoint: for a STOP file, SIGTERM, a time limit or an outage."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import torch
 
 from megarl.models.storage.find_checkpoint import step_folders
 from megarl.runtime.shared import refresh
-from megarl.types import Metrics
+from megarl.types import Metrics, ServiceDown
 
 STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line
 END_TIME = "SLURM_JOB_END_TIME"
@@ -38,6 +38,7 @@ class Reason(IntEnum):
     FILE = 1
     TIME_LIMIT = 2
     SIGTERM = 3
+    OUTAGE = 4
 
 
 class Stopped(Exception):  # noqa: N818
@@ -64,6 +65,7 @@ class Stop:
         self._files, self._ranks = stop_files(run), ranks
         self._budget = TimeBudget(run / "checkpoints", model) if ranks.rank == 0 else None
         self._handler: Any = None
+        self._outage = ""
 
     @property
     def has_time_limit(self) -> bool:
@@ -74,6 +76,10 @@ class Stop:
         """Take SIGTERM as a request to save. Until this call, it ends the process at once."""
         if threading.current_thread() is threading.main_thread():
             self._handler = signal.signal(signal.SIGTERM, lambda number, _: _sigterms.append(number))
+
+    def for_outage(self, outage: str) -> None:
+        """Stop because a service stays down. Call this on all ranks."""
+        self.reason, self._outage = Reason.OUTAGE, outage
 
     def now(self) -> bool:
         """Return whether to save without waiting for the engines. Collective."""
@@ -102,18 +108,22 @@ class Stop:
         if self.reason is Reason.FILE:
             file = next((file for file in self._files if file.exists()), self._files[0])
             return f"stopped by {file} after step {done}; remove it and continue with --resume"
+        if self.reason is Reason.OUTAGE:
+            saved = f"stopped after step {done}{', which is saved' * bool(done)}"
+            return f"{self._outage}; {saved}: continue with --resume once the service is back"
         cause = "by SIGTERM" if self.reason is Reason.SIGTERM else "before the job's time limit"
         return f"stopped {cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
 
     @property
     def cause(self) -> str:
         """Why a run that hasn't failed has ended."""
-        return ("finished", "stopped by a STOP file", "stopped before the time limit", "stopped by SIGTERM")[
-            self.reason
-        ]
+        stopped = ("by a STOP file", "before the time limit", "by SIGTERM", f"because {self._outage}")
+        return f"stopped {stopped[self.reason - 1]}" if self.reason else "finished"
 
-    def exit(self) -> None:
-        """Raise Stopped, unless a STOP file is the reason: no scheduler should restart such a run."""
+    def exit(self, done: int = 0) -> None:
+        """Raise Stopped or ServiceDown, unless a STOP file is the reason: no scheduler should restart such a run."""
+        if self.reason is Reason.OUTAGE:
+            raise ServiceDown(self.message(done))
         if self.reason > Reason.FILE:
             raise Stopped(TERMINATED if self.reason is Reason.SIGTERM else TIME_IS_UP)
 

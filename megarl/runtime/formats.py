@@ -3,17 +3,19 @@
 1  release a33da4c
 2  release 3eeac77: the recipe has `rejection`, and cispo a lower bound; samples have `reward` and `weight_versions`
 3  release f13e57b: config.yaml states `format_version`; rollouts/ has JSON records (pickled ones are still read)
+4  a reward model gives raw scores, unless reward.judge.probabilities is set
 
 A resumed folder has files of several versions, so each file, or each line of samples, is migrated by itself.
 """
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 from megarl.types import UserError
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 KEY = "format_version"
 # Every recorded recipe has all of these; no recipe can use them all, so a hand-written one doesn't.
 _RECORDED = {"base", "gae_lambda", "sapo_tau_positive", "ratio_cap", "dpo_beta"}
@@ -39,7 +41,22 @@ def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
     if version < 2 and isinstance(recipe := config.get("recipe"), dict):
         unbounded = {"clip_low": 1.0} if recipe.get("clip") == "cispo" else {}  # the recorded 0.2 had no effect
         config["recipe"] = {"rejection": "none"} | recipe | unbounded
+    if version < 4:
+        config = deepcopy(config)
+        for judge in judges_of(config).values():
+            if judge.get("api") == "classify":
+                judge.setdefault("probabilities", True)
     return config
+
+
+def judges_of(config: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return task -> its own section reward.judge, in a config's plain values; "" stands for the top level."""
+
+    def below(values: Any, key: str) -> Any:
+        return values[key] if isinstance(values, dict) and isinstance(values.get(key), dict) else {}
+
+    tasks = {"": config} | below(config, "tasks")
+    return {name: judge for name, task in tasks.items() if (judge := below(below(task, "reward"), "judge"))}
 
 
 def migrate_sample(row: Any) -> Any:

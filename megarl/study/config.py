@@ -294,5 +294,7 @@ def _as_begun(study: Study) -> Study:
             place, before = begun[row.name]
             other = "study.dir and study.results" if row.record else "study.dir"
             for key, value, old in differing(row.config, before, FREE):
+                if value == old and place == row.record:  # they differ in a secret, which a record doesn't have
+                    continue
                 raise UserError(f"{key}={value!r}, but {place} was run with {old!r}; keep it, or name another {other}")
     return replace(study, rows=rows)

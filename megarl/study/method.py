@@ -7,6 +7,7 @@ import numpy as np
 from megarl.algorithms import RECIPES, Recipe
 from megarl.data.origins import commits_in
 from megarl.runtime.versions import package_versions
+from megarl.services.secrets import public
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.results import Results
 
@@ -59,7 +60,7 @@ def _settings(results: Results, recipe: str) -> Settings:
     """Return the settings of the recipe's runs, without those that tell runs apart and the recipe's own fields."""
     config = next(row.config for row in results.study.rows if row.recipe == recipe)
     apart = [*OF_THE_ROW, *(["optim.lr"] if results.study.trials else [])]
-    return {k: v for k, v in flatten(config.model_dump(exclude={"recipe"})).items() if k not in apart}
+    return {k: v for k, v in flatten(public(config.model_dump(exclude={"recipe"}))).items() if k not in apart}
 
 
 def _exceptions(results: Results, usual: Settings) -> str:

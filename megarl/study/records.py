@@ -20,6 +20,7 @@ from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.files import read_json, write_whole
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_sample
 from megarl.runtime.records import config_file
+from megarl.services.secrets import public
 from megarl.study.flops import Sizes, model_sizes
 from megarl.study.regrading import Accuracies, accuracies
 from megarl.study.row import Row
@@ -186,7 +187,7 @@ def _of_folder(row: Row) -> Record:
     _, *between, last = (int(metrics["step"]) for metrics in evaluations)
     early = sorted(between, key=lambda step: abs(step - row.config.run.steps / 4))[:1]
     steps = [metrics for metrics in rows if metrics["step"] > 0]
-    config = _config_in(row.folder).model_dump(mode="json") | {KEY: FORMAT_VERSION}
+    config = public(_config_in(row.folder).model_dump(mode="json")) | {KEY: FORMAT_VERSION}
     config["recipe"]["base"] = "none"  # every field is given
     del config["run"]["dir"]
     inputs, versions = (row.folder / name for name in ("inputs.json", "versions.json"))

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from megarl.plugins.loader import Unusable, first_line
 from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.distributed.rank import end_with_parent
-from megarl.types import UserError
+from megarl.types import ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.ipc import Stream
 
@@ -76,6 +76,8 @@ def join_parent(loop: asyncio.AbstractEventLoop, load: Callable[[Any], tuple[Any
     try:
         files.enter()
         code, about = load(settings)
+    except ServiceDown as down:
+        stream.send(down)
     except Unusable as reason:
         stream.send(UserError(str(reason)[:MAX_ERROR]))
     except Exception as error:

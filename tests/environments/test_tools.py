@@ -1,6 +1,5 @@
 """The built-in tool loop, in real workers, against a scripted policy."""
 
-import asyncio
 import json
 import socket
 import subprocess
@@ -13,10 +12,9 @@ from waiting import wait_until
 from whole_runs import train
 
 from megarl.data.tasks import load_tasks
-from megarl.environments.tools.mcp_servers import Server, ToolFailed
 from megarl.preflight.environment import check_episodes
 from megarl.runtime.terminal import findings_of
-from megarl.types import UserError
+from megarl.types import ServiceDown, UserError
 
 pytestmark = pytest.mark.processes
 
@@ -181,24 +179,6 @@ def looks_up(context):
 
 
 @pytest.mark.full
-def test_a_result_that_misses_its_schema_is_the_tools_error_and_the_server_stays(here, monkeypatch):
-    from mcp import ClientSession
-
-    async def refuse(*_):
-        raise RuntimeError("Invalid structured content")
-
-    async def ask():
-        server = Server("notes", {"command": sys.executable, "args": ["notes.py"], "env": {}, "headers": {}, "url": ""})
-        client = await server._connected()
-        with pytest.raises(ToolFailed, match="Invalid structured content"):
-            await server._call("look_up", {"word": "owl"})
-        assert await server._connected() is client
-
-    monkeypatch.setattr(ClientSession, "validate_tool_result", refuse)
-    asyncio.run(ask())
-
-
-@pytest.mark.full
 def test_an_mcp_server_that_dies_costs_its_episode_and_is_started_again(here, monkeypatch):
     monkeypatch.setenv("OWL", "a night bird")
     server = {"command": sys.executable, "args": ["notes.py"], "env": {"MEANING": "${OWL}"}, "tools": ["look_up"]}
@@ -221,14 +201,16 @@ def test_an_mcp_server_at_a_url_serves_tools_until_it_is_gone(here):
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     environment = {"mcp_servers": {"notes": {"url": f"http://127.0.0.1:{port}/mcp"}}, "concurrency": 1}
-    config = config_in(here, environment, [{"question": word} for word in ("owl", "crash", "owl")])
+    environment["wait_minutes"] = 0
     with subprocess.Popen([sys.executable, "notes.py", str(port)]) as server:
         try:
             wait_until(listens)
-            (first, *rest), _ = play(config, here, looks_up)
+            (first,), _ = play(config_in(here, environment, [{"question": "owl"}]), here, looks_up)
+            with pytest.raises(ServiceDown, match="environment.mcp_servers.notes doesn't answer"):
+                play(config_in(here, environment, [{"question": "crash"}]), here, looks_up)
         finally:
             server.kill()
-    assert results_of(first) == ["a bird"] and all("doesn't answer" in response.failure for response in rest)
+    assert results_of(first) == ["a bird"]
 
 
 @pytest.mark.full

@@ -211,7 +211,7 @@ FACTORS = {
         "other_family": [teacher(name) for name, row in FAMILIES.items() if not row.experts],
         "experts": [teacher(name) for name, row in FAMILIES.items() if row.experts],
         "other_vocabulary": [teacher("fewer_rows"), teacher("fewer_rows"), teacher("more_rows")],
-        "served": [{"teacher.url": "TEACHER", "teacher.model": "models/teacher"}],
+        "served": [{"teacher.url": "TEACHER", "teacher.model": "models/teacher", "teacher.wait_minutes": 2.0}],
     },
     "correction": {
         "off": [{}],
@@ -301,9 +301,17 @@ FACTORS = {
             reward(name="0.5 * code + 0.5 * user_code:coin", correct_at=0.5) | {"reward.code.tests_key": "checks"},
         ],
         "judge": [
-            reward(name="judge", correct_at=0.5) | judge(url="JUDGE", model="judge", api="classify"),
             reward(name="judge", correct_at=0.5)
-            | judge(url="JUDGE", model="judge", prompt="{response}", pattern=r"Score: (\d+)", max_score=10.0),
+            | judge(url="JUDGE", model="judge", api="classify", probabilities=True),
+            reward(name="judge", correct_at=0.5)
+            | judge(
+                url="JUDGE",
+                model="judge",
+                prompt="{response}",
+                pattern=r"Score: (\d+)",
+                max_score=10.0,
+                wait_minutes=2.0,
+            ),
         ],
     },
     "environment": {
@@ -463,7 +471,7 @@ NOT_FACTORS = {
     "needs a vocabulary that can write tool calls: tests/e2e/test_agent.py": """
         environment.tool_parser environment.reasoning_parser""",
     "likewise, and it acts inside the environment's worker: tests/environments": """
-        environment.tools environment.factory environment.max_tool_rounds
+        environment.tools environment.factory environment.max_tool_rounds environment.wait_minutes
         environment.mcp_servers.command environment.mcp_servers.args environment.mcp_servers.env
         environment.mcp_servers.url environment.mcp_servers.headers environment.mcp_servers.tools
         environment.sandbox.seconds environment.sandbox.memory_mib environment.sandbox.processes

@@ -1,15 +1,26 @@
 """What a RunLog has logged, read back from TensorBoard's event files and from W&B's offline run."""
 
+import gzip
 import json
+import re
+import socket
 import struct
+import subprocess
+import sys
 import threading
 from contextlib import suppress
+from types import SimpleNamespace
 
+import psutil
 import pytest
+from loopback import serving
+from waiting import wait_until
 
 from megarl.config import parse_config
+from megarl.config.environment import EnvironmentConfig
 from megarl.monitoring.logger import RunLog
-from megarl.types import Rollout
+from megarl.preflight.services import check_trackers
+from megarl.types import Rollout, UserError
 
 STEPS = {
     1: {"reward/pass_rate": 0.25, "engines/preemptions": 3, "time/step": 1.5},
@@ -61,9 +72,31 @@ def wandb(monkeypatch, tmp_path):
     variables |= {f"WANDB_{name}_DIR": str(tmp_path / "home") for name in ("CACHE", "CONFIG", "DATA")}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    wandb = pytest.importorskip("wandb")
-    yield wandb
-    wandb.teardown()
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
+    monkeypatch.delenv("WANDB_API_KEY", raising=False)
+
+
+@pytest.fixture
+def online(wandb, monkeypatch):
+    """W&B's server, as far as a run needs it: what it was sent, and whether it is down."""
+    state = SimpleNamespace(is_down=False, sent=b"")
+
+    def respond(request):
+        if state.is_down:
+            return 503, {}
+        state.sent += gzip.decompress(request.body) if request.body[:2] == b"\x1f\x8b" else request.body
+        project = {"id": "p", "name": "tests", "entity": {"id": "e", "name": "team"}}
+        run = {"id": "b", "name": "r", "displayName": "run", "config": "{}", "project": project}
+        viewer = {"id": "u", "entity": "team", "username": "me", "flags": "{}", "teams": {"edges": []}}
+        data = {"viewer": viewer, "model": project | {"bucket": None}, "serverInfo": {"features": []}}
+        data |= {"upsertBucket": {"bucket": run, "inserted": True}, "createRunFiles": {"runID": "b", "files": []}}
+        return 200, {"data": data}
+
+    with serving(respond) as url:
+        for name, value in {"MODE": "online", "BASE_URL": url, "API_KEY": "0" * 40}.items():
+            monkeypatch.setenv(f"WANDB_{name}", value)
+        yield state
 
 
 def offline_run(folder):
@@ -99,12 +132,63 @@ def test_wandb_has_every_value_and_shows_a_crashed_run_as_failed(wandb, tmp_path
 
 @pytest.mark.processes
 def test_without_a_login_the_run_goes_on_and_logs_offline(wandb, tmp_path, monkeypatch, capsys):
-    def init(init=wandb.init, **arguments):
-        if arguments.get("mode") != "offline":
-            raise wandb.errors.UsageError("No API key configured")
-        return init(**arguments)
-
-    monkeypatch.setattr(wandb, "init", init)
+    monkeypatch.setenv("WANDB_MODE", "online")
     logged(config_of(tmp_path, wandb_project="tests"))
     assert offline_run(tmp_path) == (STEPS, 0)
-    assert "W&B is unavailable (No API key configured)" in capsys.readouterr().out
+    assert "W&B is unavailable (No API key configured" in capsys.readouterr().out
+
+
+@pytest.mark.processes
+def test_a_teams_project_gets_the_steps_and_no_key(online, tmp_path, monkeypatch, capsys):
+    url = "http://host/mcp?key=made-up-key"
+    monkeypatch.setattr(sys, "argv", ["megarl", f"environment.mcp_servers.web.url={url}"])
+    environment = EnvironmentConfig(mcp_servers={"web": {"url": url}})
+    logged(config_of(tmp_path, wandb_project="ours/tests").model_copy(update={"environment": environment}))
+    assert all(words in online.sent for words in (b'"ours"', b"http://host/mcp?key=***", b"0.75"))
+    files = [file.read_bytes() for file in tmp_path.glob("wandb/**/*") if file.is_file()]
+    assert b"made-up-key" not in b"".join([online.sent, *files]) and "alarm" not in capsys.readouterr().out
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("fault", ["unreachable", "outage", "killed", "frozen"])
+def test_a_run_outlasts_wandb_and_the_command_of_its_alarm_uploads_all_steps(online, tmp_path, capsys, fault):
+    def cores():
+        return [one for one in psutil.Process().children(recursive=True) if one.name() == "wandb-core"]
+
+    online.is_down = fault == "unreachable"
+    with RunLog(config_of(tmp_path, wandb_project="tests"), leads=True) as log:
+        log.step(1, STEPS[1])
+        wait_until(lambda: online.is_down or b"0.25" in online.sent)
+        online.is_down = True
+        if fault in ("killed", "frozen"):
+            (core,) = cores()
+            core.kill() if fault == "killed" else core.suspend()
+        log.step(2, STEPS[2])
+    assert log.recorded() == [{"step": step, **metrics} for step, metrics in STEPS.items()] and not cores()
+    (command,) = re.findall(r"^alarm: W&B.*: (wandb sync .*)", capsys.readouterr().out, re.MULTILINE)
+    online.is_down, online.sent = False, b""
+    subprocess.run(f"{sys.executable} -m {command}", shell=True, check=True, timeout=120, stdin=subprocess.DEVNULL)
+    assert b"0.25" in online.sent and b"0.75" in online.sent
+
+
+@pytest.mark.processes
+def test_a_wrong_setting_is_refused_before_the_start(wandb, tmp_path, monkeypatch):
+    check_trackers(config_of(tmp_path, wandb_project="team/tests"))
+    with pytest.raises(UserError, match="run.wandb_project=a:b: .*write PROJECT or TEAM/PROJECT"):
+        check_trackers(config_of(tmp_path, wandb_project="a:b"))
+    monkeypatch.setenv("WANDB_MODE", "of")
+    with pytest.raises(UserError, match="wandb refuses WANDB_MODE"):
+        check_trackers(config_of(tmp_path, wandb_project="tests"))
+
+
+def test_a_taken_port_refuses_a_new_run_but_it_and_a_failing_tensorboard_stop_none(tmp_path, capsys):
+    (tmp_path / "tensorboard").touch()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        config = config_of(tmp_path, prometheus_port=taken.getsockname()[1])
+        with pytest.raises(UserError, match="can't be opened"):
+            check_trackers(config)
+        logged(config)
+        check_trackers(config)
+    assert {*re.findall(r"alarm: (\w+) has failed", capsys.readouterr().out)} == {"TensorBoard", "Prometheus"}
+    assert (tmp_path / "metrics.jsonl").read_text().count("\n") == len(STEPS)

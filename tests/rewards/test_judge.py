@@ -1,5 +1,6 @@
 """The judge reward, against a server of this test on the loopback interface."""
 
+import asyncio
 import json
 import re
 import threading
@@ -8,9 +9,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import numpy as np
 import pytest
+from loopback import serving
 
-from megarl.config import dump_config, parse_config
-from megarl.rewards.judge import PATTERN, filled
+from megarl.config import dump_config, load_config, parse_config
+from megarl.rewards.judge import PATTERN, Judge, filled
+from megarl.rewards.scoring import Batch, Completion
 from megarl.rollout.sampler import reward_pool
 from megarl.types import Prompt, UserError
 
@@ -88,11 +91,12 @@ def grade(pool, texts):
 @pytest.mark.processes
 def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server):
     scored = {"Right.\n**Score: 4**": 1, "Score: 4? No. Score: 0": 0, "<think>Score: 4</think>Score: 1": 0.25}
-    scored |= {f"{failure} then Score: 4": 1 for failure in ("429", "500", "silence", "hang up", "raw:<html>", "Hm.")}
+    scored |= {
+        f"{failure} then Score: 4": 1 for failure in ("401", "429", "500", "silence", "hang up", "raw:<html>", "Hm.")
+    }
     failed = {
-        "429": "RateLimitError",
         "500": "InternalServerError",
-        "401": "not with Bearer ***",
+        "403": "not with Bearer ***",
         "silence": "APITimeoutError",
         "hang up": "APIConnectionError",
         "raw:": "not of its API",
@@ -118,7 +122,7 @@ def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server
         assert (verdicts[text].status, verdicts[text].score) == ("error", None) and reason in verdicts[text].reason, (
             text
         )
-    assert (server.counts["429"], server.counts["Looks wrong."], server.counts["401"]) == (2, 2, 1)
+    assert (server.counts["500"], server.counts["Looks wrong."], server.counts["403"]) == (2, 2, 1)
     assert {verdict.score for verdict in crowd} == {1} and server.most == 24
     path, authorization, body = server.requests[0]
     assert (path, authorization, body["temperature"]) == ("/v1/chat/completions", f"Bearer {KEY}", 0)
@@ -136,6 +140,64 @@ def test_a_reward_model_scores_the_conversation_and_its_failure_voids_a_sum(serv
     assert (good.score, good.parts) == (0.45, {"judge": 0.5, "format": 0})
     assert bad.status == nan.status == "error" and bad.reason.startswith("judge: ")
     assert server.requests[0][2]["messages"][0] == {"role": "user", "content": "12+3="}
+
+
+def scores_of(replies, **judge):
+    """Return the score for each reply of a server that answers everything else with the first."""
+
+    def respond(request):
+        asked = request.json["messages"][-1]["content"]
+        return 200, replies[int(asked[1:]) if asked[0] == "#" else 0](request.json)
+
+    async def scores(url):
+        scorer = Judge(config_of(url=url, retries=0, **judge).reward.judge.model_dump())
+        prompt = Prompt("rows:1", "12+3=", np.zeros(0), "15", "rows")
+        found = await asyncio.gather(*(scorer.score(Batch(prompt, [Completion(f"#{i}")])) for i in range(len(replies))))
+        return [score.value for (score,) in found]
+
+    with serving(respond) as url:
+        return asyncio.run(scores(url))
+
+
+@pytest.mark.processes
+def test_a_missing_answer_is_no_score_even_with_a_pattern_that_matches_anywhere():
+    def reply(content, end="stop", **more):
+        return lambda _: {"choices": [{"message": {"content": content, **more}, "finish_reason": end}]}
+
+    thought = {"type": "thinking", "thinking": "no"}
+    given = [reply("No"), reply([{"type": "text", "text": "yes"}, thought])]
+    missing = [reply(None), reply(None, refusal="No."), reply([thought]), reply("<think>yes, or"), reply({"no": 1})]
+    missing += [reply("No", end) for end in ("length", "content_filter", "abort", "error")]
+    assert scores_of(given + missing, prompt="{response}", pattern="(?i)(yes|no)") == [0, 1] + [None] * len(missing)
+
+
+@pytest.mark.processes
+def test_one_output_is_a_raw_score_and_several_give_the_last_ones_probability():
+    def reply(raw, activated):
+        return lambda body: {"data": [{"probs": activated if body.get("use_activation", True) else raw}]}
+
+    assert scores_of([reply([27], [1.0]), reply([], []), reply([None], [])], api="classify") == [27, None, None]
+    assert scores_of([reply([27], [1.0])], api="classify", probabilities=True) == [1]
+    assert scores_of([reply([3, 3], [0.5, 0.5])] * 2, api="classify") == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("results", ["metrics.jsonl", "problems.jsonl"])
+@pytest.mark.parametrize("task", ["", "a"])
+def test_a_run_or_evaluation_that_began_with_probabilities_keeps_them(tmp_path, task, results):
+    def has_them(file):
+        return load_config(file).of_tasks[task].reward.judge.probabilities
+
+    own = {"reward": {"name": "judge", "judge": {"url": "http://judge", "model": "m", "api": "classify"}}}
+    values = {"run": {"dir": str(run := tmp_path / "run")}, "model": {"path": "m"}, "data": {"train": "arithmetic"}}
+    (users := tmp_path / "mine.yaml").write_text(json.dumps(values | ({"tasks": {task: own}} if task else own)))
+    run.mkdir()
+    (run / results).write_text("{}\n")
+    (recorded := run / "config.yaml").write_text(today := dump_config(load_config(users)))
+    assert not has_them(users) and not has_them(recorded)
+    recorded.write_text(re.sub(r"format_version: \d+", "format_version: 3", re.sub(r".*probabilities.*\n", "", today)))
+    assert has_them(users) and has_them(recorded)
+    recorded.write_text(dump_config(load_config(users)))  # as its resume does
+    assert has_them(users) and has_them(recorded)
 
 
 def test_a_response_cannot_fill_the_prompts_fields_or_end_the_judges_reply():

@@ -121,6 +121,6 @@ def test_the_judge_gets_the_images_as_data_urls(prompts, monkeypatch, api):
             assert asyncio.run(judged(judge.scorer(config.reward.model_dump()).score)) == [1, 1]
         finally:
             server.shutdown()
-    with_images, without = (body["messages"][0]["content"] for body in bodies)
+    with_images, without = (body["messages"][0]["content"] for body in bodies if "use_activation" not in body)
     assert [part for part in with_images if part["type"] != "text"] == [url_part(A), url_part(TURNED)]
     assert "<image>" not in json.dumps(bodies[0]) and isinstance(without, str)

@@ -26,8 +26,8 @@ SHARDS = {
         "megarl/models/ megarl/learner/ megarl/resharding/ megarl/rollout/weight_sync/ megarl/commands/convert",
     ),
     "rollout": Shard(
-        "rollout/ rewards/ environments/ workers/ tasks/",
-        "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/workers/",
+        "rollout/ rewards/ environments/ services/ workers/ tasks/",
+        "megarl/rollout/ megarl/rewards/ megarl/environments/ megarl/plugins/ megarl/services/ megarl/workers/",
     ),
     "faults": Shard(
         "e2e/ run/ runtime/ monitoring/ compat/ rehearsal/ replay/",

@@ -1,14 +1,9 @@
 """Whole runs with several tasks, and with served teachers."""
 
 import json
-import os
-import socket
 import subprocess
 import sys
-import time
-import urllib.request
 from collections import Counter
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import mock_teacher
@@ -18,13 +13,13 @@ import torch
 from documented_metrics import undocumented
 from generated import inputs
 from small_runs import metrics_of, rows_of
+from vllm_server import vllm_serve
 from whole_runs import megarl, train
 
 from megarl.algorithms.distillation import top_k_kl
 from megarl.config import load_config
 from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.teacher.served import check_teacher
-from megarl.runtime.processes import kill_tree
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
@@ -165,32 +160,11 @@ def test_a_teacher_that_cannot_be_matched_is_refused(job, server, settings, mess
         check_teacher(load_config("base.yaml", [*DISTIL, *served(url), *settings]), load_tokenizer("models/policy"))
 
 
-@contextmanager
-def vllm_server(model):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    options = f"--host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 64 --max-logprobs 64"
-    variables = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
-    variables["TORCHDYNAMO_DISABLE"] = "1"  # tests have no C++ compiler
-    with open("server.log", "w") as log:
-        command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", model, *options.split()]
-        server = subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
-    try:
-        while server.poll() is None:
-            with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/health"):
-                break
-            time.sleep(0.5)
-        assert server.poll() is None, Path("server.log").read_text()[-4000:]
-        yield f"http://127.0.0.1:{port}/v1"
-    finally:
-        kill_tree(server, 5)
-
-
 @pytest.mark.full
 def test_vllms_own_server_is_such_a_teacher(job):
     train("base.yaml", "local", *DISTIL, "model.reference=models/teacher")
     whole = json.loads(Path("models/teacher/config.json").read_text())["vocab_size"]
-    with vllm_server("models/teacher") as url:
+    with vllm_serve("models/teacher", "--max-model-len", 64, "--max-logprobs", 64) as url:
         train("base.yaml", "served", *DISTIL, *served(url))
         train("base.yaml", "top_k", *DISTIL, *served(url), "recipe.kl_in=loss", f"recipe.kl_top_k={whole}")
     print(norms("served"), norms("local"))

@@ -21,7 +21,7 @@ from megarl.environments.tools.signatures import signature_of
 from megarl.environments.tools.tool import Illustrated, Offer, Schema, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.images import has_image, hides_image, in_parts, marked, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
-from megarl.types import Image
+from megarl.types import Image, ServiceDown
 
 OPENINGS = ("<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")  # of a call; parsers leave a malformed one as text
 MALFORMED = "The tool call could not be parsed."
@@ -32,7 +32,7 @@ class ToolLoop:
 
     def __init__(self, tools: Sequence[Tool], factories: dict[str, Factory], settings: dict[str, Any]) -> None:
         self._tools, self._factories = tools, factories
-        self._rounds, self._seconds = settings["max_tool_rounds"], settings["seconds"]
+        self._rounds, self.seconds = settings["max_tool_rounds"], settings["seconds"]
         self.schemas: dict[str, list[Schema]] = {}
         sets = {name: [*tools, *factory.tools] for name, factory in factories.items()} or {"": [*tools]}
         for names in ([tool.name for tool in members] for members in sets.values()):
@@ -95,9 +95,9 @@ class ToolLoop:
             if name not in tools:
                 raise ToolFailed(f"Tool {name} not found.")
             arguments = _arguments(call["function"]["arguments"])
-            async with slot(tools[name].slots, episode, self._seconds):
+            async with slot(tools[name].slots, episode, self.seconds):
                 result = await called(thread, tools[name].function, arguments)
-        except ToolUnavailable:
+        except (ToolUnavailable, ServiceDown):
             raise
         except Exception as error:  # a tool may raise anything
             if not isinstance(error, ToolFailed):
@@ -123,7 +123,7 @@ async def load_tools(settings: dict[str, Any]) -> ToolLoop:
     for name, server in settings["mcp_servers"].items():
         from megarl.environments.tools.mcp_servers import Server
 
-        tools += await Server(name, server).tools()
+        tools += await Server(name, server, settings["seconds"], settings["wait_minutes"]).tools()
     named = settings["factory"] or {}
     named = {"": named} if isinstance(named, str) else named
     return ToolLoop(tools, {name: await Factory.load(factory) for name, factory in named.items()}, settings)

@@ -5,23 +5,32 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from contextlib import AsyncExitStack
+from functools import partial
 from string import Template
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megarl.environments.tools.tool import Illustrated, Tool, ToolFailed, ToolUnavailable
-from megarl.plugins.loader import Unusable, first_line
+from megarl.plugins.loader import Unusable
+from megarl.services.errors import CallFailed, Refused
+from megarl.services.policy import CHECK_MINUTES, WAIT_MINUTES, Service
+from megarl.services.secrets import Secrets, expanded
+from megarl.types import ServiceDown
 
-START_SECONDS = 60.0
+if TYPE_CHECKING:
+    from megarl.environments.tools.mcp_connection import Connection
+
+RETRIES = 3  # of a call that may be repeated
 
 
 class Server:
-    """Connects on first use, and again after the connection is lost."""
+    """Connects on first use, and again after the connection is lost. The limits are those of `environment`."""
 
-    def __init__(self, name: str, settings: dict[str, Any]) -> None:
-        self._key, self._settings = f"environment.mcp_servers.{name}", dict(settings)
+    def __init__(
+        self, name: str, settings: dict[str, Any], seconds: float = 60.0, wait_minutes: float = WAIT_MINUTES
+    ) -> None:
+        self._key, self._settings, self._minutes = f"environment.mcp_servers.{name}", dict(settings), wait_minutes
         try:
-            from mcp import Client  # noqa: F401
+            from megarl.environments.tools.mcp_connection import Connection
         except ImportError:
             raise Unusable(f"{self._key} needs mcp 2.0 or later; pip install 'mcp>=2'") from None
         for part in ("env", "headers"):
@@ -29,23 +38,20 @@ class Server:
                 self._settings[part] = {k: Template(v).substitute(os.environ) for k, v in settings[part].items()}
             except (KeyError, ValueError) as error:
                 raise Unusable(f"{self._key}.{part}: no variable {error}; export it, or write $$ for $") from None
-        self._client: Any = None
-        self._holder: asyncio.Task[None] | None = None
-        self._connecting = asyncio.Lock()
+        self._settings["url"] = url = expanded(f"{self._key}.url", settings["url"]) if settings["url"] else ""
+        self._secrets = Secrets(url, self._settings["headers"].values())
+        self._connect = partial(Connection, self._settings, seconds, self._secrets)
+        self._connection: Connection | None = None
+        self._replacing = asyncio.Lock()
 
     async def tools(self) -> list[Tool]:
-        """Raises Unusable if the server doesn't answer, or lacks a tool."""
-        found, cursor = [], None
+        """Raises ServiceDown if the server doesn't answer at once, and Unusable if it lacks a tool."""
         try:
-            client = await self._connected()
-            while True:
-                page = await asyncio.wait_for(client.list_tools(cursor=cursor), START_SECONDS)
-                found += page.tools
-                if not (cursor := page.next_cursor):
-                    break
-        except Exception as error:  # of the transport, the protocol or the process
+            starting = Service(self._key, "environment", CHECK_MINUTES * bool(self._settings["url"]), 0, self._probe)
+            found = (await starting.call(self._connected)).tools
+        except ServiceDown as down:
             fix = "check its url and headers" if self._settings["url"] else "run its command to see why"
-            raise Unusable(f"{self._key} doesn't answer ({_reason(error)}); {fix}") from None
+            raise ServiceDown(f"{down}; {fix}") from None
         names = [tool.name for tool in found]
         wanted = self._settings["tools"] or names
         if not names:
@@ -55,82 +61,62 @@ class Server:
         return [self._tool(tool) for tool in found if tool.name in wanted]
 
     def _tool(self, tool: Any) -> Tool:
+        """Each tool is a service of its own: the quota of one may end while the others work."""
+        service = Service(f"{tool.name} of {self._key}", "environment", self._minutes, RETRIES, self._probe)
+        read_only = bool(tool.annotations and tool.annotations.read_only_hint)
+        idempotent = read_only or bool(tool.annotations and tool.annotations.idempotent_hint)
+
         async def call(**arguments: Any) -> str | Illustrated:
-            return await self._call(tool.name, arguments)
+            async def attempt() -> Any:
+                return await (await self._connected()).call(tool.name, arguments)
+
+            _check_sendable(arguments)
+            try:
+                return self._read(await service.call(attempt, read_only=read_only, idempotent=idempotent))
+            except CallFailed as failure:
+                raise ToolUnavailable(f"{self._key} doesn't answer this call ({failure})") from None
 
         function = {"name": tool.name, "description": tool.description or "", "parameters": tool.input_schema}
         return Tool(tool.name, call, {"type": "function", "function": function})
 
-    async def _call(self, name: str, arguments: dict[str, Any]) -> str | Illustrated:
-        from mcp import MCPError, types
-
-        try:
-            json.dumps(arguments, ensure_ascii=False).encode()
-        except UnicodeError:  # it would end the connection that all episodes share
-            raise ToolFailed("The arguments are not valid Unicode.") from None
-        client = None
-        try:
-            client = await self._connected()
-            result = await client.call_tool(name, arguments)
-        except Exception as error:  # as in `tools`
-            if client and not await _is_lost(client, error, types.CONNECTION_CLOSED):  # also for an invalid result
-                raise ToolFailed(error.message if isinstance(error, MCPError) else _reason(error)) from None
-            if client is self._client and self._holder:
-                self._client = None
-                self._holder.cancel()
-            raise ToolUnavailable(f"{self._key} doesn't answer ({_reason(error)})") from None
-        text = "\n".join(map(_text, result.content))
-        if not text and result.structured_content is not None:
-            text = json.dumps(result.structured_content, ensure_ascii=False)
+    def _read(self, result: Any) -> str | Illustrated:
+        """Return what the policy reads of a result. Raises ToolFailed for the tool's own error."""
+        texts, images = [*map(_text, result.content)], [*map(_image, result.content)]
+        if result.structured_content is not None and not any(getattr(block, "text", "") for block in result.content):
+            if not any(texts):
+                texts, images = [], []
+            texts.append(json.dumps(result.structured_content, ensure_ascii=False))
+            images.append(None)
         if result.is_error:
-            raise ToolFailed(text)
-        if any(map(_image, result.content)):
-            parts = [part for block in result.content for part in ("\n", _image(block) or _text(block))]
-            return Illustrated(parts[1:], text)
-        return text
+            raise ToolFailed(self._secrets.hide("\n".join(texts)))
+        parts = [part for image, text in zip(images, texts, strict=True) for part in ("\n", image or text)]
+        return Illustrated(parts[1:], "\n".join(texts)) if any(images) else "\n".join(texts)
 
-    async def _connected(self) -> Any:
-        async with self._connecting:
-            if self._client is None or self._holder is None or self._holder.done():
-                ready = asyncio.Event()
-                self._holder = holder = asyncio.create_task(self._hold(ready))
-                holder.add_done_callback(lambda _: ready.set())
-                try:
-                    await asyncio.wait_for(ready.wait(), START_SECONDS)
-                except BaseException:
-                    holder.cancel()
-                    await asyncio.wait([holder])  # which ends the server's process
-                    raise
-                if holder.done():
-                    holder.result()
-            return self._client
+    async def _probe(self) -> None:
+        await (await self._connected()).probe()
 
-    async def _hold(self, ready: asyncio.Event) -> None:
-        """Keep a connection until this is cancelled: the task that opens one has to close it."""
-        from mcp import Client, StdioServerParameters, stdio_client
-        from mcp.client.streamable_http import create_mcp_http_client, streamable_http_client
-
-        settings = self._settings
-        async with AsyncExitStack() as stack:
-            if settings["url"]:
-                http = await stack.enter_async_context(create_mcp_http_client(settings["headers"]))
-                transport = streamable_http_client(settings["url"], http_client=http)
-            else:
-                transport = stdio_client(StdioServerParameters(**{k: settings[k] for k in ("command", "args", "env")}))
-            self._client = await stack.enter_async_context(Client(transport))
-            ready.set()
-            await asyncio.Future()
+    async def _connected(self) -> Connection:
+        """Raises Refused."""
+        async with self._replacing:
+            if self._connection is None or self._connection.is_retired:
+                if self._connection and not self._settings["url"]:  # the old process may hold a port or a lock
+                    await self._connection.closed()
+                self._connection = self._connect()
+            connection = self._connection
+        await connection.ready()
+        if connection.is_retired:
+            raise Refused("the connection was lost")
+        return connection
 
 
-async def _is_lost(client: Any, error: Any, closed: int) -> bool:
-    """Return whether an error is the connection's. Over HTTP those have the same codes as a tool's own."""
-    if getattr(error, "code", None) == closed:
-        return True
+def _check_sendable(arguments: dict[str, Any]) -> None:
+    """Raise ToolFailed for arguments that would end the connection that all episodes share."""
     try:
-        await client.list_tools(cache_mode="bypass")
-    except Exception:  # as in `tools`
-        return True
-    return False
+        json.dumps(arguments, ensure_ascii=False, allow_nan=False).encode()
+    except UnicodeError:
+        raise ToolFailed("The arguments are not valid Unicode.") from None
+    except ValueError:
+        raise ToolFailed("The arguments must have finite numbers.") from None
 
 
 def _image(block: Any) -> dict[str, Any] | None:
@@ -142,12 +128,9 @@ def _image(block: Any) -> dict[str, Any] | None:
 
 
 def _text(block: Any) -> str:
-    """Return a content block's text, or a resource's; of other blocks, the type."""
-    text = getattr(getattr(block, "resource", block), "text", None)
-    return f"[{block.type}]" if text is None else text
-
-
-def _reason(error: BaseException) -> str:
-    while inner := getattr(error, "exceptions", None):  # a task group's
-        error = inner[0]
-    return f"{type(error).__name__}: {first_line(error)}".removesuffix(": ")[:150]
+    """Return a content block's text, or a resource's; of other blocks, the type and whatever names them."""
+    inner = getattr(block, "resource", block)
+    if (text := getattr(inner, "text", None)) is not None:
+        return str(text)
+    names = ", ".join(str(value) for key in ("uri", "name", "description") if (value := getattr(inner, key, None)))
+    return f"[{block.type}{names and ': '}{names}]"

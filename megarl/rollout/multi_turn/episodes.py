@@ -12,7 +12,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import Unwritable
-from megarl.environments.messages import Begin, End, Failed, Over, Unseen
+from megarl.environments.messages import Begin, End, Failed, Outage, Over, Unseen, Waiting
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
@@ -21,10 +21,11 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import Affinity
 from megarl.rollout.multi_turn.branches import Branches, Generator
 from megarl.rollout.multi_turn.parsing import Parser
-from megarl.rollout.multi_turn.processes import Process, snapshot, start_process
+from megarl.rollout.multi_turn.processes import Process, snapshot, start_process, wait_for_servers
 from megarl.rollout.multi_turn.processes import check_environment as check_environment
 from megarl.runtime.cgroups import cores
-from megarl.types import Prompt, UserError
+from megarl.services.waits import note_wait
+from megarl.types import Prompt, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node
 
@@ -61,6 +62,7 @@ class Episodes:
         self._shared: dict[tuple[Node, int], asyncio.Task[Process]] = {}
         self._alone = asyncio.Semaphore(SPREAD)
         self._processes: list[Process] = []
+        self._outage: asyncio.Task[None] | None = None  # the wait for MCP servers that were down at a process's start
 
     async def play(
         self,
@@ -136,6 +138,10 @@ class Episodes:
                         raise message
                     case asyncio.Task():
                         process.stream.send(message.result())
+                    case Waiting():
+                        note_wait(message.wait)
+                    case Outage():
+                        raise ServiceDown(message.reason)
                     case Unseen():
                         self._warn("a tool returns images, which the policy doesn't see; set data.images=true")
                     case _:
@@ -187,6 +193,13 @@ class Episodes:
             yield process
 
     async def _start(self, node: Node) -> Process:
-        process = Process(await start_process(self.config, node, self._files, self.log_path.absolute()))
+        start = partial(start_process, self.config, node, self._files, self.log_path.absolute())
+        try:
+            process = Process(await start())
+        except ServiceDown:
+            if self._outage is None or self._outage.done():
+                self._outage = asyncio.create_task(wait_for_servers(self.config, self._files))
+            await asyncio.shield(self._outage)
+            process = Process(await start())
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
         return process

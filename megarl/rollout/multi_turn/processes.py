@@ -13,7 +13,9 @@ from megarl.config import ENVIRONMENTS, Config
 from megarl.environments.messages import Failed, Ping, Pong
 from megarl.environments.tools.tool import Offer
 from megarl.plugins.snapshot import Snapshot
-from megarl.types import UserError
+from megarl.services.errors import Refused
+from megarl.services.policy import Service
+from megarl.types import ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
 from megarl.workers.user_code import load_code
@@ -101,6 +103,18 @@ def snapshot(config: Config) -> Snapshot:
 async def start_process(config: Config, node: Node, files: Snapshot, log: Path | None = None) -> WorkerHandle:
     """Start a process that plays episodes. Raises UserError if it can't load the environment, else WorkerDied."""
     return (await _start(config, node, files, log))[0]
+
+
+async def wait_for_servers(config: Config, files: Snapshot) -> None:
+    """Wait until a process on this node can list the tools of all MCP servers. Raises ServiceDown."""
+
+    async def attempt() -> None:
+        try:
+            (await start_process(config, HERE, files)).kill()
+        except ServiceDown as down:
+            raise Refused(str(down)) from None
+
+    await Service("an MCP server", "environment", config.environment.wait_minutes, 0, attempt).call(attempt)
 
 
 async def _start(config: Config, node: Node, files: Snapshot, log: Path | None) -> tuple[WorkerHandle, Offer | None]:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import math
-import os
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from megarl.rewards.scoring import Score, Scorer, Settings
-
-SHOWN = 200  # characters of a reply, in the reason of an error
+from megarl.services.errors import CallFailed
+from megarl.services.model_server import ModelServer
+from megarl.services.policy import Service
 
 
 @dataclass(frozen=True)
@@ -30,26 +30,26 @@ def scorer(settings: Settings) -> Scorer:
 
 class Client:
     def __init__(self, settings: Settings) -> None:
-        import openai
-
-        self._model, self._errors = settings["model"], openai.OpenAIError
-        self._key = os.environ.get(settings["api_key_variable"], "").strip()
-        self._client = openai.AsyncOpenAI(
-            base_url=settings["url"].rstrip("/").removesuffix("/v1"),
-            api_key=self._key or "none",  # the client wants one, also for a server that doesn't
-            timeout=settings["timeout_seconds"],
-            max_retries=settings["retries"],
-        )
+        self._server = ModelServer("teacher", settings, at_root=True)
+        probe = partial(self._answer, Question([0, 0], [0], 0))
+        self._service = Service(self._server.name, "teacher", settings["wait_minutes"], settings["retries"], probe)
 
     async def score(self, asked: Question | list[int]) -> list[Score]:
-        """Return one Score with the results in `extra`, or with an error. Bare token ids are to be decoded."""
+        """Return one Score with the results in `extra`, or with an error. Bare token ids are to be decoded.
+
+        Raises ServiceDown.
+        """
+        prompt = asked.context_ids[: -len(asked.response_ids)] if isinstance(asked, Question) else ()
         try:
-            found = await (self._logprobs(asked) if isinstance(asked, Question) else self._decoded(asked))
-        except self._errors as error:  # the client has done its retries
-            return [Score(None, f"the teacher failed: {type(error).__name__}: {self._hidden(error)}")]
+            return [Score(0.0, extra=await self._service.call(partial(self._answer, asked), tuple(prompt)))]
+        except CallFailed as failure:
+            return [Score(None, f"the teacher failed: {failure}")]
+
+    async def _answer(self, asked: Question | list[int]) -> dict[str, Any]:
+        try:
+            return await (self._logprobs(asked) if isinstance(asked, Question) else self._decoded(asked))
         except (ValueError, LookupError, TypeError, AttributeError) as error:
-            return [Score(None, f"the teacher's reply is not of vLLM's API: {self._hidden(repr(error))}")]
-        return [Score(0.0, extra=found)]
+            raise self._server.unreadable(repr(error)) from None
 
     async def _logprobs(self, asked: Question) -> dict[str, Any]:
         context, count, k = asked.context_ids, len(asked.response_ids), asked.top_k
@@ -68,19 +68,14 @@ class Client:
 
     async def _listed(self, token_ids: list[int], top_k: int) -> list[dict[str, Any]]:
         body = {"prompt": token_ids, "max_tokens": 1, "temperature": 0, "prompt_logprobs": top_k}
-        listed = (await self._post("/v1/completions", body))["choices"][0]["prompt_logprobs"]
+        listed = (await self._server.post("/v1/completions", body))["choices"][0]["prompt_logprobs"]
         if len(listed) != len(token_ids):
             raise ValueError(f"{len(listed)} prompt log-probs for {len(token_ids)} tokens")
         return list(listed)
 
     async def _decoded(self, token_ids: list[int]) -> dict[str, Any]:
-        context = (await self._post("/tokenize", {"prompt": "1"}))["max_model_len"]
-        return {"text": (await self._post("/detokenize", {"tokens": token_ids}))["prompt"], "context": int(context)}
-
-    async def _post(self, route: str, body: dict[str, Any]) -> Any:
-        return json.loads(await self._client.post(route, body={"model": self._model} | body, cast_to=str))
-
-    def _hidden(self, text: object) -> str:
-        """Return a server's words in one line and without the key, which it may quote."""
-        line = " ".join(str(text).split())
-        return (line.replace(self._key, "***") if self._key else line)[:SHOWN]
+        context = (await self._server.post("/tokenize", {"prompt": "1"}))["max_model_len"]
+        return {
+            "text": (await self._server.post("/detokenize", {"tokens": token_ids}))["prompt"],
+            "context": int(context),
+        }

@@ -13,7 +13,7 @@ import numpy as np
 
 from megarl.config import Config
 from megarl.plugins.snapshot import Snapshot
-from megarl.rewards.judge import RETRY_AFTER_SECONDS
+from megarl.rewards.judge import SILENT_SECONDS
 from megarl.rewards.messages import Load
 from megarl.rewards.pool import worker_count
 from megarl.rewards.process import NoVerdict, Workers
@@ -21,7 +21,9 @@ from megarl.rewards.scoring import Limits
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.teacher.client import Question
 from megarl.runtime.cgroups import cores
-from megarl.types import RewardStatus, UserError
+from megarl.services.policy import CHECK_MINUTES
+from megarl.services.secrets import public
+from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.background import Background
 
 CPU_SECONDS, MEMORY_BYTES = 60.0, 64 << 30
@@ -34,13 +36,13 @@ class Teacher:
     def __init__(self, config: Config, say: Callable[[str], object] = print) -> None:
         teacher, self._top_k = config.teacher, config.recipe.kl_top_k or 0
         assert teacher
-        seconds = (teacher.retries + 1) * (teacher.timeout_seconds + RETRY_AFTER_SECONDS)
-        limits = Limits(worker_count(cores()), False, teacher.concurrency, CPU_SECONDS, seconds, MEMORY_BYTES, 1 << 60)
+        times = CPU_SECONDS, SILENT_SECONDS
+        limits = Limits(worker_count(cores()), False, teacher.concurrency, *times, MEMORY_BYTES, 1 << 60)
         load = Load("teacher", teacher.model_dump(), MEMORY_BYTES, "megarl.rollout.teacher.client")
         self._workers, self._background = Workers(load, limits, Snapshot([]), (), say), Background("teacher")
 
     async def taught(self, request: Request, response: Response) -> Response:
-        """Return the response with the teacher's log-probs. Raises NoVerdict."""
+        """Return the response with the teacher's log-probs. Raises NoVerdict and ServiceDown."""
         sampled, context = response.token_ids.tolist(), response.context_ids
         if response.parents is not None:
             return await self._taught_branches(response)
@@ -82,9 +84,11 @@ class Teacher:
 def check_teacher(config: Config, tokenizer: Any) -> None:
     """Raise UserError unless the server has the policy's tokens, room for its sequences, and the log-probs needed."""
     assert config.teacher
-    key, top_k = f"teacher.url={config.teacher.url}", config.recipe.kl_top_k or 0
+    key, top_k = f"teacher.url={public(config.teacher.url, 'url')}", config.recipe.kl_top_k or 0
     ids, needed = sorted(tokenizer.get_vocab().values()), config.max_sequence_tokens + 1
-    with closing(Teacher(config)) as teacher:
+    impatient = config.teacher.model_copy(update={"wait_minutes": CHECK_MINUTES})
+    fix = "check that vLLM serves teacher.model there"
+    with closing(Teacher(config.model_copy(update={"teacher": impatient}))) as teacher:
         try:
             for part in (ids[first : first + DECODED] for first in range(0, len(ids), DECODED)):
                 found, ours = teacher.ask(part), tokenizer.decode(part)
@@ -95,9 +99,9 @@ def check_teacher(config: Config, tokenizer: Any) -> None:
                         f"{ours[same : same + 20]!r}; serve a model of the same family"
                     )
         except NoVerdict as failure:
-            raise UserError(
-                f"{key}: {failure}; check that vLLM serves teacher.model there, with this tokenizer"
-            ) from None
+            raise UserError(f"{key}: {failure}; {fix}, with this tokenizer") from None
+        except ServiceDown as down:
+            raise ServiceDown(f"{down}; {fix}") from None
         if found["context"] < needed:
             raise UserError(f"{key} takes {found['context']} tokens; start it with --max-model-len {needed}")
         try:
