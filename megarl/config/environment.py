@@ -108,6 +108,9 @@ class EnvironmentConfig(Section):
         description="budget of an episode: the distinct tokens of all its branches after the first prompt; null: "
         "rollout.max_response_tokens",
     )
+    error_score: float | None = Field(
+        None, description="score of an episode in which your function raises after a turn; null: it is masked out"
+    )
     turn_rewards: bool = Field(False, description="the environment calls `episode.reward`; needs a critic")
     workers: Runtime[int | None] = Field(
         None, ge=1, description="processes per node; null: one per four cores, at most 16"
@@ -181,6 +184,8 @@ class EnvironmentConfig(Section):
     def _is_one_environment(self) -> EnvironmentConfig:
         if (self.name or self.verifiers) and len(self._settings) > 1:
             raise UserError(f"{self._settings[0]} and {self._settings[1]} both answer the policy; remove one")
+        if self.error_score is not None and not self.name:
+            raise UserError("environment.error_score is for the exceptions of environment.name; remove it")
         for name, server in self.mcp_servers.items():
             if bool(server.url or server.headers) == bool(server.command or server.args or server.env) or not (
                 server.url or server.command

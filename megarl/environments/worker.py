@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from megarl.environments.causes import is_of_infrastructure
 from megarl.environments.chat_endpoint import LIMIT_CODE
 from megarl.environments.episode import Episode, OutOfTokens
 from megarl.environments.messages import Begin, Begun, End, Failed, Outage, Over, Ping, Pong, Said, Waiting
@@ -44,13 +45,26 @@ async def _loaded(settings: dict[str, Any]) -> tuple[Callable[[Episode], Any], O
     """Import the environment in the running loop, which a client at the top of its module may need."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     if settings["name"]:
-        return load(settings["name"]), None
+        play, score = load(settings["name"]), settings["error_score"]
+        return play if score is None else partial(_with_error_score, play, score), None
     if settings["verifiers"]:
         adapter = Adapter(settings)
         await adapter.start()
         return adapter, adapter.offer
     tools = await load_tools(settings)
     return tools, tools.offer
+
+
+async def _with_error_score(play: Callable[[Episode], Any], score: float, episode: Episode) -> Any:
+    """Agent libraries raise on the policy's mistakes, such as an unknown tool or too many turns."""
+    try:
+        return await play(episode)
+    except Exception as error:  # as in `_play`
+        if episode.said.latest is None or failure_of(0, error).is_exhausted or is_of_infrastructure(error):
+            raise
+        traceback.print_exc()
+        episode.count_tool_error()
+        return score
 
 
 async def serve(stream: Stream, play: Callable[[Episode], Any]) -> None:

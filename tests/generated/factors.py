@@ -318,7 +318,7 @@ FACTORS = {
         "none": [{}],
         "scoring": [
             environment(name="user_code:scored_turns"),
-            environment(name="user_code:scored_turns", workers=2, concurrency=5, seconds=120.0),
+            environment(name="user_code:raising", error_score=0.0, workers=2, concurrency=5, seconds=120.0),
         ],
         "rewarded": [
             environment(name="user_code:two_turns"),

@@ -44,6 +44,10 @@ async def scored_turns(episode):
     return float(hashed(await _turns(episode), 2))
 
 
+async def raising(episode):
+    return 1 / await scored_turns(episode)
+
+
 async def chat(episode):
     message = await episode.chat(max_tokens=3)
     if hashed(message["content"] or "", 3):

@@ -12,7 +12,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import Unwritable
-from megarl.environments.messages import Begin, End, Failed, Outage, Over, Unseen, Waiting
+from megarl.environments.messages import Begin, Failed, Outage, Over, Unseen, Waiting
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
@@ -153,9 +153,7 @@ class Episodes:
             return Failed(0, str(reason))
         finally:
             branches.close()
-            del process.episodes[number]
-            if not process.is_lost:
-                process.stream.send(End(number))
+            process.end(number, seconds)
 
     def _warn(self, words: str) -> None:
         if words not in self._warned:
@@ -177,7 +175,7 @@ class Episodes:
         turn, node = divmod(next(self._turns), 1 if attempt else len(self._nodes))
         place = self._nodes[node], self._workers + turn % SPREAD if attempt else turn % self._workers
         shared = self._shared.get(place)
-        if shared is None or shared.done() and (shared.exception() or shared.result().is_lost):
+        if shared is None or shared.done() and (shared.exception() or shared.result().is_retired):
             self._shared[place] = shared = asyncio.create_task(self._start(place[0]))
         try:
             process = await asyncio.shield(shared)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import ENVIRONMENTS, Config
-from megarl.environments.messages import Failed, Ping, Pong
+from megarl.environments.messages import End, Failed, Ping, Pong
 from megarl.environments.tools.tool import Offer
 from megarl.plugins.snapshot import Snapshot
 from megarl.services.errors import Refused
@@ -31,6 +31,7 @@ class Process:
         self._process, self.stream = process, process.stream
         self.episodes: dict[int, asyncio.Queue[Any]] = {}
         self.is_lost = False
+        self.is_retired = False  # it gets no new episodes: only its end stops the thread of one that has timed out
         self._pongs: deque[asyncio.Future[None]] = deque()  # one for each ping that is under way
         self._heard = 0  # messages of episodes so far
         self._hearing = asyncio.create_task(self._hear())
@@ -51,6 +52,7 @@ class Process:
                     if isinstance(message.result(), WorkerDied):
                         raise message.result()
                     return message.result()
+            self.is_retired = True
             return Failed(number, f"the environment was silent for {seconds:g} s")
         finally:
             message.cancel()
@@ -72,8 +74,17 @@ class Process:
                 await message  # which says so
         return patience
 
+    def end(self, number: int, seconds: float) -> None:
+        """End an episode. A retired process has `seconds` after its last one, for that episode's clean-up."""
+        del self.episodes[number]
+        if self.is_lost:
+            return
+        self.stream.send(End(number))
+        if self.is_retired and not self.episodes:
+            asyncio.get_running_loop().call_later(seconds, self.kill)
+
     def kill(self) -> None:
-        self.is_lost = True
+        self.is_lost = self.is_retired = True
         self._process.kill()
 
     async def _hear(self) -> None:
@@ -88,6 +99,7 @@ class Process:
                 self._heard += 1
                 inbox.put_nowait(message)
         was_killed, self.is_lost = self.is_lost, True
+        self.is_retired = True
         died = await self._process.wait()
         if was_killed:
             died = WorkerDied("was stuck in code that awaits nothing", FailureCause.STUCK)
