@@ -95,6 +95,9 @@ class Service:
         began, strikes = time.monotonic(), 0
         while True:
             sent = await self._pacer.turn()
+            if not idempotent and self._was_down > self._was_up:  # sent into an outage, the call would be lost
+                await self._until_up(self._was_down, began)
+                continue
             try:
                 result = await attempt()
             except CallFailed as failure:
@@ -127,7 +130,7 @@ class Service:
         """Wait until a request that was sent after `failed` has been answered. Raises ServiceDown."""
         async with self._probing:
             while self._was_up < failed:
-                if self._was_down > failed:
+                if self._was_down >= failed:
                     self._check_patience(began)
                 sent = await self._pacer.turn()
                 try:

@@ -54,7 +54,8 @@ class Secrets:
 
     def __init__(self, url: str, values: Iterable[str] = ()) -> None:
         parts = _parts(url)
-        found = [*parts["user"].split(":"), *parts["path"].split("/"), *(word for v in values for word in v.split())]
+        found = [*parts["user"].split(":"), *(word for value in values for word in value.split())]
+        found += [part for part in parts["path"].split("/") if not re.fullmatch(r"[a-z_-]{,15}", part)]  # not "search"
         found += [pair.split("=", 1)[-1] for pair in re.split(r"[?&#]", parts["query"])]
         long = {form for one in found for form in (one, unquote(one)) if len(form) >= SHORTEST and one != "Bearer"}
         self._url, self._values = url, sorted((one for one in long if not PLAIN.fullmatch(one)), key=len, reverse=True)

@@ -87,7 +87,13 @@ def online(wandb, monkeypatch):
             return 503, {}
         state.sent += gzip.decompress(request.body) if request.body[:2] == b"\x1f\x8b" else request.body
         project = {"id": "p", "name": "tests", "entity": {"id": "e", "name": "team"}}
-        run = {"id": "b", "name": "r", "displayName": "run", "config": "{}", "project": project}
+        run = {
+            "id": "b",
+            "name": (request.json.get("variables") or {}).get("name"),
+            "displayName": "run",
+            "config": "{}",
+            "project": project,
+        }
         viewer = {"id": "u", "entity": "team", "username": "me", "flags": "{}", "teams": {"edges": []}}
         data = {"viewer": viewer, "model": project | {"bucket": None}, "serverInfo": {"features": []}}
         data |= {"upsertBucket": {"bucket": run, "inserted": True}, "createRunFiles": {"runID": "b", "files": []}}

@@ -99,6 +99,14 @@ def test_a_call_with_effects_is_repeated_only_if_it_was_refused(clock, code, is_
     assert [sent[i] for i in range(8)] == [1, 1, 1, 1 + is_repeated, 1, 1, 1, 1]
 
 
+def test_calls_with_effects_are_held_back_during_an_outage(clock):
+    def fault(i):
+        return i != 0 and clock.now < 600 and status(502)
+
+    results, _ = ask(clock, fault, 8, 2, read_only=False, idempotent=False)
+    assert [i for i in range(8) if results[i] != i] == [1]  # 2 begins while the service is known to be down
+
+
 def test_a_server_that_passes_its_probe_and_fails_every_call_is_down(clock):
     results, _ = ask(clock, lambda i: i != "probe" and status(502), 100, 1, read_only=False, idempotent=False)
     assert Counter(map(type, results)) == {CallFailed: HOPELESS, ServiceDown: 100 - HOPELESS} and clock.now > 1800
