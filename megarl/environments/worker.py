@@ -96,8 +96,9 @@ def _forget(playing: dict[int, Any], number: int, _: asyncio.Task[None]) -> None
 async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, stream: Stream) -> None:
     stream.send(Begun(number))
     if isinstance(play, ToolLoop):
+        problem = hash((episode.problem, repr(episode.columns)))  # rows may share their text
         seconds = min(REPORT_SECONDS, play.seconds / 4)
-        CALLER.set(Caller(lambda wait: stream.send(Waiting(number, wait)), seconds, episode.problem))
+        CALLER.set(Caller(lambda wait: stream.send(Waiting(number, wait)), seconds, problem))
     try:
         score = await play(episode)
         stream.send(Over(number, None if score is None else number_of(score)))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ RETRY_SECONDS, LONGEST_RETRY = 0.5, 8.0
 LONE_REFUSAL_SECONDS = 90.0  # outlasts a per-minute limit; a request that is still refused may be too large for it
 # A server may pass its probe and fail every call. After so many problems in a row, calls go singly; then it is down.
 DOUBTFUL, HOPELESS = 3, 16
+GOOD_CALLS = 4  # that take turns as the probe: what one has asked for may be gone
 _jitter = random.Random()  # the user's code may rely on its seed of the global generator
 
 
@@ -53,7 +55,8 @@ class Service:
 
     def __init__(self, name: str, section: str, wait_minutes: float, retries: int, probe: Probe) -> None:
         self._name, self._section, self._patience, self._retries = name, section, 60 * wait_minutes, retries
-        self._probe, self._last_good = probe, probe
+        self._probe = probe
+        self._good: deque[Probe] = deque(maxlen=GOOD_CALLS)
         self._pacer, self._probing, self._singly = Pacer(), asyncio.Lock(), asyncio.Lock()
         self._replied = 0.0  # when a call last succeeded
         self._was_up = self._was_down = 0.0  # when the last answered request was sent; when a probe last failed
@@ -104,7 +107,7 @@ class Service:
                 self._trouble, self._troubled = str(failure), (failed := time.monotonic())
                 if isinstance(failure, Refused):
                     self._pacer.refused(sent, failure.retry_after)
-                    if failed - max(began, self._replied) < LONE_REFUSAL_SECONDS or not self._has_good_call:
+                    if failed - max(began, self._replied) < LONE_REFUSAL_SECONDS or not self._good:
                         self._check_patience(began)
                         continue
                 await asyncio.sleep(min(RETRY_SECONDS * 2**strikes, LONGEST_RETRY) * _jitter.uniform(0.5, 1))
@@ -119,12 +122,9 @@ class Service:
             else:
                 self._answered(sent)
                 self._replied, self._lost = time.monotonic(), set()
-                self._last_good = attempt if read_only else self._last_good
+                if read_only:
+                    self._good.append(attempt)
                 return result
-
-    @property
-    def _has_good_call(self) -> bool:
-        return self._last_good is not self._probe
 
     async def _until_up(self, failed: float, began: float) -> None:
         """Wait until a request that was sent after `failed` has been answered. Raises ServiceDown."""
@@ -134,8 +134,9 @@ class Service:
                     self._check_patience(began)
                 sent = await self._pacer.turn()
                 try:
-                    await self._last_good()
+                    await (self._good[-1] if self._good else self._probe)()
                 except CallFailed as failure:
+                    self._good.rotate()
                     self._trouble, self._troubled = str(failure), time.monotonic()
                     self._was_down = self._troubled
                     self._pacer.refused(sent, failure.retry_after if isinstance(failure, Refused) else 0.0)
@@ -148,7 +149,7 @@ class Service:
 
     def _count_lost(self, problem: Hashable, began: float) -> None:
         """Calls that failed together, or for one problem, count once: they may have one cause."""
-        if not self._has_good_call and began > max(self._lost_at, self._replied) and problem not in self._lost:
+        if began > max(self._lost_at, self._replied) and problem not in self._lost:
             self._lost.add(problem)
             self._lost_at = time.monotonic()
 

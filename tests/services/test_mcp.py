@@ -111,8 +111,8 @@ CASES = {
     "the tool's error": (content({"type": "text", "text": f"Not for {KEY}"}, isError=True), "error: Not for ***"),
     **{f"error {code}": (error(code), "error: No such owl") for code in (-32602, -32000, -32002, 7)},
     "invalid params with 400": ((400, {"jsonrpc": "2.0", "id": None, **error(-32602)}), "error: No such owl"),
-    **{f"error {code}": (error(code), "masked") for code in (-32700, -32600, -32601, -32603, -32001, -32042)},
-    **{f"status {code}": ((code, {"error": f"key={KEY}"}), "masked") for code in (202, 302, 400, 403, 413, 500, 502)},
+    **{f"error {code}": (error(code), "masked") for code in (0, -32700, -32600, -32601, -32603, -32001, -32042)},
+    **{f"status {code}": ((code, {"error": f"key={KEY}"}), "masked") for code in (202, 302, 403, 413, 500, 502)},
     "an error with 500": ((500, {"jsonrpc": "2.0", "id": None, **error(-32000)}), "masked"),
     "unknown content": (content({"type": "smell"}), "masked"),
     "a page": ((200, b"<html>", {"content-type": "text/html"}), "masked"),
@@ -159,6 +159,12 @@ def test_a_call_is_repeated_if_it_was_refused_or_is_idempotent(hint):
 def test_an_expired_session_is_opened_again_and_costs_no_call(forgotten):
     with mcp_server(lambda _: sessions.clear() or FOUND, forgotten) as (settings, seen, sessions):
         assert searching(settings, in_turn("a", "b")) == ["found", "found"] and seen["b"] == 1
+
+
+@pytest.mark.parametrize("status", [404, 400])
+def test_the_same_status_for_one_call_costs_that_call_and_not_the_session(status):
+    with mcp_server(lambda query: (status, {}) if query == "a" else FOUND) as (settings, seen, _):
+        assert searching(settings, in_turn("a", "b")) == ["masked", "found"] and seen["initialize"] == 1
 
 
 def test_a_quota_that_has_ended_is_an_outage_although_the_tools_are_listed():

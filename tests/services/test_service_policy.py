@@ -99,6 +99,11 @@ def test_a_call_with_effects_is_repeated_only_if_it_was_refused(clock, code, is_
     assert [sent[i] for i in range(8)] == [1, 1, 1, 1 + is_repeated, 1, 1, 1, 1]
 
 
+def test_a_probe_that_has_become_a_bad_request_is_no_outage(clock):
+    results, _ = ask(clock, lambda i: i >= 1 and clock.now > 9 and status(500), 3, 1)
+    assert results[:2] == [0, 1] and isinstance(results[2], CallFailed)
+
+
 def test_calls_with_effects_are_held_back_during_an_outage(clock):
     def fault(i):
         return i != 0 and clock.now < 600 and status(502)
@@ -110,6 +115,12 @@ def test_calls_with_effects_are_held_back_during_an_outage(clock):
 def test_a_server_that_passes_its_probe_and_fails_every_call_is_down(clock):
     results, _ = ask(clock, lambda i: i != "probe" and status(502), 100, 1, read_only=False, idempotent=False)
     assert Counter(map(type, results)) == {CallFailed: HOPELESS, ServiceDown: 100 - HOPELESS} and clock.now > 1800
+
+
+@pytest.mark.parametrize("code", [429, 502])
+def test_so_is_one_whose_cache_answers_only_what_it_has_answered_before(clock, code):
+    results, _ = ask(clock, lambda i: i >= 10 and status(code), 100, 1)
+    assert Counter(map(type, results[10:])) == {type(status(code)): HOPELESS, ServiceDown: 90 - HOPELESS}
 
 
 def test_but_not_if_the_calls_are_of_one_problem(clock):

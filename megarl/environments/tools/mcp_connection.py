@@ -21,10 +21,12 @@ _OPTIONS = inspect.signature(streamable_http_client).parameters
 ANY_SIZE: dict[str, Any] = {"max_sse_event_size": None} if "max_sse_event_size" in _OPTIONS else {}  # 2.0 has no limit
 START_SECONDS = 60.0
 TIMEOUTS = 3  # of calls, one after the other, until a server that still lists its tools counts as hung
+NO_SESSION = (404, 400)  # the protocol's status for a session that has expired, and that of many servers
 SHOWN = 150  # characters of a reason
 CLOSED, CUT_OFF = "Connection closed", "SSE stream "  # the library's own errors, whose code servers use for theirs too
 # The protocol's errors that are about the server or the connection, and say nothing about a call's arguments.
 SERVER_ERRORS = (
+    0,  # the Python SDK's for an exception that the server hasn't handled
     types.PARSE_ERROR,
     types.INVALID_REQUEST,
     types.METHOD_NOT_FOUND,
@@ -74,7 +76,7 @@ class Connection:
             if not (isinstance(error, MCPError) and _is_about_the_call(error)):
                 if isinstance(error, TimeoutError) and began > max(self._timeouts, default=0.0):
                     self._timeouts.append(time.monotonic())
-                if isinstance(error, TimeoutError) or _http(error).get("status") == 400:
+                if isinstance(error, TimeoutError) or _http(error).get("status") in NO_SESSION:
                     await self._checked()
                 raise self._failure_of(error, "tools/call") from None
             result = types.CallToolResult(content=[types.TextContent(text=error.message)], is_error=True)
@@ -82,11 +84,11 @@ class Connection:
         return result
 
     async def probe(self) -> None:
-        """Raises CallFailed. Some servers answer a session that they don't know with status 400."""
+        """Raises CallFailed."""
         try:
             await self._request(self._client.list_tools(cache_mode="bypass"))
         except Exception as error:  # as in `call`
-            if isinstance(error, TimeoutError) or _http(error).get("status") == 400:
+            if isinstance(error, TimeoutError) or _http(error).get("status") in NO_SESSION:
                 self._retire()
             raise self._failure_of(error, "tools/list") from None
 
@@ -128,12 +130,14 @@ class Connection:
             error = inner[0]
         http = _http(error)
         reason = self._secrets.line(error if http else f"{type(error).__name__}: {error}")[:SHOWN]
-        if http.get("status") == 404 or isinstance(error, MCPError) and error.message == CLOSED:
+        if isinstance(error, MCPError) and error.message == CLOSED:
             self._retire()
         if not http or http["status"] == 0 or method not in (None, http["method"]):
             return CallFailed(reason)
-        if http["status"] is None or http["status"] == 400 and self.is_retired:
+        if http["status"] is None or http["status"] in NO_SESSION and self.is_retired:
             return Refused(reason)
+        if http["status"] in NO_SESSION:
+            return CallFailed(reason, may_have_run=False)
         return failure_of(http["status"], http["headers"], reason)
 
     def _retire(self) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from functools import partial
+from itertools import pairwise
 from string import Template
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +21,7 @@ from megarl.types import ServiceDown
 if TYPE_CHECKING:
     from megarl.environments.tools.mcp_connection import Connection
 
+KEY_NAME = re.compile("(?i)key|token|secret|pass|auth|cookie")  # of a header, a variable or a flag
 RETRIES = 3  # of a call that may be repeated
 
 
@@ -39,7 +42,8 @@ class Server:
             except (KeyError, ValueError) as error:
                 raise Unusable(f"{self._key}.{part}: no variable {error}; export it, or write $$ for $") from None
         self._settings["url"] = url = expanded(f"{self._key}.url", settings["url"]) if settings["url"] else ""
-        self._secrets = Secrets(url, self._settings["headers"].values())
+        named = [*self._settings["headers"].items(), *self._settings["env"].items(), *pairwise(settings["args"])]
+        self._secrets = Secrets(url, [value for name, value in named if KEY_NAME.search(name)])
         self._connect = partial(Connection, self._settings, seconds, self._secrets)
         self._connection: Connection | None = None
         self._replacing = asyncio.Lock()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -192,12 +192,14 @@ class Episodes:
 
     async def _start(self, node: Node) -> Process:
         start = partial(start_process, self.config, node, self._files, self.log_path.absolute())
-        try:
-            process = Process(await start())
-        except ServiceDown:
+        for _ in range(ATTEMPTS):  # a server that is back may refuse some of the processes that then connect at once
+            with suppress(ServiceDown):
+                process = Process(await start())
+                break
             if self._outage is None or self._outage.done():
                 self._outage = asyncio.create_task(wait_for_servers(self.config, self._files))
             await asyncio.shield(self._outage)
+        else:
             process = Process(await start())
         self._processes = [other for other in self._processes if not other.is_lost] + [process]
         return process
