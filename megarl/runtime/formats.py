@@ -35,7 +35,7 @@ def format_of(config: dict[str, Any]) -> int:
 def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
     """Return plain values that mean today what these meant when they were recorded, without the version."""
     version = format_of(config)
-    if KEY in config and isinstance(data := config.get("data"), dict) and data.get("images"):
+    if version < 4 and isinstance(data := config.get("data"), dict) and data.get("images"):
         config = config | {"data": {"image_alpha": "discard"} | data}  # release edf48da had no such key
     config = {key: value for key, value in config.items() if key != KEY}
     if version < 2 and isinstance(recipe := config.get("recipe"), dict):
