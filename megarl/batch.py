@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from megarl.grammar_masks import merged, table_of
 from megarl.types import IMAGE_FILES, Image, Prompt, Sample, SampleGroup
 
 
@@ -64,6 +65,8 @@ class Batch:
     parents: Tensor | None = None
     turn_rewards: Tensor | None = None  # f32[T], as in Sample
     images: list[tuple[Image, ...]] | None = None  # of each sequence, in the order of their placeholders
+    grammar_index: Tensor | None = None  # i32[T], as in Sample
+    grammar_masks: list[str] | None = None  # shared by all parts of a batch
 
     def __len__(self) -> int:
         return len(self.cu_seqlens) - 1
@@ -127,6 +130,15 @@ class Batch:
         entries = torch.arange(int(sizes.sum())) + torch.repeat_interleave(ends - sizes.cumsum(0), sizes)
         return torch.repeat_interleave(places, sizes), self.support_ids[entries].long()
 
+    def allowed(self, tokens: Tensor, vocabulary: int) -> tuple[Tensor, Tensor] | None:
+        """The grammar masks of these tokens (i64[K]; -1: padding), if any has one: i64[K] rows of a u8[M, V / 8]."""
+        if self.grammar_index is None or not self.grammar_masks:
+            return None
+        index = self.grammar_index[tokens] * (tokens >= 0)
+        used, rows = torch.cat([index.new_zeros(1), index]).unique(return_inverse=True)
+        masks = [self.grammar_masks[number - 1] for number in used[1:].tolist()]
+        return (rows[1:], torch.from_numpy(table_of(masks, vocabulary))) if masks else None
+
     def select(self, sequences: Tensor) -> Batch:
         """The batch of these sequences (i64[K]), in this order."""
         starts, lengths = self.cu_seqlens[:-1][sequences], self.lengths[sequences]
@@ -146,11 +158,11 @@ class Batch:
     def _with(self, cu_seqlens: Tensor, sequences: Tensor | slice, tokens: Tensor | slice) -> Batch:
         given = {f.name: values for f in fields(self) if (values := getattr(self, f.name)) is not None}
         del given["cu_seqlens"]
-        given.pop("support_ids", None)
+        shared = {name: given.pop(name, None) for name in ("support_ids", "grammar_masks")}
         if images := given.pop("images", None):
             images = [images[i] for i in torch.arange(len(self))[sequences].tolist()]
         chosen = {name: values[sequences if name in OF_SEQUENCE else tokens] for name, values in given.items()}
-        return Batch(cu_seqlens=cu_seqlens, support_ids=self.support_ids, images=images, **chosen)
+        return Batch(cu_seqlens=cu_seqlens, images=images, **shared, **chosen)
 
 
 OF_SEQUENCE = ("prompt_index", "prompt_lengths")
@@ -224,6 +236,7 @@ class Kept:
             turn_rewards=turn_rewards,
             parents=parents,
             support=support,
+            grammar=_grammar([sample for _, _, sample in kept]),
             teacher=_taught([sample for _, _, sample in kept]),
             tokens=_joined(parts, np.int32),
             lengths=np.array([len(part) for part in parts], dtype=np.int64),
@@ -260,6 +273,7 @@ class Samples:
     parents: np.ndarray | None = None  # i32[sum of responses], as in Sample; None: no sample has branches
     turn_rewards: np.ndarray | None = None  # f32[sum of responses]
     images: list[tuple[Image, ...]] | None = None
+    grammar: tuple[np.ndarray, list[str]] | None = None  # Sample.grammar_index and grammar_masks, merged
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -277,6 +291,9 @@ class Samples:
             ends = sizes.masked_scatter_(response, torch.from_numpy(self.support[0]).long()).cumsum(0)
             batch.support_spans = torch.stack([ends - sizes, ends], dim=1)
             batch.support_ids = torch.from_numpy(self.support[1])
+        if self.grammar is not None:
+            index, batch.grammar_masks = torch.from_numpy(self.grammar[0]), self.grammar[1]
+            batch.grammar_index = index.new_zeros(len(response)).masked_scatter_(response, index)
         if self.teacher is not None:
             batch.teacher_logprobs, batch.teacher_ids = (
                 values.new_zeros(len(response), values.size(1)).index_put_((response,), values)
@@ -350,6 +367,16 @@ def _support(sample: Sample) -> tuple[np.ndarray, np.ndarray]:
         return sample.support_sizes, sample.support_ids
     assert not sample.own_tokens, "a sample lacks the sampling mask that others have"
     return np.zeros(len(sample.response_ids), np.int32), np.zeros(0, np.int32)
+
+
+def _grammar(samples: list[Sample]) -> tuple[np.ndarray, list[str]] | None:
+    if not any(sample.grammar_masks for sample in samples):
+        return None
+    indices, masks = merged(
+        (np.zeros(len(one.response_ids), np.int32) if one.grammar_index is None else one.grammar_index, one.grammar_masks or ())
+        for one in samples
+    )
+    return _joined(indices, np.int32), masks
 
 
 def _taught(samples: list[Sample]) -> tuple[np.ndarray, np.ndarray] | None:

@@ -175,6 +175,9 @@ class Sample:
     turn_rewards: np.ndarray | None = None  # f32[R], what the environment gave each turn, at the turn's last token
     # Of an episode: those of prompt and response, in the order of their placeholders. None: the prompt's.
     images: tuple[Image, ...] | None = None
+    # Under a grammar: i32[R], which of the masks each token was sampled within (megarl.grammar_masks)
+    grammar_index: np.ndarray | None = None
+    grammar_masks: list[str] | None = None
 
     @property
     def own_tokens(self) -> int:

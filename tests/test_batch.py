@@ -8,7 +8,7 @@ from megarl.batch import OF_SEQUENCE, Batch, Credit, Kept, build_demonstration_b
 from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
-ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids", "parents", "turn_rewards")
+ANNOTATIONS += ("support_spans", "teacher_logprobs", "teacher_ids", "parents", "turn_rewards", "grammar_index")
 
 
 def make_group(prompt_ids, *responses):

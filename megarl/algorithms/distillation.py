@@ -23,3 +23,14 @@ def top_k_kl(logprobs: Tensor, teacher: Tensor) -> Tensor:
     shares = own.exp() * is_listed
     rest, of_teacher = ((1 - part.sum(-1)).clamp(min=LEAST_REST) for part in (shares, teacher.exp()))
     return (shares * (own - other)).sum(-1) + rest * (rest.log() - of_teacher.log())
+
+
+def within_grammar(ids: Tensor, teacher: Tensor, rows: Tensor, table: Tensor) -> Tensor:
+    """f[T, k]: the teacher's log-probs of its likeliest `ids`, renormalised without those that a grammar forbids.
+
+    `rows` and `table` are as from `Batch.allowed`. The teacher's unlisted tokens all count as allowed.
+    """
+    is_allowed = (table[rows[:, None], ids // 8] >> ids % 8) & 1 > 0
+    shares = teacher.exp()
+    left = (shares * is_allowed).sum(-1, keepdim=True) + (1 - shares.sum(-1, keepdim=True)).clamp(min=LEAST_REST)
+    return torch.where(is_allowed, teacher - left.log() * (rows > 0)[:, None], -torch.inf)

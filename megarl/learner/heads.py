@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from megarl.algorithms.distillation import top_k_kl
+from megarl.algorithms.distillation import top_k_kl, within_grammar
 from megarl.algorithms.gae import value_loss
 from megarl.algorithms.loss import Tokens, policy_loss
 from megarl.algorithms.recipe import Recipe
@@ -27,6 +27,9 @@ def policy_head(
 
     def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
         ids, teacher = _likeliest(batch, micro, top_k, vocab_size) if top_k else (None, None)
+        allowed = batch.allowed(micro.token.flatten(), vocab_size)
+        if allowed and ids is not None and teacher is not None:
+            teacher = within_grammar(ids, teacher, *allowed)
         logprobs, entropy, listed = listed_logprobs(
             hidden.flatten(0, 1),
             output_weight(module),
@@ -38,6 +41,7 @@ def policy_head(
             logits_dtype=dtype,
             support=batch.support(micro.token.flatten()),
             listed=ids,
+            allowed=allowed,
         )
         more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
         return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.ops.implementation import implementation
-from megarl.ops.sampling_masks import Entries, masking
+from megarl.ops.sampling_masks import Bitmasks, Entries, masking
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
 
@@ -31,6 +31,7 @@ def linear_logprob(
     temperature: float = 1.0,
     logits_dtype: torch.dtype = torch.float32,
     support: tuple[Tensor, Tensor] | None = None,
+    allowed: tuple[Tensor, Tensor] | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return (log-probs, entropies), each f32[T], in nats, of softmax(hidden @ weight.T / temperature).
 
@@ -50,6 +51,8 @@ def linear_logprob(
             weights' type; bfloat16 is faster and costs a few hundredths of a nat.
         support: sampling masks, as i64[N] rows and i64[N] global token ids, on the CPU. A row's distribution is
             renormalised over its ids, which include its target. `keep` must then be on the CPU too.
+        allowed: grammar masks, likewise: i64[T] rows of a u8[M, V / 8] with a bit for each token id, whose first row
+            allows all. With `support`, which lies within them, they are not needed.
 
     All products of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, if
     the matrix product computes the same bits for a row wherever it stands.
@@ -64,6 +67,7 @@ def linear_logprob(
         temperature=temperature,
         logits_dtype=logits_dtype,
         support=support,
+        allowed=allowed,
     )[:2]
 
 
@@ -79,6 +83,7 @@ def listed_logprobs(
     logits_dtype: torch.dtype,
     support: tuple[Tensor, Tensor] | None = None,
     listed: Tensor | None = None,
+    allowed: tuple[Tensor, Tensor] | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the results of `linear_logprob`, and f32[T, K], the log-probs of the `listed` tokens of each row.
 
@@ -86,7 +91,7 @@ def listed_logprobs(
     """
     slice_, count = VocabularySlice(len(weight), tp_group, vocab_size), 0 if listed is None else listed.size(1)
     own = keep, slice_.start, slice_.valid
-    masks = None if support is None else Entries(support, *own)
+    masks = support and Entries(support, *own), allowed and Bitmasks(allowed, keep, slice_.start, hidden.device)
     wanted = (
         None
         if listed is None
@@ -136,7 +141,7 @@ class _LinearLogprob(torch.autograd.Function):
         columns = list(_cuts(slice_.valid, width)) or [slice(0, 0)]
         stats = torch.empty(len(columns), len(chosen), 4, dtype=exact, device=hidden.device)
         space = _space(height, min(width, slice_.valid), logits_dtype, hidden.device)
-        mask = masking(masks, height, width, hidden.device)
+        mask = masking(masks[0], masks[1], height, width, hidden.device)
         find = listed and listed.of_tiles(height, width, hidden.device)
         above = stats.new_zeros(len(hidden), count)
         for cut in _cuts(len(chosen), height):
@@ -176,7 +181,7 @@ class _LinearLogprob(torch.autograd.Function):
         space = _space(min(height, len(chosen)), min(width, slice_.valid), ctx.logits_dtype, hidden.device)
         # The products of the backward pass take the logits' gradient in the hidden states' type.
         out_space = space if space.dtype == hidden.dtype else torch.empty_like(space, dtype=hidden.dtype)
-        mask = masking(ctx.masks, height, width, hidden.device)
+        mask = masking(ctx.masks[0], ctx.masks[1], height, width, hidden.device)
         find = by_above is not None and ctx.listed and ctx.listed.of_tiles(height, width, hidden.device)
         if find:
             by_logits = (by_above * ctx.inv_temperature).flatten()

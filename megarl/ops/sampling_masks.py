@@ -1,5 +1,5 @@
-"""Listed tokens of each row in `linear_logprob`'s tiles: sampling masks, outside of which the logits become -inf, and
-tokens whose log-probs are wanted."""
+"""Listed tokens of each row in `linear_logprob`'s tiles: sampling and grammar masks, outside of which the logits become
+-inf, and tokens whose log-probs are wanted."""
 
 from __future__ import annotations
 
@@ -38,14 +38,33 @@ class Entries:
         return find
 
 
-def masking(support: Entries | None, height: int, width: int, device: torch.device) -> Mask:
-    if support is None:
-        return lambda logits, row, column: logits
-    find = support.of_tiles(height, width, device)
+class Bitmasks:
+    """The grammar masks `allowed` (rows, table) of the rows that are computed, for the ids from `start` on."""
+
+    def __init__(self, allowed: tuple[Tensor, Tensor], keep: Tensor | None, start: int, device: torch.device) -> None:
+        self._rows, self._start = allowed[0] if keep is None else allowed[0][keep], start
+        self._uploaded, self._table = upload(self._rows, device), upload(allowed[1], device)
+        self._bits = upload(torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device="cpu"), device)
+
+    def apply(self, logits: Tensor, row: int, column: int) -> None:
+        rows, width = slice(row, row + len(logits)), logits.size(1)
+        if self._rows[rows].any():
+            byte, bit = divmod(self._start + column, 8)
+            packed = self._table[:, byte : byte + (bit + width + 7) // 8][self._uploaded[rows]]
+            is_cut = (packed[:, :, None] & self._bits).flatten(1)[:, bit : bit + width] == 0
+            logits[: len(is_cut)].masked_fill_(is_cut, -torch.inf)
+
+
+def masking(support: Entries | None, allowed: Bitmasks | None, height: int, width: int, device: torch.device) -> Mask:
+    find = support.of_tiles(height, width, device) if support else None
 
     def mask(logits: Tensor, row: int, column: int) -> Tensor:
-        index, _ = find(row, column)
-        kept = logits[index]
-        return logits.fill_(-torch.inf).index_put_(index, kept)
+        if find:  # top-k and top-p chose among what a grammar had left
+            index, _ = find(row, column)
+            kept = logits[index]
+            logits.fill_(-torch.inf).index_put_(index, kept)
+        elif allowed:
+            allowed.apply(logits, row, column)
+        return logits
 
     return mask

@@ -205,6 +205,24 @@ TARGETS = {
         (("LogprobsProcessor.update_from_output", "self._update_sample_logprobs(output.new_logprobs)"),),
         always=True,
     ),
+    "StructuredOutputManager._create_grammar": vllm(
+        "v1.structured_output",
+        "self, request",
+        (("StructuredOutputManager.grammar_init", "submit(self._create_grammar, request)"),),
+    ),
+    "StructuredOutputManager._get_reasoner": vllm(
+        "v1.structured_output",
+        "self, request",
+        (("StructuredOutputManager._get_constraint_bounds", "reasoner = self._get_reasoner(request)"),),
+    ),
+    "XgrammarGrammar.fill_bitmask": vllm(
+        "v1.structured_output.backend_xgrammar",
+        "self, bitmask, idx",
+        (
+            ("XgrammarGrammar.accept_tokens", "self.num_processed_tokens += 1"),
+            ("XgrammarGrammar.rollback", "self.num_processed_tokens -= num_tokens"),
+        ),
+    ),
     "_layerwise_process": vllm("model_executor.model_loader.reload.layerwise", "layer, info", always=True),
     "_get_original_loader": vllm("model_executor.model_loader.reload.layerwise", "tensor", always=True),
     "_place_kernel_tensors": vllm(

@@ -1,5 +1,6 @@
 """Log-probs from hidden states: against float64, with its gradients, in pieces, and in little memory."""
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -18,6 +19,7 @@ CASES = {
     "some masked, hot, padded": {"keep": 3, "temperature": 1.7, "vocab_size": 50},  # all but every third
     "all masked": {"keep": 1},
     "sampling masks": {"support": 0.08, "keep": 3, "temperature": 0.6, "vocab_size": 50},  # this share of the tokens
+    "grammar masks": {"allowed": [1.0, 0.9, 0.1], "keep": 3, "vocab_size": 50},  # each mask's share of the tokens
 }
 
 
@@ -29,8 +31,11 @@ def make(rows=ROWS, width=WIDTH, vocabulary=VOCABULARY, dtype=torch.float32):
     return hidden.to(dtype), weight.to(dtype), torch.randint(0, min(vocabulary, 45), (rows,), generator=generator)
 
 
-def in_float64(hidden, weight, targets, support=None, **arguments):
+def in_float64(hidden, weight, targets, support=None, allowed=None, **arguments):
     logits = hidden.double() @ weight.double().T
+    if allowed is not None:
+        bits = np.unpackbits(allowed[1][allowed[0]].numpy(), 1, len(weight), "little")
+        logits = logits - 1e4 * torch.from_numpy(bits == 0).to(logits.device)
     if support is not None:
         logits = logits + torch.full_like(logits, -1e4).index_put(support, logits.new_zeros(()))
     return reference(logits, targets, **arguments)
@@ -47,6 +52,12 @@ def check(case, vocabulary=VOCABULARY, group=None):
     if "support" in arguments:  # many tiles have none of a row's, and some rows have only their target
         kept = torch.rand(ROWS, 45, generator=seeded(5)) < arguments["support"] * (torch.arange(ROWS) % 4 > 0)[:, None]
         arguments["support"] = tuple(kept.scatter(1, targets[:, None], True).nonzero().T.cpu())
+        arguments["keep"] = arguments["keep"].cpu()
+    if "allowed" in arguments:  # the first tiles have no mask
+        rows, shares = torch.arange(ROWS) // 14, torch.tensor(arguments["allowed"])
+        kept = torch.rand(3, 50, generator=seeded(5)) <= shares[:, None]
+        kept[rows, targets] = True
+        arguments["allowed"] = rows.cpu(), torch.from_numpy(np.packbits(kept.cpu().numpy(), 1, "little"))
         arguments["keep"] = arguments["keep"].cpu()
     if case == "shifted":
         hidden[:, 0], weight[:, 0] = torch.linspace(-20, 20, ROWS), 1.0

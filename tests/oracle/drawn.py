@@ -24,6 +24,7 @@ class Drawn:
     truncated: bool
     routes: list | None = None  # [tokens read, layers, experts a token]: the engine's, if the policy is to follow them
     support: list[list[int]] | None = None  # with sampling masks: the tokens that each own one was sampled among
+    allowed: list[list[int] | None] | None = None  # the tokens that a grammar allowed for each own one; None: all
     limit: int | None = None  # of its task's responses
     parents: list[int] | None = None  # with branches: where in `context` the token before each is; -1: nowhere
     turn_rewards: list[float] | None = None

@@ -29,10 +29,16 @@ class Pass:
     row: Tensor | None = None  # i64[T], which response each token is of
     position: Tensor | None = None  # i64[T]
     support: list[list[int]] = field(default_factory=list)  # of each of the N, with sampling masks
+    allowed: list[list[int] | None] = field(default_factory=list)  # of each of the N, by a grammar
 
     def logprobs(self, weights: Weights, temperature: float) -> Tensor:  # [N, vocabulary]
         logits = self.hidden @ weights.get(HEAD, weights[EMBEDDING]).T
-        return (at_least_float32(logits) / temperature).log_softmax(-1)
+        is_forbidden = torch.zeros(logits.shape, dtype=torch.bool)
+        for row, tokens in enumerate(self.allowed):
+            if tokens:
+                is_forbidden[row] = ~torch.isin(torch.arange(logits.size(1)), torch.tensor(tokens))
+        # exp(-1000) is 0 in float64 too, and unlike -inf it leaves entropies finite.
+        return (at_least_float32(logits) / temperature).masked_fill(is_forbidden, -1000.0).log_softmax(-1)
 
     def is_kept(self, vocabulary: int) -> Tensor:  # bool[N, vocabulary]
         kept = torch.zeros(len(self.targets), vocabulary, dtype=torch.bool)
@@ -60,6 +66,7 @@ class Network:
     def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
         """`routes`: those of another pass over the same responses, to follow; None: the responses' own, if any."""
         support = [tokens for s in responses for tokens in s.support or ()]
+        allowed = [tokens for s in responses for tokens in s.allowed or [None] * sum(s.own)]
         responses = [call for s in responses for call in s.calls()]
         width = max(len(s.context) for s in responses) - 1
         inputs = torch.tensor([(s.context[:-1] + [0] * width)[:width] for s in responses])
@@ -79,6 +86,7 @@ class Network:
             [probabilities[real] for probabilities in self._routers],
             *is_real.nonzero().T,
             support,
+            allowed,
         )
 
     def _hidden(self, weights: Weights, inputs: Tensor, images: list[dict]) -> Tensor:

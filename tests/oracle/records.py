@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import zlib
 import json
 import struct
 from itertools import groupby
@@ -109,6 +111,7 @@ class Run:
             truncated=row["finish_reason"] == "length",
             routes=response.get("routes"),
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
+            allowed=allowed_of(response),
             limit=limit,
             parents=response.get("parents"),
             turn_rewards=response.get("turn_rewards"),
@@ -130,6 +133,14 @@ def with_images(context: list[int], prompt: list[int], images: tuple, response: 
     if not is_alike or len(response.get("images") or images) != len(images):
         raise Unreplayable("an episode has other images than its prompt, or has them elsewhere")
     return prompt[:end] + context[end:], images
+
+
+def allowed_of(response: dict) -> list[list[int] | None] | None:
+    if not response.get("grammar_masks"):
+        return None
+    numbers = [int.from_bytes(zlib.decompress(base64.b64decode(mask)), "little") for mask in response["grammar_masks"]]
+    masks = [None, *([i for i in range(bits.bit_length()) if bits >> i & 1] for bits in numbers)]
+    return [masks[i] for i, own in zip(response["grammar_index"], response["sampled"], strict=True) if own]
 
 
 def supports_of(response: dict) -> list[list[int]]:

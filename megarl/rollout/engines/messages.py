@@ -35,7 +35,18 @@ OF_SAMPLES = (
     "episode",
     "turn_rewards",
     "images",
+    "grammar_index",
+    "grammar_masks",
 )
+
+
+@dataclass(frozen=True)
+class Grammar:
+    """What constrains a response: a forced tool call, a JSON schema or another structured output."""
+
+    parameters: dict[str, Any]  # of vLLM's StructuredOutputsParams
+    reasoning_parser: str | None = None  # the grammar applies after the reasoning that this parser finds
+    template_kwargs: dict[str, Any] = field(default_factory=dict)  # for that parser
 
 
 @dataclass(frozen=True)
@@ -60,6 +71,7 @@ class Request:
     due: int = FIRST
     routes_from: int = 0  # with routing replay: the first token of the prompt whose routes are wanted
     images: tuple[Image, ...] = ()  # of the placeholders in `prompt_ids`
+    grammar: Grammar | None = None
 
 
 @dataclass(frozen=True)
@@ -87,6 +99,8 @@ class Response:
     episode: dict[str, Any] | None = None
     turn_rewards: np.ndarray | None = None
     images: tuple[Image, ...] | None = None  # of an episode: see Sample.images
+    grammar_index: np.ndarray | None = None  # this and the next: as in Sample
+    grammar_masks: list[str] | None = None
 
     def as_sample(self, index: int, text: str = "", **verdict: Any) -> Sample:
         shared = {name: getattr(self, name) for name in OF_SAMPLES}
@@ -122,7 +136,7 @@ class Response:
         """Return an engine's response as it would be with this limit."""
         if (excess := len(self.token_ids) - tokens) <= 0:
             return self
-        names = ("token_ids", "logprobs", "weight_versions", "routes", "support_sizes")
+        names = ("token_ids", "logprobs", "weight_versions", "routes", "support_sizes", "grammar_index")
         kept = {name: values[:-excess] for name in names if (values := getattr(self, name)) is not None}
         if self.support_ids is not None:
             kept["support_ids"] = self.support_ids[: kept["support_sizes"].sum()]

@@ -24,6 +24,7 @@ from megarl.rollout.engines.latent_attention import expect_latent_attention
 from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
 from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
+from megarl.rollout.engines.vllm_grammars import Grammars
 from megarl.rollout.engines.vllm_images import ImageInputs
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
 from megarl.runtime.imports import hidden, importing
@@ -90,6 +91,7 @@ class Engine:
         self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
         self._images = ImageInputs(self.llm, options) if "mm_processor_kwargs" in options else None
         self._image_tokens = CPU_IMAGE_TOKENS if current_platform.is_cpu() else math.inf
+        self._grammars: Grammars | None = None  # from the first request that has one
         self._captures_routes = options.get("enable_return_routed_experts", False)
         self.slots, self.ends = options["max_num_seqs"], ends
         self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
@@ -193,7 +195,10 @@ class Engine:
         self.llm.llm_engine.abort_request([str(number) for number in running])
         for number in running:
             del self._running[number], self._logprobs[number]
-            del self._interruptions[self._scheduled.pop(number)[0].request_id]
+            scheduled, _ = self._scheduled.pop(number)
+            del self._interruptions[scheduled.request_id]
+            if self._grammars:
+                self._grammars.take(scheduled)
         self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
 
     def begin(self) -> list[Refused]:
@@ -237,8 +242,11 @@ class Engine:
     def _add(self, number: int, request: Request, sampling: Sampling) -> None:
         from vllm import SamplingParams
         from vllm.inputs import tokens_input
-        from vllm.sampling_params import RequestOutputKind
+        from vllm.platforms import current_platform
+        from vllm.sampling_params import RequestOutputKind, StructuredOutputsParams
 
+        if request.grammar and not self._grammars:
+            self._grammars = Grammars(self._core.structured_output_manager, waits=current_platform.is_cpu())
         vocabulary = self.llm.llm_engine.model_config.get_vocab_size()
         ranked = min(listed_tokens(sampling.top_k), vocabulary) if sampling.keeps_support else 0
         params = SamplingParams(
@@ -256,6 +264,7 @@ class Engine:
             skip_special_tokens=not sampling.stop,  # the stop texts may include special tokens
             output_kind=RequestOutputKind.FINAL_ONLY,
             routed_experts_prompt_start=request.routes_from,
+            structured_outputs=StructuredOutputsParams(**request.grammar.parameters) if request.grammar else None,
             skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
         )
         assert self._images or not request.images, "this engine has no vision encoder"
@@ -264,6 +273,8 @@ class Engine:
         processor = self.llm.llm_engine.output_processor.request_states[internal].logprobs_processor
         self._logprobs[number] = _keep_bare_logprobs(processor, TokenLogprobs(ranked))
         self._scheduled[number] = self._core.scheduler.requests[internal], request
+        if request.grammar and self._grammars:
+            self._grammars.add(self._scheduled[number][0], request.grammar)
         assert self.version is not None
         self._running[number] = [(0, self.version)]
 
@@ -299,7 +310,12 @@ class Engine:
         for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
             self._usage.drafts += steps
             self._usage.accepted += steps * accepted
+        masks = self._grammars.take(scheduled, count) if self._grammars else {}
+        if request.grammar and completion.finish_reason == "error":  # vLLM has logged why it can't apply the grammar
+            del self._logprobs[int(output.request_id)]
+            return Response(versions[:0], np.zeros(0, np.float32), "error", versions[:0])
         return Response(
+            **masks,
             token_ids=np.array(completion.token_ids, dtype=np.int32),
             **self._logprobs.pop(int(output.request_id)).arrays(count),
             finish_reason=completion.finish_reason,

@@ -5,7 +5,8 @@ Images are among them as codes (images.py); requests and the response have their
 
 `Response.episode` is the record for metrics and the report: `tool_errors`, `tool_seconds`, and `turns`, each with
 `after` (the turn that it continues, or None), `given` (the messages since then), `message`, `start` and `tokens` (its
-place in the response), `finish_reason` and, if it has one, `reward`.
+place in the response), `finish_reason` and, if it has one, `reward`. Under a grammar it also has the numbers of its
+`constrained` tokens, and of those that were `forced`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from megarl.environments.messages import Failed, Over, Turn
+from megarl.grammar_masks import is_forced, merged
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.multi_turn.images import ImageCodes
 
@@ -155,12 +157,28 @@ class Tree:
             episode={"turns": [*map(self._record, calls)], **tools},
             turn_rewards=rewards if rewards.any() else None,
             images=images if self.codes.processor else None,
+            **self._grammar(count),
         )
+
+    def _grammar(self, count: int) -> dict[str, Any]:
+        """Return the grammar masks of a response of so many tokens."""
+        parts = {
+            call.start - self._prompt: (call.response.grammar_index, call.response.grammar_masks)
+            for call in self.calls
+            if call.response.grammar_index is not None and call.response.grammar_masks
+        }
+        (indices, masks), whole = merged(parts.values()), np.zeros(count, np.int32)
+        for start, index in zip(parts, indices, strict=True):
+            whole[start : start + len(index)] = index
+        return {"grammar_index": whole, "grammar_masks": masks} if masks else {}
 
     def _record(self, call: Call) -> dict[str, Any]:
         record: dict[str, Any] = {"after": call.after, "given": [*call.given], "message": call.message}
         record |= {"start": call.start - self._prompt, "tokens": len(call.response.token_ids)}
         record |= {"finish_reason": call.response.finish_reason}
+        if (index := call.response.grammar_index) is not None:
+            forced = np.array([False, *map(is_forced, call.response.grammar_masks or ())])
+            record |= {"constrained": int((index > 0).sum()), "forced": int(forced[index].sum())}
         return record | ({} if call.reward is None else {"reward": call.reward})
 
     def _all_routes(self) -> np.ndarray | None:
