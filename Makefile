@@ -27,7 +27,7 @@ help:
 	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
-	@echo "make libraries    install verifiers and reasoning-gym for test-full, apart from the environment"
+	@echo "make libraries    install verifiers, agent libraries and reasoning-gym for test-full, apart from the environment"
 	@echo "make lint         run ruff and mypy"
 	@echo "make lock         generate the lock files from pyproject.toml; UPGRADE='a b' or UPGRADE=all takes newer versions"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
@@ -90,11 +90,11 @@ $(VENV)/trl/.ready: tests/requirements/trl.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/trl -r tests/requirements/trl.lock
 	@touch $@
 
-# Libraries of environments and tasks, which test-full trains on. verifiers needs other releases of openai and mcp.
-libraries: $(VENV)/verifiers/.ready $(VENV)/reasoning-gym/.ready
-$(VENV)/verifiers/.ready: tests/requirements/verifiers.lock | env
-	@$(VENV)/bin/python -m venv --clear $(VENV)/verifiers
-	@$(VENV)/verifiers/$(INSTALL) -r tests/requirements/verifiers.lock
+# Libraries of environments, agents and tasks, which test-full trains on. Some need other releases of openai and mcp.
+libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready
+$(VENV)/verifiers/.ready $(VENV)/agents/.ready: $(VENV)/%/.ready: tests/requirements/%.lock | env
+	@$(VENV)/bin/python -m venv --clear $(@D)
+	@$(@D)/$(INSTALL) -r $<
 	@touch $@
 $(VENV)/reasoning-gym/.ready: tests/requirements/reasoning-gym.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/reasoning-gym -r tests/requirements/reasoning-gym.lock

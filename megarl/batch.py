@@ -373,7 +373,10 @@ def _grammar(samples: list[Sample]) -> tuple[np.ndarray, list[str]] | None:
     if not any(sample.grammar_masks for sample in samples):
         return None
     indices, masks = merged(
-        (np.zeros(len(one.response_ids), np.int32) if one.grammar_index is None else one.grammar_index, one.grammar_masks or ())
+        (
+            np.zeros(len(one.response_ids), np.int32) if one.grammar_index is None else one.grammar_index,
+            one.grammar_masks or (),
+        )
         for one in samples
     )
     return _joined(indices, np.int32), masks

@@ -97,13 +97,13 @@ def annotated(*names):
     batch = build_batch(GROUPS, credit_of([True] * 6))
     for i, name in enumerate(names):
         setattr(batch, name, torch.arange(len(batch.tokens)) + 100 * i + 0.25)
-    batch.support_ids = torch.arange(7)
+    batch.support_ids, batch.grammar_masks = torch.arange(7), ["mask"]
     batch.images = [(f"image {i}",) * (i % 3) for i in range(6)]
     return batch
 
 
 PER_TOKEN = ("tokens", "mask", "advantages", "rollout_logprobs", "weight_versions")
-NOT_PER_TOKEN = ("support_ids", "images")
+NOT_PER_TOKEN = ("support_ids", "images", "grammar_masks")
 
 
 @pytest.mark.parametrize("names", [(), ("old_logprobs",), ("values", "returns"), ANNOTATIONS], ids=str)
@@ -127,8 +127,9 @@ def test_every_field_of_a_batch_is_selected():
 
 
 def are_equal(one, other):
-    tensors = [f.name for f in fields(Batch) if f.name != "images"]
-    return one.images == other.images and all(torch.equal(getattr(one, name), getattr(other, name)) for name in tensors)
+    tensors = [f.name for f in fields(Batch) if f.name not in ("images", "grammar_masks")]
+    has_same_lists = (one.images, one.grammar_masks) == (other.images, other.grammar_masks)
+    return has_same_lists and all(torch.equal(getattr(one, name), getattr(other, name)) for name in tensors)
 
 
 def test_selecting_leaves_the_batch_as_it_was():

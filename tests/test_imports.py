@@ -17,7 +17,7 @@ ROOT = Path(megarl.__file__).parent
 IMPORTED = re.compile(r"^ *from (megarl[\w.]*) import (?:\(([^)]*)\)|(.+))$", re.MULTILINE)
 LAYERS = [  # of parts, the lowest first; parts of one layer don't know each other
     {"_compat"},
-    {"ops", "types"},
+    {"grammar_masks", "ops", "types"},
     {"batch", "runtime"},
     {"models", "plugins"},
     {"services", "workers"},
@@ -57,6 +57,7 @@ KNOWN = {  # to the parts that train.py puts together, of each other
         "data.image_processor",
         "data.images",
         "data.prompts",
+        "data.served",
         "data.templates",
         "rewards",
     ],
@@ -67,6 +68,7 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "vllm": [
         "rollout/engines/vllm_",
         "rollout/multi_turn/parser_worker.py",
+        "rollout/multi_turn/vllm_",
         "rollout/weight_sync/vllm_",
     ],
     "mcp": ["environments/tools/mcp_"],

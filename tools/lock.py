@@ -95,8 +95,7 @@ def generate(upgrade: list[str]) -> dict[Path, list[str]]:
         also = as_on_gpus if name == "emulated" else []
         lock, pins = group(name, constraints=[*lines_of(cpu), *also], excludes=cuda)
         locks[lock] = lines_of({package: version for package, version in pins.items() if package not in cpu})
-    lock, pins = group("verifiers")
-    return locks | {lock: lines_of(pins)}
+    return locks | {lock: lines_of(pins) for lock, pins in map(group, ("verifiers", "agents"))}
 
 
 def main() -> None:

@@ -62,6 +62,11 @@ class DataConfig(Section):
     chat_template_kwargs: dict[str, bool | int | float | str] = Field(
         {}, description="values for the chat template's own switches, e.g. {enable_thinking: false}"
     )
+    chat_rendering: Literal["vllm", "transformers"] = Field(
+        "vllm",
+        description="vllm: tools, tool results and agents' requests read as `vllm serve` renders them; transformers: "
+        "as the chat template alone writes them",
+    )
     assistant_turns: Literal["last", "all"] = Field(
         "last", description="sft: which assistant messages of a conversation are trained on"
     )

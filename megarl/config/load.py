@@ -84,9 +84,13 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = F
         return config.recipe.model_dump(), config.schedule.samples_per_prompt
 
     for run in runs:
+        begun = _begun_with(run)
         with suppress(LookupError, TypeError):
             if values["data"]["images"]:
-                values = values | {"data": {"image_alpha": _begun_with(run)["data"]["image_alpha"]} | values["data"]}
+                values = values | {"data": {"image_alpha": begun["data"]["image_alpha"]} | values["data"]}
+        with suppress(LookupError, TypeError):
+            if (rendering := begun["data"]["chat_rendering"]) != "vllm":
+                values = values | {"data": {"chat_rendering": rendering} | values.get("data", {})}
         with suppress(ValueError, OSError):  # what is wrong with the values or the run is reported later
             values = _with_probabilities_of(run, values)
             if refresh(run / "metrics.jsonl").stat().st_size:

@@ -22,6 +22,7 @@ OF_ALL_TASKS = (  # keys of `data`
     "shuffle",
     "validation",
     "assistant_turns",
+    "chat_rendering",
     "images",
     "image_processor",
     "image_alpha",

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.placeholders import filled
+from megarl.data.served import in_harmony, is_harmony, served_tool
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.plugins.images import IMAGE_FILES, in_parts, placed
 from megarl.types import Image, UserError
@@ -165,14 +166,21 @@ def render_all(
 
 def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_prompt: bool, tools: Tools) -> Any:
     """Return the text of a chat, or the texts of a list of chats."""
-    options: dict[str, Any] = {"tools": list(tools)} if tools else {}
-    return tokenizer.apply_chat_template(
+    is_served = data.chat_rendering == "vllm"
+    tools = [*map(served_tool, tools)] if is_served else list(tools)
+    options: dict[str, Any] = {"tools": tools} if tools else {}
+    text = tokenizer.apply_chat_template(
         chat,
         add_generation_prompt=add_generation_prompt,
         tokenize=False,
         strftime_now=CLOCK.strftime,
         **data.chat_template_kwargs | options,
     )
+    if not (is_served and is_harmony(tokenizer)):
+        return text
+    if isinstance(text, str):
+        return in_harmony(text, chat, tools)
+    return [in_harmony(one, own, tools) for one, own in zip(text, chat, strict=True)]
 
 
 def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:

@@ -12,16 +12,23 @@ from typing import Any
 from megarl.environments.messages import (
     Begin,
     Begun,
+    ChatRequest,
+    Convert,
+    Converted,
     Fork,
+    Format,
     Generate,
     Open,
     Parse,
+    ReadRequest,
+    Rendered,
     Reward,
     Said,
     Say,
     ToolError,
     Turn,
     Unseen,
+    WriteReply,
 )
 from megarl.plugins.images import IMAGE_FILES, in_parts, marked, url_part
 
@@ -44,12 +51,21 @@ class _Link:
     def __init__(self, number: int, send: Callable[[Any], None]) -> None:
         self.number, self.send = number, send
         self.turns, self.branches = itertools.count(), itertools.count(1)
-        self.waiting: dict[int, asyncio.Future[Said]] = {}
+        self.conversions = itertools.count(-1, -1)  # they wait among the turns
+        self.waiting: dict[int, asyncio.Future[Any]] = {}
         self.latest: int | None = None  # the turn that was answered last
 
-    def put_nowait(self, said: Said) -> None:
+    def put_nowait(self, said: Said | Converted) -> None:
         if (waiting := self.waiting.get(said.turn)) and not waiting.done():  # else it was given up
             waiting.set_result(said)
+
+    async def ask(self, message: Generate | Convert) -> Any:
+        self.waiting[message.turn] = asyncio.get_running_loop().create_future()
+        try:
+            self.send(message)
+            return await self.waiting[message.turn]
+        finally:
+            del self.waiting[message.turn]
 
 
 class Branch:
@@ -117,19 +133,17 @@ class Branch:
         self, stop: str | Sequence[str] = (), max_tokens: int | None = None, parse: Parse = "nothing"
     ) -> Said:
         """Do as `generate`, but return a `Said`, which also has the reason for the end and, if parsed, a message."""
+        return await self._turn(stop, max_tokens, parse, None)
+
+    async def _turn(self, stop: str | Sequence[str], max_tokens: int | None, parse: Parse, form: Format | None) -> Said:
         link, stops = self._link, tuple(map(_written, (stop,) if isinstance(stop, str) else stop))
         if "" in stops or max_tokens is not None and max_tokens < 1:
             raise ValueError(f"generate(stop={stop!r}, max_tokens={max_tokens}) would end before it begins")
         if self._running in link.waiting and not link.waiting[self._running].done():
-            return await self.fork(self._running, repeats=True).turn(stops, max_tokens, parse)
+            return await self.fork(self._running, repeats=True)._turn(stops, max_tokens, parse, form)
         self._running = turn = next(link.turns)
-        link.waiting[turn] = asyncio.get_running_loop().create_future()
         self.claim()
-        try:
-            link.send(Generate(link.number, turn, stops, max_tokens, parse, self._branch))
-            said = await link.waiting[turn]
-        finally:
-            del link.waiting[turn]
+        said: Said = await link.ask(Generate(link.number, turn, stops, max_tokens, parse, self._branch, form))
         if said.written:
             self.last_turn = self._answered = link.latest = turn
         if said.is_exhausted:
@@ -169,9 +183,9 @@ class Branch:
     def _rewarded(self) -> int | None:
         return self._answered
 
-    def _say(self, words: str | Sequence[Turn]) -> None:
+    def _say(self, words: str | Sequence[Turn], rendered: Rendered | None = None) -> None:
         self.has_begun = self.awaits_turn = True
-        self._link.send(Say(self._link.number, words, self._branch))
+        self._link.send(Say(self._link.number, words, self._branch, rendered))
 
 
 class Episode(Branch):
@@ -195,6 +209,34 @@ class Episode(Branch):
 
     def _rewarded(self) -> int | None:
         return self._link.latest  # of any branch: an agent behind the endpoint has no other handle
+
+
+async def converted(branch: Branch, question: ReadRequest | WriteReply) -> Any:
+    """Return vLLM's answer. This function and the next three are the chat endpoint's."""
+    link = branch._link
+    return (await link.ask(Convert(link.number, next(link.conversions), question))).answer
+
+
+def open_rendered(episode: Episode, messages: list[Turn], tools: list[Turn], text: str, is_new: bool) -> Branch:
+    """Return the episode's own conversation, or a new one, with a prompt that vLLM has rendered."""
+    link, messages = episode._link, _messages(messages)
+    branch = Branch(link, next(link.branches), (), ()) if is_new else episode
+    branch.conversation, branch.tools = messages, tools
+    link.send(Open(link.number, messages, tools, branch._branch, _written(text)))
+    return branch
+
+
+def say_rendered(branch: Branch, messages: list[Turn], rendered: Rendered) -> None:
+    _written(rendered.text)
+    branch._say(_messages(messages), rendered)
+
+
+async def served_turn(branch: Branch, request: ChatRequest) -> Said:
+    parse: Parse = "tools" if request.may_call else "reasoning"
+    try:
+        return await branch._turn(request.stop, request.max_tokens, parse, request.format)
+    except OutOfTokens as end:
+        return end.said
 
 
 def checked_tools(tools: Sequence[Turn]) -> list[Turn]:

@@ -1,7 +1,7 @@
 """Messages between the trainer and a process that plays episodes, which the trainer numbers.
 
-The process gets a Said for each Generate, and answers Ping by Pong. It numbers an episode's turns and branches;
-branch 0 begins with the row's prompt.
+The process gets a Said for each Generate and a Converted for each Convert, and answers Ping by Pong. It numbers an
+episode's turns and branches; branch 0 begins with the row's prompt.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from megarl.services.waits import Wait
 
 Turn = dict[str, Any]  # a message of a conversation: role, content
 Parse = Literal["nothing", "reasoning", "tools"]  # what to parse out of a turn; tools: reasoning too
+Api = Literal["chat", "responses", "messages"]  # OpenAI's Chat Completions and Responses, and Anthropic's Messages
+IMAGE_URL = "megarl-image:"  # with a number, it stands for an image in a ReadRequest
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,7 @@ class Said:
     written: int
     message: Turn = field(default_factory=dict)  # if the turn was parsed
     is_exhausted: bool = False  # the turn was cut off, or never began, because no tokens were left
+    bad_calls: int = 0  # tool calls that the turn has begun and that could not be parsed
 
 
 @dataclass(frozen=True)
@@ -79,6 +82,7 @@ class Generate:
     max_tokens: int | None
     parse: Parse = "nothing"
     branch: int = 0
+    format: Format | None = None
 
 
 @dataclass(frozen=True)
@@ -89,6 +93,7 @@ class Open:
     conversation: Sequence[Turn]
     tools: Sequence[Turn]
     branch: int = 0
+    text: str | None = None  # of the prompt, if vLLM has rendered it
 
 
 @dataclass(frozen=True)
@@ -108,6 +113,86 @@ class Say:
     number: int
     words: str | Sequence[Turn]
     branch: int = 0
+    rendered: Rendered | None = None
+
+
+@dataclass(frozen=True)
+class Rendered:
+    """What vLLM has rendered behind the policy's last turn, up to the opening of its next."""
+
+    text: str
+    replaces: str = ""  # if the text has that turn, rewritten: the end of the turn's prompt, which it also replaces
+
+
+@dataclass(frozen=True)
+class Convert:
+    """Have vLLM read an agent's request, or write the reply."""
+
+    number: int
+    turn: int  # number that the answer repeats
+    question: ReadRequest | WriteReply
+
+
+@dataclass(frozen=True)
+class Converted:
+    number: int
+    turn: int
+    answer: ChatRequest | Reply | BadRequest
+
+
+@dataclass(frozen=True)
+class ReadRequest:
+    api: Api
+    body: bytes  # JSON
+    has_tools: bool
+
+
+@dataclass(frozen=True)
+class Format:
+    """How the turns that answer a request are constrained and parsed."""
+
+    request: bytes  # vLLM's, pickled and without its messages
+    template_kwargs: dict[str, Any]
+    grammar: dict[str, Any] | None  # arguments of vLLM's StructuredOutputsParams
+    reasons: bool  # whether the policy may reason before the grammar applies
+
+
+@dataclass(frozen=True)
+class ChatRequest:
+    """A request of any API, in the terms of chat completions."""
+
+    messages: list[Turn]
+    tools: list[Turn]
+    text: str | None  # the whole prompt; None: the trainer renders the messages
+    header: int | None  # where the text's last special token begins
+    stop: tuple[str, ...]
+    max_tokens: int | None
+    choices: int
+    may_call: bool
+    parallel_calls: bool
+    format: Format
+
+
+@dataclass(frozen=True)
+class WriteReply:
+    api: Api
+    request: bytes  # as in Format
+    choices: list[dict[str, Any]]  # as in a chat completion
+    read: int
+    written: int
+
+
+@dataclass(frozen=True)
+class Reply:
+    body: str
+    is_stream: bool = False
+    stored: dict[str, list[Turn]] = field(default_factory=dict)  # its id -> what it adds to the conversation
+
+
+@dataclass(frozen=True)
+class BadRequest:
+    reason: str
+    code: str | None = None
 
 
 @dataclass(frozen=True)

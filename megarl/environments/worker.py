@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from megarl.environments.causes import is_of_infrastructure
-from megarl.environments.chat_endpoint import LIMIT_CODE
+from megarl.environments.chat_endpoint import LIMIT_CODE, TOO_LONG
 from megarl.environments.episode import Episode, OutOfTokens
-from megarl.environments.messages import Begin, Begun, End, Failed, Outage, Over, Ping, Pong, Said, Waiting
+from megarl.environments.messages import Begin, Begun, Converted, End, Failed, Outage, Over, Ping, Pong, Said, Waiting
 from megarl.environments.tools.loop import ToolLoop, load_tools
 from megarl.environments.tools.tool import Offer
 from megarl.environments.verifiers.adapter import Adapter
@@ -81,7 +81,7 @@ async def serve(stream: Stream, play: Callable[[Episode], Any]) -> None:
                 task = asyncio.create_task(_play(play, episode, number, stream))
                 task.add_done_callback(partial(_forget, playing, number))
                 playing[number] = episode, task
-            case Said(number) if number in playing:
+            case Said(number) | Converted(number) if number in playing:
                 playing[number][0].said.put_nowait(message)
             case End(number) if number in playing:
                 playing[number][1].cancel()
@@ -112,17 +112,23 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int, s
         stream.send(failure_of(number, error))
 
 
+def reason_of(error: BaseException) -> str:
+    """Return an error's first line; with the next ones, if it only announces them."""
+    line = first_line(error)
+    return " ".join(str(error).split()) if line.endswith(":") else line
+
+
 def failure_of(number: int, error: BaseException) -> Failed:
     """A limit reaches an agent as OutOfTokens or as its client's error with the endpoint's code, maybe wrapped."""
 
     def is_limit(one: BaseException) -> bool:
         if isinstance(members := getattr(one, "exceptions", None), tuple):
             return all(map(is_limit, members))
-        if isinstance(one, OutOfTokens) or getattr(one, "code", None) == LIMIT_CODE:
+        if isinstance(one, OutOfTokens) or getattr(one, "code", None) == LIMIT_CODE or TOO_LONG in reason_of(one):
             return True
         return one.__cause__ is not None and is_limit(one.__cause__)
 
-    return Failed(number, f"{type(error).__name__}: {first_line(error)}"[:MAX_ERROR], is_limit(error))
+    return Failed(number, f"{type(error).__name__}: {reason_of(error)}"[:MAX_ERROR], is_limit(error))
 
 
 if __name__ == "__main__":

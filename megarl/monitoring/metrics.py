@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from typing import Any
 
 import numpy as np
 import torch
@@ -94,7 +95,14 @@ def episode_metrics(samples: list[Sample]) -> Metrics:
         **({"episode/turn_rewards": sum(rewards)} if rewards else {}),
         "time/tools": sum(episode["tool_seconds"] for episode in episodes),
     }
-    return {name: value / len(episodes) for name, value in sums.items()}
+    return {name: value / len(episodes) for name, value in sums.items()} | grammar_shares(turns)
+
+
+def grammar_shares(turns: list[dict[str, Any]]) -> Metrics:
+    """Return the shares of these turns' tokens that a grammar has constrained and forced; nothing without a grammar."""
+    names = ("constrained", "forced") if any("constrained" in turn for turn in turns) else ()
+    tokens = sum(turn["tokens"] for turn in turns)
+    return {f"episode/{name}": sum(turn.get(name, 0) for turn in turns) / tokens for name in names}
 
 
 def _correctness(right: np.ndarray) -> Metrics:

@@ -162,6 +162,11 @@ SECTIONS = {
         Chart("Turns", "Policy turns per episode.", {"response/turns": "turns"}),
         Chart("Branches", "Per episode: the turns that no other turn continues.", {"episode/branches": "branches"}),
         Chart("Tool calls", "Per episode.", {"episode/tool_calls": "calls", "episode/tool_errors": "errors"}),
+        Chart(
+            "Grammars",
+            "Shares of the sampled tokens. Forced ones have no gradient.",
+            {"episode/constrained": "constrained", "episode/forced": "forced"},
+        ),
         Chart("Turn rewards", "Their sum in an episode, on average.", {"episode/turn_rewards": "reward"}),
         Chart("Time in tools", "That an episode waits for tool results.", {"time/tools": "tools"}, "s"),
     ),

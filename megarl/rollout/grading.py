@@ -95,5 +95,7 @@ def _judged(reader: Reader, response: Response) -> str:
     read = response.token_ids[: turn.start]
     if response.parents is not None and response.context_ids is not None:
         read = response.context_ids[response.path_to(turn.start)[:-1]]
+    elif response.context_ids is not None and not turn.start:  # a request may have switched thinking off
+        read = response.context_ids[: -len(response.token_ids)]
     said, before = reader.text_of(response.token_ids[turn]), reader.text_of(read)
-    return reader.opened + said if not turn.start or before.endswith(reader.opened) else said
+    return reader.opened + said if not len(read) or before.endswith(reader.opened) else said

@@ -43,6 +43,8 @@ def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
         config["recipe"] = {"rejection": "none"} | recipe | unbounded
     if version < 4:
         config = deepcopy(config)
+        if isinstance(config.get("data"), dict) and _has_chat_template(config):
+            config["data"].setdefault("chat_rendering", "transformers")
         for judge in judges_of(config).values():
             if judge.get("api") == "classify":
                 judge.setdefault("probabilities", True)
@@ -57,6 +59,13 @@ def judges_of(config: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
     tasks = {"": config} | below(config, "tasks")
     return {name: judge for name, task in tasks.items() if (judge := below(below(task, "reward"), "judge"))}
+
+
+def _has_chat_template(values: Any) -> bool:
+    """Return whether the run, or one of its tasks, uses a chat template."""
+    return isinstance(values, dict) and (
+        values.get("chat_template") is True or any(map(_has_chat_template, values.values()))
+    )
 
 
 def migrate_sample(row: Any) -> Any:

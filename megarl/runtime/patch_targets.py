@@ -206,12 +206,12 @@ TARGETS = {
         always=True,
     ),
     "StructuredOutputManager._create_grammar": vllm(
-        "v1.structured_output",
+        "v1.structured_output.__init__",
         "self, request",
         (("StructuredOutputManager.grammar_init", "submit(self._create_grammar, request)"),),
     ),
     "StructuredOutputManager._get_reasoner": vllm(
-        "v1.structured_output",
+        "v1.structured_output.__init__",
         "self, request",
         (("StructuredOutputManager._get_constraint_bounds", "reasoner = self._get_reasoner(request)"),),
     ),
@@ -223,6 +223,7 @@ TARGETS = {
             ("XgrammarGrammar.rollback", "self.num_processed_tokens -= num_tokens"),
         ),
     ),
+    "AnthropicServingMessages._detect_merge_inline_system": vllm("entrypoints.anthropic.serving", "chat_template"),
     "_layerwise_process": vllm("model_executor.model_loader.reload.layerwise", "layer, info", always=True),
     "_get_original_loader": vllm("model_executor.model_loader.reload.layerwise", "tensor", always=True),
     "_place_kernel_tensors": vllm(

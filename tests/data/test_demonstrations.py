@@ -40,6 +40,7 @@ class Rows:
         rows = [{"messages": chat} | ({"tools": tools} if tools else {}) for chat in chats]
         self.file.write_text("".join(json.dumps(row) + "\n" for row in rows))
         keys = {"prompt_key": "messages", "answer_key": "messages", "chat_template": True, "max_prompt_tokens": 4000}
+        keys["chat_rendering"] = "transformers"  # these tests compare with apply_chat_template
         config = Config(
             model=ModelConfig(path="x"),
             data=DataConfig(train=str(self.file), **keys | data),
@@ -137,6 +138,17 @@ def test_a_tool_call_is_trained_on_behind_a_prompt_with_the_tools(read, family, 
     assert_as_rendered(family, tokenizer, read.sequences[0], [ASKED, said("Let me sum.", tool_calls=[CALL])], TOOLS)
     assert read.sequences[0][1][-1] in closing_tokens(read.data, tokenizer)
     assert ("Let me sum." in target) == (family not in ("llama3", "mistral")) == (not read.warnings)
+
+
+@families(*WITH_TOOLS)
+def test_vllms_rendering_changes_what_is_read_and_not_what_is_trained_on(read, family, make):
+    chat, tokenizer = [ASKED, said("", tool_calls=[CALL]), RESULT, said("So 13."), AGAIN, said("26")], make()
+    plain, served = (
+        read(tokenizer, chat, tools=TOOLS, assistant_turns="all", chat_rendering=one)
+        for one in ("transformers", "vllm")
+    )
+    assert [parts[1::2] for parts in served] == [parts[1::2] for parts in plain] and served != plain
+    assert (RESULT["content"] in "".join(served[-1])) == (family != "llama3")
 
 
 @families(*WITH_TOOLS)

@@ -4,14 +4,16 @@ import json
 import socket
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
-from scripted_episodes import answer, call, calling_model, config_in, in_turns, play, results_of
+from scripted_episodes import ScriptedPool, answer, call, calling_model, config_in, in_turns, play, results_of
 from small_runs import gone, metrics_of, rows_of, write_config
 from waiting import wait_until
 from whole_runs import train
 
 from megarl.data.tasks import load_tasks
+from megarl.grammar_masks import packed
 from megarl.preflight.environment import check_episodes
 from megarl.runtime.terminal import findings_of
 from megarl.types import ServiceDown, UserError
@@ -274,3 +276,22 @@ def test_a_reward_that_a_factory_replaces_is_warned_of(here):
     other = config.model_copy(update={"reward": config.reward.model_copy(update={"name": "format"})})
     (finding,) = findings_of(lambda: check_episodes(other, {}))
     assert "reward.name=format is ignored" in finding.message
+
+
+def test_a_call_that_no_parser_returns_is_an_error_and_not_the_answer(here):
+    turns = in_turns(
+        " to=python<|channel|>analysis<|message|>1<|call|>", call("blocks", {}).replace("functions.", ""), answer("1")
+    )
+    (response,), _ = play(config_in(here, {"tools": "kit:blocks"}), here, turns)
+    assert results_of(response) == [str({"error": "The tool call could not be parsed."}), "good day"]
+    assert response.episode["tool_errors"] == 1
+
+
+def test_the_user_is_told_if_grammars_leave_little_to_train(here, monkeypatch, capsys):
+    def forced(*arguments, free=ScriptedPool._response):
+        turn = free(*arguments)
+        return replace(turn, grammar_index=turn.token_ids * 0 + 1, grammar_masks=[packed(bytes([1]))])
+
+    monkeypatch.setattr(ScriptedPool, "_response", forced)
+    play(config_in(here, {"tools": "kit:blocks"}), here, lambda _: answer("1"))
+    assert "grammars force over 90%" in capsys.readouterr().out

@@ -355,6 +355,7 @@ FACTORS = {
         "plain": [{}, data(prompt_template="x{problem};", system_prompt="~")],
         "chat": [
             data(chat_template=True),
+            data(chat_template=True, chat_rendering="transformers"),
             data(chat_template=True, system_prompt="0", chat_template_kwargs={"think": True}, assistant_turns="all"),
         ],
     },

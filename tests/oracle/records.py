@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import base64
-import zlib
 import json
 import struct
+import zlib
 from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace

@@ -3,32 +3,31 @@
 import asyncio
 import random
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import numpy as np
 import pytest
 import torch
 from chat_templates import TEMPLATES, tokenizer_for
 from openai import AsyncOpenAI, BadRequestError
+from served_episodes import ASKED, play_here
 
 from megarl.batch import Credit, Kept
 from megarl.config import parse_config
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
 from megarl.data.batching import Rules, make_plan
 from megarl.data.templates import Unwritable, render
-from megarl.environments import Episode, OutOfTokens, chat_endpoint
-from megarl.environments.messages import Begin, Failed, Over
-from megarl.environments.worker import failure_of
+from megarl.environments import OutOfTokens, chat_endpoint
 from megarl.rollout.decoding import Reader
-from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.engines.messages import Response
 from megarl.rollout.grading import _judged
 from megarl.rollout.journal import _decode, _encode
-from megarl.rollout.multi_turn.branches import Branches
-from megarl.rollout.multi_turn.parsing import Parsed, Parser
+from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.teacher.served import Teacher
 from megarl.types import Prompt, SampleGroup, UserError
 
-ASKED = [{"role": "user", "content": "What is 6 + 7?"}]
+pytestmark = pytest.mark.processes
+
 WORDS = {"qwen2_5": "{}<|im_end|>", "gpt_oss": "<|channel|>final<|message|>{}<|return|>"}
 
 
@@ -51,10 +50,9 @@ class Played:
             model=ModelConfig(path="x"), data=data, environment=EnvironmentConfig(name="a:b", **environment)
         )
         self.reader, self.random, self.requests = Reader(self.config, self.tokenizer), random.Random(seed), []
-        with pytest.MonkeyPatch.context() as patch:
-            for name in ("no_proxy", "NO_PROXY"):
-                patch.setenv(name, "127.0.0.1")
-            self.response = asyncio.run(self._play(play, limit))
+        self.prompt_ids, expected = self.encoded(self.rendered(ASKED)), (OutOfTokens, BadRequestError)
+        with closing(Parser(self.config, self.reader)) as parser:
+            self.response = play_here(play, self.config, self.reader, parser, self._generate, limit, expected)
 
     def encoded(self, text):
         return self.tokenizer(text, add_special_tokens=False)["input_ids"]
@@ -83,26 +81,6 @@ class Played:
         masks = {"support_sizes": np.ones(len(ids), np.int32), "support_ids": np.array(ids, np.int32)}
         reason, versions = "stop" if ids == whole else "length", np.zeros(len(ids), np.int32)
         return [Response(np.array(ids, np.int32), logprobs, reason, versions, routes=routes, **masks)]
-
-    async def _play(self, play, limit):
-        self.prompt_ids = ids = self.encoded(self.rendered(ASKED))
-        prompt, inbox = Prompt("p", ASKED[0]["content"], np.array(ids), "13", "x"), asyncio.Queue()
-        parser, sampling = Parser(self.config, self.reader), Sampling(1, 1, 0, limit)
-        branches = Branches(self.config, self.reader, parser, prompt, Request(ids, 1), sampling, self._generate)
-        episode = Episode(Begin(0, prompt.text, "13", conversation=ASKED), inbox.put_nowait)
-        playing = asyncio.create_task(play(episode))
-        playing.add_done_callback(
-            lambda t: inbox.put_nowait(failure_of(0, t.exception()) if t.exception() else Over(0, t.result()))
-        )
-        while True:
-            if isinstance(message := await inbox.get(), asyncio.Task):
-                episode.said.put_nowait(message.result())
-                continue
-            await branches.follow(message, inbox.put_nowait)
-            if isinstance(message, Over | Failed):
-                if not isinstance(playing.exception(), OutOfTokens | BadRequestError | None):
-                    raise playing.exception()
-                return branches.response(0, message)
 
     def context_of(self, place):
         """Return the places that the learner reads before a token of the response, and the tokens at all places."""
@@ -181,6 +159,8 @@ def test_a_request_that_extends_an_earlier_one_continues_it_and_any_other_starts
     assert played.contexts[5] == played.rendered(summarised) and played.contexts[4] == played.contexts[0]
     assert _judged(played.reader, played.response) == played.response.messages[-1]["content"]
     assert played.tokenizer.decode(played.response.context_ids).count("What is 6 + 7?") == 1
+    said = " ".join("_" if one["role"] == "assistant" else one["content"] for one in played.response.messages)
+    assert said == "_ Sure? _ Why? _ You are a sub-agent. _ _ Go on. _ Answer. _"
 
 
 def test_choices_and_concurrent_requests_are_branches_that_can_each_go_on():
@@ -239,18 +219,13 @@ def test_a_conversation_at_its_limit_can_be_replaced_by_a_shorter_one():
 
 
 def test_of_choices_that_make_the_same_call_each_goes_on_behind_its_own_text():
-    async def parse(self, text, tools):
-        return Parsed(None, text, [("add", "{}")])
-
     async def agent(episode):
         tools = [{"type": "function", "function": {"name": "add"}}]
         async with asking(episode) as ask:
             for choice in await ask(ASKED, n=4, tools=tools):
                 await ask([*ASKED, choice, {"role": "tool", "content": f"to {choice['content']}"}], tools=tools)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Parser, "parse", parse)  # spares the start of vLLM's
-        played = Played(agent).check()
+    played = Played(agent, text='answer {}<tool_call>{{"name": "add", "arguments": {{}}}}</tool_call>').check()
     said = [re.findall(r"answer \d", context) for context in played.contexts[4:]]
     assert all(own == answered for own, answered in said) and len({own for own, _ in said}) > 1
 

@@ -18,6 +18,7 @@ from megarl.data.templates import Unwritable, render
 from megarl.environments.messages import Over
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
+from megarl.rollout.multi_turn.bad_calls import count_bad_calls, count_bad_harmony_calls
 from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parsed, Parser, parse_harmony
 from megarl.types import Prompt, Sample, SampleGroup, UserError
@@ -169,11 +170,21 @@ def test_the_learner_reads_what_the_engine_read_and_predicts_what_it_sampled(sys
         (" to=functions.add<|channel|>commentary json<|message|>{}", (None, None, [("add", "{}")])),
         ("<|channel|>commentary to=functions.a_b <|constrain|>json<|message|>{}", (None, None, [("a_b", "{}")])),
         ("<|channel|>analysis<|message|>to=functions.add", ("to=functions.add", None, [])),
+        (" to=add<|channel|>commentary json<|message|>{}", (None, None, [("add", "{}")])),
         ("no channel", (None, "no channel", [])),
     ],
 )
 def test_gpt_oss_channels_are_parsed(text, parsed):
     assert parse_harmony(text) == parsed
+
+
+def test_a_bad_call_counts_beside_a_good_one_and_a_tag_in_an_argument_does_not():
+    good = Parsed(None, None, [("say", '{"text": "<call>"}')])
+    assert [
+        count_bad_calls("<call>say <call></call>" + more, good, "<call>megarl_probe") for more in ("", "<call>")
+    ] == [0, 1]
+    turns = [" to=python<|channel|>analysis<|message|>1", " to=functions.add {}", "<|channel|>final<|message|>to=1"]
+    assert [count_bad_harmony_calls(turn, parse_harmony(turn)) for turn in turns] == [1, 1, 0]
 
 
 @pytest.fixture(scope="module")
@@ -193,6 +204,7 @@ def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, mon
     episode = Scripted(make(), TOOLS)
     monkeypatch.setattr(parser, "_reader", episode.reader)
     monkeypatch.setattr(parser, "_tool", "auto")
+    vars(parser).pop("_call", None)
     text = episode.reader.text_of(episode.encoded(episode.text_of(CALLED)))
     ((name, arguments),) = asyncio.run(parser.parse(text, TOOLS)).calls
     assert (name, json.loads(arguments)) == ("add", {"a": 6, "b": 7})
@@ -203,6 +215,18 @@ def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, mon
     for end in range(len(text)):  # no turn that was cut off is a failure
         asyncio.run(parser.parse(text[:end], TOOLS))
 
+    def noticed(turn):
+        return len((parsed := asyncio.run(parser.parse(turn, TOOLS))).calls) + parser.bad_calls(turn, parsed)
+
+    broken = [
+        text.replace("add", "peek"),
+        text[: text.index("6")],
+        text.replace("6", '"'),
+        text.replace("function=", ""),
+    ]
+    assert [*map(noticed, [text, *broken])] == [1] * 5
+    assert [*map(noticed, ["It is 13.", '{"name": "Ada"}', "<think>No <tool_call> yet.</think>13"])] == [0] * 3
+
 
 @pytest.mark.full
 @pytest.mark.processes
@@ -212,7 +236,7 @@ def test_named_parsers_are_used_or_refused_and_their_process_is_replaced_if_it_d
         parser.check()
     monkeypatch.setattr(parser, "_tool", "hermes")
     monkeypatch.setattr(parser, "_reasoning", "qwen3")
-    parser._worker.process.popen.kill()
+    parser._pool.workers[0].process.popen.kill()
     text = '<think>Hm.</think>Well.<tool_call>{"name": "add", "arguments": {}}</tool_call>'
     assert asyncio.run(parser.parse(text, TOOLS)) == ("Hm.", "Well.", [("add", "{}")])
     assert asyncio.run(parser.parse("<think>Hm.</think>13")) == ("Hm.", "13", [])
@@ -222,8 +246,10 @@ def test_named_parsers_are_used_or_refused_and_their_process_is_replaced_if_it_d
 @pytest.mark.processes
 def test_concurrent_turns_are_parsed_in_batches_and_each_gets_its_own_answer(parser, monkeypatch):
     monkeypatch.setattr(parser, "_tool", "hermes")
-    sizes, ask = [], parser._ask
-    monkeypatch.setattr(parser, "_ask", lambda turns, *names: sizes.append(len(turns)) or ask(turns, *names))
+    sizes, exchange = [], parser._pool._exchange
+    monkeypatch.setattr(parser._pool, "_exchange", lambda i, turns: sizes.append(len(turns)) or exchange(i, turns))
+    monkeypatch.setattr(parser._pool, "_most", 2)
+    monkeypatch.setattr("megarl.rollout.multi_turn.parser_pool.BACKLOG_SECONDS", -1)
     texts = [f'<tool_call>{{"name": "add", "arguments": {{"a": {i}}}}}</tool_call>' for i in range(300)]
 
     async def parse_all():
@@ -233,4 +259,4 @@ def test_concurrent_turns_are_parsed_in_batches_and_each_gets_its_own_answer(par
         return await asyncio.gather(*tasks[2:])
 
     assert [parsed.calls for parsed in asyncio.run(parse_all())] == [[("add", f'{{"a": {i}}}')] for i in range(2, 300)]
-    assert sum(sizes) == 300 and 1 < max(sizes) <= 64
+    assert sum(sizes) <= 301 and 1 < max(sizes) <= 64 and len(parser._pool._serving) == 2

@@ -111,6 +111,7 @@ async def silent(episode):
     await episode.generate()
 
 async def negative(episode):
+    await episode.generate()
     return -1
 
 async def text(episode):
@@ -139,6 +140,7 @@ async def of_its_own_class(episode):
 async def busy(episode):
     time.sleep(0.2)
     await asyncio.sleep(0.5)
+    await episode.generate()
     return 0.5
 
 async def held_up(episode):
@@ -147,6 +149,7 @@ async def held_up(episode):
             time.sleep(0.2)
             episode.say("")
         await asyncio.sleep(0.01)
+    await episode.generate()
     return 0.5
 
 async def impatient(episode):
@@ -263,7 +266,7 @@ def test_the_environments_score_is_the_reward(sampler, prompts):
     assert {sample.reward for group in additions for sample in group.samples} == {1.0}
     assert all(sample.correct for group in additions for sample in group.samples)
     rest = [sample for group in (third, fourth) for sample in group.samples]  # of episodes in which nobody spoke
-    assert {(sample.reward, sample.status, sample.own_tokens) for sample in rest} == {(0.25, RewardStatus.WRONG, 0)}
+    assert {(sample.status, sample.own_tokens) for sample in rest} == {(RewardStatus.ERROR, 0)}
     check_staleness(Rollout([third, fourth]), step=3, most=0)  # they are of the weights that were there
 
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from children import children_running
 from ray_clusters import ray_cluster
+from scripted_episodes import ScriptedPool
 from waiting import wait_until
 
 from megarl.config import parse_config
@@ -41,6 +42,7 @@ def where(response, answer):
     return 1 + is_remote()
 
 async def play(episode):
+    await episode.generate()
     return os.getpid() + is_remote() / 2
 """
 
@@ -66,7 +68,8 @@ def cluster(tmp_path, monkeypatch):
 
 
 def play(cluster, count):
-    reader, pool = Reader(cluster.config, arithmetic.tokenizer()), SimpleNamespace(version=0, generate=print)
+    reader = Reader(cluster.config, arithmetic.tokenizer())
+    pool = ScriptedPool(reader.tokenizer, lambda _: "2")
     episodes = Episodes(cluster.config, reader, pool, cluster.folder, cluster.said.append, cluster.others)
     prompts, requests = [Prompt("", "1+1=", np.ones(1), "2", "")], [Request([1], seed) for seed in range(count)]
     try:

@@ -1,6 +1,6 @@
 """The episode of `environment.tools`: the policy calls tools until it answers without a call.
 
-Schemas, results and errors are written as by TRL's GRPOTrainer, so a model reads the same in both.
+Schemas, results and errors are those of TRL's GRPOTrainer; data.chat_rendering decides how the policy reads them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from megarl.plugins.images import has_image, hides_image, in_parts, marked, with
 from megarl.plugins.loader import Unusable, load_function, number_of
 from megarl.types import Image, ServiceDown
 
-OPENINGS = ("<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")  # of a call; parsers leave a malformed one as text
 MALFORMED = "The tool call could not be parsed."
 
 
@@ -83,11 +82,12 @@ class ToolLoop:
                 finally:
                     for result in results:
                         result.cancel()
-            elif tools and any(opening in _without_reasoning(said.message) for opening in OPENINGS):
-                episode.count_tool_error()
-                episode.reply([{"role": "tool", "name": "unknown", "content": str({"error": MALFORMED})}])
-            else:
+            elif not said.bad_calls:
                 return
+            for _ in range(said.bad_calls):
+                episode.count_tool_error()
+            if said.bad_calls:
+                episode.reply([{"role": "tool", "name": "unknown", "content": str({"error": MALFORMED})}])
 
     async def _result(self, episode: Episode, tools: dict[str, Tool], call: Turn, thread: ThreadPoolExecutor) -> Turn:
         name = call["function"]["name"]
@@ -127,10 +127,6 @@ async def load_tools(settings: dict[str, Any]) -> ToolLoop:
     named = settings["factory"] or {}
     named = {"": named} if isinstance(named, str) else named
     return ToolLoop(tools, {name: await Factory.load(factory) for name, factory in named.items()}, settings)
-
-
-def _without_reasoning(message: Turn) -> str:
-    return (message.get("content") or "").rpartition("</think>")[2]
 
 
 def _arguments(text: str) -> dict[str, Any]:

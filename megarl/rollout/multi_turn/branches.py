@@ -11,9 +11,21 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.data.templates import Unwritable
-from megarl.environments.messages import Failed, Fork, Generate, Open, Over, Reward, Said, Say, ToolError
+from megarl.environments.messages import (
+    Convert,
+    Converted,
+    Failed,
+    Fork,
+    Generate,
+    Open,
+    Over,
+    Reward,
+    Said,
+    Say,
+    ToolError,
+)
 from megarl.rollout.decoding import Reader
-from megarl.rollout.engines.messages import Request, Response, Sampling
+from megarl.rollout.engines.messages import Grammar, Request, Response, Sampling
 from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.images import ImageReceiver
 from megarl.rollout.multi_turn.parsing import Parser
@@ -21,6 +33,10 @@ from megarl.types import Prompt, UserError
 
 Generator = Callable[[list[Request], Sampling], Awaitable[list[Response]]]
 MOST_REFUSED = 256  # turns in a row without room
+NO_TURN = (
+    "the episode ended without a turn of the policy; if episodes share a client or a default base URL, their requests "
+    "reach one episode's endpoint: create the client inside each episode"
+)
 
 
 class Branches:
@@ -45,12 +61,13 @@ class Branches:
         self._before: dict[int, Dialogue] = {}  # turn -> its conversation as it was asked for
         self._after: dict[int, Dialogue] = {}
         self._running: dict[int, asyncio.Task[Said]] = {}  # branch -> its turn
+        self._converting: set[asyncio.Task[Converted]] = set()
         self._is_cut = False  # whether the last turn has run out of tokens
         self._refused: list[float] = []  # when each turn since the last sampled one found no room
 
     @property
     def is_generating(self) -> bool:
-        return bool(self._running)
+        return bool(self._running or self._converting)
 
     @property
     def is_hopeless(self) -> bool:
@@ -58,7 +75,7 @@ class Branches:
         times = self._refused or [0.0]
         return len(times) > MOST_REFUSED or times[-1] - times[0] > self._config.environment.seconds
 
-    async def follow(self, message: Any, on_turn: Callable[[asyncio.Task[Said]], object]) -> None:
+    async def follow(self, message: Any, on_turn: Callable[[asyncio.Task[Any]], object]) -> None:
         """Carry out a message. A turn goes on in a task, which is passed to `on_turn` when it is done.
 
         Raises Unwritable, and UserError.
@@ -66,16 +83,21 @@ class Branches:
         if running := self._running.get(getattr(message, "branch", -1)):  # a turn that was given up stays in its branch
             await asyncio.wait([running])
         match message := await self._images.received(message):
-            case Open(_, conversation, tools, branch):
+            case Open(_, conversation, tools, branch, text):
                 if branch not in self._branches:
                     self._branches[branch] = self._unopened.fork()
-                self._branches[branch].open(conversation, tools)
+                self._branches[branch].open(conversation, tools, text)
             case Fork(_, branch, turn, repeats):
                 if turn not in (turns := self._before if repeats else self._after):
                     raise Unwritable(f"fork({turn!r}): the policy has written no such turn")
                 self._branches[branch] = turns[turn].fork()
-            case Say(_, words, branch):
-                self._branches[branch].say(words)
+            case Say(_, words, branch, rendered):
+                self._branches[branch].say(words, rendered)
+            case Convert():
+                self._converting.add(task := asyncio.create_task(self._convert(message)))
+                task.add_done_callback(self._converting.remove)
+                task.add_done_callback(_retrieve)
+                task.add_done_callback(on_turn)
             case Generate():
                 self._start(message).add_done_callback(on_turn)
             case Reward(_, turn, value):
@@ -93,19 +115,27 @@ class Branches:
 
     def close(self) -> None:
         """Give up the turns that the environment hasn't waited for."""
-        for running in self._running.values():
+        for running in (*self._running.values(), *self._converting):
             running.cancel()
 
     def response(self, version: int, end: Over | Failed | None) -> Response:
         """An environment that fails for lack of tokens has not failed: its episode is truncated."""
+        if isinstance(end, Over) and not self.main.tree.calls:  # the score is not the policy's
+            end = Failed(end.number, NO_TURN)
         is_truncated = isinstance(end, Failed) and (self._is_cut or end.is_exhausted)
         return self._latest.response(version, None if is_truncated else end, self._is_cut)
+
+    async def _convert(self, asked: Convert) -> Converted:
+        return Converted(asked.number, asked.turn, await self._parser.convert(asked.question))
 
     def _start(self, asked: Generate) -> asyncio.Task[Said]:
         dialogue = self._branches[asked.branch]
         dialogue.flush()
         room = dialogue.room
-        request = dialogue.next_request() if room else None
+        request = dialogue.next_request(is_served=bool(asked.format)) if room else None
+        if request and (form := asked.format) and form.grammar:
+            reasoning = self._config.environment.reasoning_parser if form.reasons else None
+            request = replace(request, grammar=Grammar(form.grammar, reasoning, form.template_kwargs))
         self._before[asked.turn] = dialogue.fork()
         self._running[asked.branch] = task = asyncio.create_task(self._turn(dialogue, asked, request, room))
         task.add_done_callback(partial(self._finish, asked.branch))
@@ -113,29 +143,36 @@ class Branches:
 
     def _finish(self, branch: int, task: asyncio.Task[Said]) -> None:
         del self._running[branch]
-        if not task.cancelled():
-            task.exception()  # whoever still waits for the turn raises it; else asyncio would log it
+        _retrieve(task)
 
     async def _turn(self, dialogue: Dialogue, asked: Generate, request: Request | None, room: int) -> Said:
         if request:
             sampling = replace(self._sampling, max_tokens=min(room, asked.max_tokens or room), stop=asked.stop)
             (response,) = await self._generate([request], sampling)
+            if response.finish_reason == "error":
+                raise Unwritable("vLLM could not apply the request's grammar; the engine's log has the reason")
             room = dialogue.room  # concurrent turns may have used the budget meanwhile
         if not request or not room:
             self._is_cut = True
             self._refused.append(time.monotonic())
             return Said(asked.number, asked.turn, "", "length", 0, 0, is_exhausted=True)
-        dialogue.hear(response := response.cut(room))
+        whole = dialogue.hear(response := response.cut(room))
         self._is_cut = is_cut = response.truncated and not dialogue.room
         self._latest, self._refused = dialogue, []
-        text, message = _up_to(asked.stop, dialogue.messages[-1]["content"]), {}
+        text, message, bad_calls = _up_to(asked.stop, whole), {}, 0
         if asked.parse != "nothing":  # a message lacks the stop text, as in OpenAI's API
             content = min([text, *map(text.removesuffix, asked.stop)], key=len)
             tools = dialogue.tools if asked.parse == "tools" else ()
-            message = dialogue.message(await self._parser.parse(content, tools))
+            message = dialogue.message(parsed := await self._parser.parse(content, tools, asked.format))
+            bad_calls = self._parser.bad_calls(content, parsed) if tools else 0
         self._after[asked.turn] = dialogue.fork()
         counts = len(request.prompt_ids), len(response.token_ids)
-        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message, is_cut)
+        return Said(asked.number, asked.turn, text, response.finish_reason, *counts, message, is_cut, bad_calls)
+
+
+def _retrieve(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        task.exception()  # whoever still waits for the task raises it; else asyncio would log it
 
 
 def _up_to(stop: Sequence[str], text: str) -> str:

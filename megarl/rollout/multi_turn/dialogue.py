@@ -20,7 +20,7 @@ from megarl.data.templates import (
     messages_behind,
     render,
 )
-from megarl.environments.messages import Failed, Over, Turn
+from megarl.environments.messages import Failed, Over, Rendered, Turn
 from megarl.plugins.images import images_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Response
@@ -47,11 +47,12 @@ class Dialogue:
         )  # of the prompt
         self.tools: Tools = prompt.tools
         self.last: Call | None = None  # the policy's last turn
-        self.messages: list[Turn] = []  # of both sides, from the policy's first turn on
+        self._asked = self.conversation  # the row's
         self._tip = START  # of the context in the tree
         self._pending = [*self.tree.asked]  # the rest of it, which joins the tree when the policy reads it
         self._prompt = len(self._pending)
         self._given: list[Turn] = []  # since the policy's last turn
+        self._repeats = False  # whether the first of them is that turn again, rewritten
         self._waiting: list[Turn] = []  # messages are rendered together, before whatever follows them
         self._is_plain = False  # whether the last of them was said without a role
         self._calls: list[Turn] = []  # of the policy's last turn, if it was parsed
@@ -72,23 +73,23 @@ class Dialogue:
     def fork(self) -> Dialogue:
         """Return a conversation that goes on from here by itself."""
         new = copy(self)
-        new._pending, new._given = [*self._pending], [*self._given]
-        new._waiting, new.messages = [*self._waiting], [*self.messages]
+        new._pending, new._given, new._waiting = [*self._pending], [*self._given], [*self._waiting]
         return new
 
-    def open(self, conversation: Sequence[Turn], tools: Tools) -> None:
-        """Replace the prompt by this conversation."""
+    def open(self, conversation: Sequence[Turn], tools: Tools, text: str | None = None) -> None:
+        """Replace the prompt by this conversation. `text`: as vLLM has rendered it."""
         data, tokenizer, where = self._config.data, self._reader.tokenizer, "the episode's prompt"
         self._need_template()
         if self._tip.depth + len(self._pending) > self._prompt:
             raise Unwritable(
                 "before the policy's first turn, a message can't follow text without a role; give both a role"
             )
-        if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
-            raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
-        chat, described = self.tree.codes.escaped((conversation, tools), beside=conversation)
-        token_ids = self._encoded(render(data, tokenizer, chat, where, tools=described))
-        token_ids = self.tree.codes.expanded(token_ids, images_of(conversation), where)
+        if text is None:
+            if not check_written(data, tokenizer, conversation, where, tools) and list(tools) != list(self.tools):
+                raise UserError(f"{self._config.environment.setting}: {LOST_TOOLS}")
+            chat, described = self.tree.codes.escaped((conversation, tools), beside=conversation)
+            text = render(data, tokenizer, chat, where, tools=described)
+        token_ids = self.tree.codes.expanded(self._encoded(text), images_of(conversation), where)
         if not token_ids or len(token_ids) > data.max_prompt_tokens and not self.tree.read:  # later ones use the budget
             raise Unwritable(
                 f"{where} has {len(token_ids)} tokens, but data.max_prompt_tokens={data.max_prompt_tokens}; increase it"
@@ -96,16 +97,16 @@ class Dialogue:
         self.conversation, self.tools, self._given = conversation, tools, [*conversation]
         self._tip, self._pending, self._prompt = START, token_ids, len(token_ids)
 
-    def say(self, words: str | Sequence[Turn]) -> None:
+    def say(self, words: str | Sequence[Turn], rendered: Rendered | None = None) -> None:
         """Add the environment's text or messages. Text behind a turn that has ended is a user message."""
         added = [{"role": "user", "content": words}] if isinstance(words, str) else words
         self._given += added
-        if self.last:
-            self.messages += added
-            if any(message["role"] == "tool" for message in added):
-                since, self._since = self._since, time.monotonic()
-                self.tree.tool_seconds += self._since - since
-        if not isinstance(words, str):
+        if self.last and any(message["role"] == "tool" for message in added):
+            since, self._since = self._since, time.monotonic()
+            self.tree.tool_seconds += self._since - since
+        if rendered:
+            self._append_rendered(rendered, added)
+        elif not isinstance(words, str):
             self._need_template()
             self._waiting, self._is_plain = [*self._waiting, *words], False
         elif self.has_ended and (self._is_plain or not self._waiting):
@@ -135,9 +136,9 @@ class Dialogue:
                 self._read_last_as(token_ids.pop(0))
             self._pending += token_ids
 
-    def next_request(self) -> Request:
-        """Return the request for the policy's next turn."""
-        if self.has_ended:
+    def next_request(self, is_served: bool = False) -> Request:
+        """Return the request for the policy's next turn. An agent's prompt, which `is_served`, may end in any way."""
+        if self.has_ended and not is_served:
             raise Unwritable("the policy had ended its turn, and is asked again with nothing said to it")
         tree = self.tree
         self._commit()
@@ -148,13 +149,14 @@ class Dialogue:
         context, codes = tree.context(self._tip), tree.codes
         return Request(codes.tokens(context), seed, tree.request.due, self._routes_from, codes.images(context))
 
-    def hear(self, turn: Response) -> None:
+    def hear(self, turn: Response) -> str:
+        """Add the policy's turn, and return its text."""
         message = {"role": "assistant", "content": self._reader.text_of(turn.token_ids)}
         after = self.last.index if self.last else None
         self.last = self.tree.add(self._tip, turn, self._routes_from, after, self._given, message)
         self._tip = Tip(len(self.tree.read) - 1, self._tip.depth + len(turn.token_ids))
-        self._calls, self._given, self._since = [], [], time.monotonic()
-        self.messages.append(message)
+        self._calls, self._given, self._repeats, self._since = [], [], False, time.monotonic()
+        return message["content"]
 
     def message(self, parsed: Parsed) -> Turn:
         """Return the policy's last turn as a message of OpenAI's API."""
@@ -163,16 +165,18 @@ class Dialogue:
         self._calls = [
             {
                 # Some templates write ids into the context, so they are seeded; Mistral's require nine characters.
-                "id": f"{stable_hash(self.tree.request.seed, 'tool call', self._number + 1, i):016x}"[-9:],
+                "id": own[0]
+                if own
+                else f"{stable_hash(self.tree.request.seed, 'tool call', self._number + 1, i):016x}"[-9:],
                 "type": "function",
                 "function": {"name": name, "arguments": arguments},
             }
-            for i, (name, arguments) in enumerate(parsed.calls)
+            for i, (name, arguments, *own) in enumerate(parsed.calls)
         ]
         message: Turn = {"role": "assistant", "content": parsed.content or (None if self._calls else "")}
         message |= {"reasoning_content": parsed.reasoning} if parsed.reasoning else {}
         calls = {"tool_calls": calls_of({"tool_calls": self._calls})} if self._calls else {}  # arguments as in TRL
-        self.messages[-1] = self.last.message = message | {"content": parsed.content or ""} | calls
+        self.last.message = message | {"content": parsed.content or ""} | calls
         return message | ({"tool_calls": self._calls} if self._calls else {})
 
     def response(self, version: int, end: Over | Failed | None, is_cut: bool = False) -> Response:
@@ -187,7 +191,8 @@ class Dialogue:
             self._pending = self.tree.codes.cut(self._pending, room)
             if self.tree.codes.are_found(self.tree.read + self._pending):
                 self._commit()
-        return self.tree.response(version, end, is_cut or not end, self.messages, self._reader.tokenizer.eos_token_id)
+        messages = self.tree.transcript(self._asked) + (self._given[self._repeats :] if self.last else [])
+        return self.tree.response(version, end, is_cut or not end, messages, self._reader.tokenizer.eos_token_id)
 
     @property
     def _context_limit(self) -> int:
@@ -197,6 +202,17 @@ class Dialogue:
     def _last_token(self) -> int:
         assert self.last
         return self._pending[-1] if self._pending else self.tree.read[self._tip.place]
+
+    def _append_rendered(self, rendered: Rendered, messages: Sequence[Turn]) -> None:
+        assert self.last and not self._pending and not self._waiting
+        token_ids = self.tree.codes.expanded(self._encoded(rendered.text), images_of(messages), "the agent's request")
+        if rendered.replaces:  # a new branch, and so a new prompt, that shares what came before the turn
+            for _ in range(len(self.last.response.token_ids) + len(self._encoded(rendered.replaces))):
+                self._tip = self.tree.before(self._tip)
+            self._prompt, self._repeats = self._tip.depth + len(token_ids), True
+        elif token_ids and self.last.response.token_ids[-1] in self._reader.ends:  # as in `flush`
+            self._read_last_as(token_ids.pop(0))
+        self._pending += token_ids
 
     def _read_last_as(self, token: int) -> None:
         if self._pending:

@@ -13,6 +13,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.data.templates import Unwritable
 from megarl.environments.messages import Begin, Failed, Outage, Over, Unseen, Waiting
+from megarl.monitoring.metrics import grammar_shares
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
@@ -30,6 +31,7 @@ from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node
 
 ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
+MOST_FORCED = 0.9  # share of the sampled tokens
 WAVE = 16  # episodes that begin at a time, so that the first reach an engine before the last have begun
 SPREAD = 16  # processes for the second attempt, and at a time for the third
 
@@ -88,10 +90,16 @@ class Episodes:
                 tasks.append(asyncio.create_task(one(place, request)))
                 if len(tasks) % WAVE == 0:
                     await asyncio.sleep(0)
-            return await asyncio.gather(*tasks)
+            responses = await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
+        turns = [turn for response in responses if response.episode for turn in response.episode["turns"]]
+        if grammar_shares(turns).get("episode/forced", 0) > MOST_FORCED:
+            self._warn(
+                f"grammars force over {MOST_FORCED:.0%} of the policy's tokens, and only the rest has a gradient"
+            )
+        return responses
 
     def close(self) -> None:
         """Kill the processes; only when no episode is being played any more."""

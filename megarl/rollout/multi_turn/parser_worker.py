@@ -1,19 +1,26 @@
-"""Run vLLM's tool and reasoning parsers: `python -m megarl.rollout.multi_turn.parser_worker FD`.
+"""Run vLLM's request handling and its parsers: `python -m megarl.rollout.multi_turn.parser_worker FD`.
 
-They need a process of their own because vLLM can't be imported beside the learner. Over the socket FD it gets a
-tokenizer and the chat template's kwargs, and then answers lists of (text, tools, tool parser, reasoning parser): each
-with (reasoning, content, [(name, arguments)]), or with a string that says why the parsers can't be used.
+They need a process of their own because vLLM can't be imported beside the learner. parser_messages.py has what it
+exchanges over the socket FD.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+import pickle
 import traceback
+from dataclasses import replace
 from functools import cache
 from multiprocessing.connection import Connection
 from typing import Any
 
+from pydantic import ValidationError
+
+from megarl.environments.messages import BadRequest, ReadRequest, WriteReply
 from megarl.plugins.loader import first_line
+from megarl.rollout.multi_turn.parser_messages import Parsed, ParseTurn, Setup
+from megarl.types import UserError
 from megarl.workers.process import parent_connection
 
 
@@ -32,37 +39,78 @@ def _parser_class(tool: str | None, reasoning: str | None) -> Any:
     return ParserManager.get_parser(tool, reasoning, enable_auto_tools=True)
 
 
-def _parse(
-    tokenizer: Any, kwargs: dict[str, Any], text: str, tools: list[Any], tool: str | None, reasoning: str | None
-) -> Any:
-    from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+class _Server:
+    """vLLM's API servers are imported only for the first request of an agent."""
 
-    try:
-        offered: dict[str, Any] = {"tools": tools, "tool_choice": "auto"} if tools else {}
-        request = ChatCompletionRequest(messages=[], model="policy", **offered)
-        parser = _parser_class(tool, reasoning)(tokenizer, request.tools, chat_template_kwargs=kwargs)
-    except Exception as error:  # each parser raises types of its own
-        traceback.print_exc()
-        return first_line(error)
-    try:
-        thought, content, calls = parser.parse(text, request, enable_auto_tools=True)
-    except Exception:  # a policy in training may write anything: that is text, not a failure
-        traceback.print_exc()
-        return None, text, []
-    return thought, content, [(call.name, call.arguments) for call in calls or ()]
+    def __init__(self, setup: Setup) -> None:
+        from vllm.tokenizers.hf import get_cached_tokenizer
+
+        self._setup = replace(setup, tokenizer=get_cached_tokenizer(setup.tokenizer))  # parsers ask for the vocabulary
+        self._readers: dict[tuple[str | None, str | None], Any] = {}
+
+    async def answer(self, question: Any, tool: str | None, reasoning: str | None) -> Any:
+        try:
+            if isinstance(question, ParseTurn):
+                return self._parse(question, tool, reasoning)
+            return await self._convert(question, tool, reasoning)
+        except Exception as error:  # each parser raises types of its own
+            traceback.print_exc()
+            return first_line(error)
+
+    def _parse(self, turn: ParseTurn, tool: str | None, reasoning: str | None) -> Parsed:
+        from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+
+        if turn.format:
+            request, kwargs = pickle.loads(turn.format.request), turn.format.template_kwargs
+        else:
+            tools = [{"type": "function", "function": one.get("function", one)} for one in turn.tools]
+            offered: dict[str, Any] = {"tools": tools, "tool_choice": "auto"} if tools else {}
+            request, kwargs = ChatCompletionRequest(messages=[], model="policy", **offered), self._setup.template_kwargs
+        parser = _parser_class(tool, reasoning)(self._setup.tokenizer, request.tools, chat_template_kwargs=kwargs)
+        try:
+            thought, content, calls = parser.parse(turn.text, request, enable_auto_tools=True)
+            found: list[tuple[str, ...]] = [
+                (call.name, call.arguments, *([call.id] if call.id and call.id in turn.text else []))
+                for call in calls or ()
+            ]
+        except Exception:  # a policy in training may write anything: that is text, not a failure
+            traceback.print_exc()
+            return Parsed(None, turn.text, [])
+        # JSON can spell a lone surrogate, which no reply and no later prompt could hold.
+        return Parsed(thought, content, [tuple(one.encode(errors="replace").decode() for one in c) for c in found])
+
+    async def _convert(self, question: ReadRequest | WriteReply, tool: str | None, reasoning: str | None) -> Any:
+        from megarl.rollout.multi_turn.vllm_replies import write
+        from megarl.rollout.multi_turn.vllm_requests import RequestReader
+
+        if not (reader := self._readers.get((tool, reasoning))):
+            reader = self._readers[tool, reasoning] = RequestReader(self._setup, tool, reasoning)
+        try:
+            return await (write(question) if isinstance(question, WriteReply) else reader.read(question))
+        except UserError:
+            raise
+        except ValidationError as error:
+            first = error.errors()[0]
+            return BadRequest(f"{'.'.join(map(str, first['loc']))}: {first['msg']}")
+        except Exception as error:  # of vLLM, a template or a grammar; it costs only this request
+            traceback.print_exc()
+            return BadRequest(first_line(error))
 
 
-def serve(connection: Connection) -> None:
-    from vllm.tokenizers.hf import get_cached_tokenizer
-
-    tokenizer, kwargs = connection.recv()
-    tokenizer = get_cached_tokenizer(tokenizer)  # every parser asks for the vocabulary
+async def serve(connection: Connection) -> None:
+    setup = connection.recv()
+    os.environ["VLLM_SYSTEM_START_DATE"] = setup.clock.strftime("%Y-%m-%d")  # Harmony's
+    server = _Server(setup)
     while True:
-        connection.send([_parse(tokenizer, kwargs, *question) for question in connection.recv()])
+        connection.send([await server.answer(*question) for question in connection.recv()])
+
+
+def main() -> None:
+    try:
+        asyncio.run(serve(parent_connection()))
+    except EOFError:
+        os._exit(0)
 
 
 if __name__ == "__main__":
-    try:
-        serve(parent_connection())
-    except EOFError:
-        os._exit(0)
+    main()

@@ -23,6 +23,7 @@ from megarl.environments.messages import Failed, Over, Turn
 from megarl.grammar_masks import is_forced, merged
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.multi_turn.images import ImageCodes
+from megarl.types import IMAGE_FILES
 
 
 class Tip(NamedTuple):
@@ -112,6 +113,27 @@ class Tree:
             for place, routes in zip([*chain(*self._runs(last))][routes_from:], turn.routes, strict=False):
                 self._routes.setdefault(place, routes)
         return self.calls[-1]
+
+    def transcript(self, prompt: Sequence[Turn]) -> list[Turn]:
+        """Return every turn of every branch as it arrived, each after the messages that were new to it.
+
+        The row's `prompt`, the first turn's, and a history that an agent sends again are not new.
+        """
+
+        def key(message: Turn) -> str:
+            return repr([message.get(name) for name in ("role", "content", IMAGE_FILES)])
+
+        messages, shown, opened = list[Turn](), set[int](), {*map(key, prompt)}
+        for call in self.calls:
+            given, roles = call.given, [message["role"] for message in call.given]
+            if "assistant" in (roles if call.after is None else roles[:1]):
+                given = given[len(roles) - roles[::-1].index("assistant") :]
+            elif call.after is None:
+                given = [message for message in given if key(message) not in opened]
+                opened.update(map(key, given))
+            messages += [message for message in given if call.index and id(message) not in shown] + [call.message]
+            shown.update(map(id, given))  # the choices of a request share its messages
+        return messages
 
     def response(
         self, version: int, end: Over | Failed | None, is_cut: bool, messages: list[Turn], eos: int

@@ -104,6 +104,8 @@ def kind_of(arguments, environment):
     match [part for part in arguments[:1] if part != "-P"] + arguments[1:]:
         case ["-m", "megarl.rollout.engines.worker", *_]:
             return "engine"
+        case ["-m", "megarl.rollout.multi_turn.parser_worker", *_]:
+            return "parser"
         case ["-m", "megarl" | "megarl.cli", command, *_] if command != "doctor":  # which tests imports
             with_megatron = {"RANK", "EMULATED_GPUS"} & environment.keys() or command in WITH_MEGATRON
             return "rank" if with_megatron else "command"
