@@ -3,7 +3,7 @@
 1  release a33da4c
 2  release 3eeac77: the recipe has `rejection`, and cispo a lower bound; samples have `reward` and `weight_versions`
 3  release f13e57b: config.yaml states `format_version`; rollouts/ has JSON records (pickled ones are still read)
-4  a reward model gives raw scores, unless reward.judge.probabilities is set
+4  a reward model gives raw scores, unless reward.judge.probabilities is set; images and chats are read as by vLLM
 
 A resumed folder has files of several versions, so each file, or each line of samples, is migrated by itself.
 """
