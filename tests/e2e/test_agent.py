@@ -32,7 +32,8 @@ async def solve(client, question):
     for call in message.tool_calls:
         result = sum(json.loads(call.function.arguments).values())
         messages.append({"role": "tool", "tool_call_id": call.id, "content": str(result)})
-    async for _ in await client.chat.completions.create(model=model, messages=messages, max_tokens=3, stream=True):
+    options = {"tools": TOOLS, "max_tokens": 3, "stream": True}
+    async for _ in await client.chat.completions.create(model=model, messages=messages, **options):
         pass
     return True
 

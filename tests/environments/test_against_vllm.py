@@ -45,9 +45,9 @@ MODELS = [  # TRL's copy of the published template, tool parser, reasoning parse
     ("qwen3_vl", "hermes", None, {}, "qwen3_vl"),
     ("smolvlm", None, None, {}, "idefics3"),
 ]
-# Hermes's parser leaves the newline before a call in the content, and Qwen's templates add another. Where that is all
-# that has changed in a turn, the policy reads the turn as it was sampled.
-DOUBLED = re.compile(r"(?<=the sum is \d\n)\n(?=<tool_call>)")
+# Qwen's templates add a newline to the one that Hermes's parser leaves before a call, and SmolVLM's a space to the one
+# that a turn begins with. Where that is all that has changed in a turn, the policy reads the turn as it was sampled.
+DOUBLED = re.compile(r"(?<=the sum is \d\n)\n(?=<tool_call>)|(?<=Assistant: ) (?=the sum)")
 CALL = {"id": "a1b2c3d4e", "type": "function", "function": {"name": "add", "arguments": {"a": 6}}}
 
 
@@ -140,6 +140,7 @@ def test_what_vllm_accepts_is_accepted_and_reads_the_same(model):
         min(counts[name] for name in ("continued", *(agent.route for agent in AGENTS))) >= EPISODES
         and counts["grammars"]
     )
+    assert bool(counts["images"]) == model.config.data.images
     assert kinds == ({*MODES} if model.config.data.images else set())
 
 

@@ -72,7 +72,7 @@ class Agent:
             if may_show and self.with_images and self.random.random() < 0.4:
                 kind, mode = self.random.choice(MODES)
                 self.kinds.add((kind, mode))
-                return self.image(data_url(encoded(pixels(self.random.randrange(3), 16, 16, mode), kind)))
+                return self.image(data_url(encoded(pixels(self.random.randrange(3), 19, 14, mode), kind)))
             return {"type": self.text_type, "text": self.random.choice(TEXTS)}
 
         return [part() for _ in range(self.random.randrange(3))] or self.random.choice(TEXTS)

@@ -29,7 +29,7 @@ def server(options):
         mm_processor_cache_gb=0,
         dtype="float32",
         mm_device_do_normalize=False,
-        mm_processor_kwargs={"backend": "pil"},
+        mm_processor_kwargs={"use_fast": False},  # the PIL backend, as in the command of an export's model card
     )
     renderer = renderer_from_config(VllmConfig(model_config=config))
     if tool == "openai":
