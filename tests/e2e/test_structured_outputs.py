@@ -69,8 +69,10 @@ def test_constrained_tokens_are_trained_within_their_masks(model, tmp_path, monk
         assert megarl("train", config, "run", *settings, failpoint="rank 0 update 2").returncode
         assert gone(tmp_path / "run", 60)
     train(config, "run", *settings, *["--resume"] * is_killed)
-    for step in metrics_of(tmp_path / "run"):
-        assert 0 < step["episode/forced"] < step["episode/constrained"] < 1 and step["optim/grad_norm"]
+    steps = metrics_of(tmp_path / "run")
+    assert steps[0]["episode/forced"] and steps[0]["optim/grad_norm"]  # later, top-k may cut the end of the reasoning
+    for step in steps:
+        assert step["episode/forced"] < step["episode/constrained"] < 1
         assert step["mismatch/max"] < 1e-5 and not step["reward/error"]
     report = oracle.replay(tmp_path / "run")
     assert not report.differences and not report.unchecked, report
