@@ -115,7 +115,8 @@ class ModelCard:
             "tool-call-parser": tools,
             "reasoning-parser": next(filter(None, reasoning), None),
             "default-chat-template-kwargs": template_arguments(config),  # the parsers read them too
-            "mm-processor-kwargs": config.data.images and {"backend": "pil"},
+            # The PIL backend. Qwen's video processor would refuse the newer backend="pil".
+            "mm-processor-kwargs": config.data.images and {"use_fast": False},
         }
 
     def _serving(self, model: str, options: Options) -> str:
@@ -156,7 +157,7 @@ class ModelCard:
         if self._model_type == "gpt_oss":
             yield "vLLM doesn't use gpt-oss's chat template, so send `reasoning_effort` with each request."
         if data.images:
-            yield 'In transformers, load the processor with `backend="pil"`.'
+            yield "In transformers, load the processor with `use_fast=False`."
             if data.image_alpha == "white":
                 yield "Put transparent images on white, as vLLM does."
             else:
