@@ -18,7 +18,7 @@ OTHERS_PRIVATE = """
     _C _Options _accelerator_setAllocatorSettings _cdata _devices _dump_snapshot _forward_pre_hooks _modules _parameters
     _is_mkldnn_bf16_supported _non_persistent_buffers_set _popen _record_memory_history _schema _stderr _stdout _to_copy
     _get_default_store
-    _asdict _exit _field_defaults _fields _make _replace _xoptions
+    _asdict _exit _field_defaults _fields _make _replace _xoptions _IOBase _run_exitfuncs _shutdown
     _ends _reader
 """
 # Attributes that are there to be set: torch's, the marks and specs that Megatron reads, and those that megarl adds.

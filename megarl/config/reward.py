@@ -67,8 +67,12 @@ class JudgeConfig(Section):
 class CodeConfig(Section):
     """The tests of the code reward, and the limits of one run of a program."""
 
-    tests_key: str | None = Field(None, description="column with the tests; null: `tests`, else the ground truth")
-    seconds: float = Field(5.0, gt=0, description="CPU time; wall time is limited to three times that")
+    tests_key: str | None = Field(
+        None, description="column with the tests; null: `tests`, else the ground truth, else a published layout"
+    )
+    tolerance: float = Field(1e-6, ge=0, lt=1, description="absolute or relative error allowed in an expected decimal")
+    check_rows: Runtime[int] = Field(32, ge=0, description="rows of each source whose tests are tried before the run")
+    seconds: float = Field(5.0, gt=0, description="CPU time of each test; wall time is limited to three times that")
     memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
     processes: int = Field(16, ge=1, le=1024, description="processes and threads")
     output_mib: int = Field(16, ge=1, description="output, and files in /tmp")

@@ -19,7 +19,7 @@ from megarl.models.family import read_hf_config
 from megarl.plugins.loader import gives_scores, terms
 from megarl.preflight.services import impatient, unless_down
 from megarl.rewards import needs_rows
-from megarl.rewards.trial import check_tests, first_of_each_kind, try_reward
+from megarl.rewards.trial import first_of_each_kind, try_reward, try_tests
 from megarl.run.resume import begun_origins, held_by
 from megarl.runtime.terminal import findings_of, note, warn
 from megarl.types import UserError
@@ -186,9 +186,12 @@ def check_reward(config: Config, command: str, problems: Splits) -> None:
         )
     problems = {split: members for split, members in problems.items() if split not in unanswered}  # not graded
     if "code" in terms(config.reward.name):
-        for split, members in problems.items():
-            check_tests(f"data.{split}", (problem.as_prompt() for problem in members), config.reward.code.tests_key)
-    if gives_scores(config.reward.name) or needs_rows(config.reward.name):
+        code, is_new = config.reward.code, held_by(Path(config.run.dir)) is None
+        alone = config.reward.model_copy(update={"name": "code", "correct_term": None})
+        with reward_pool(alone) as pool:
+            for split, members in problems.items():
+                try_tests(pool, f"data.{split}", members, code.tests_key, code.check_rows, may_refuse=is_new)
+    if config.reward.name != "code" and (gives_scores(config.reward.name) or needs_rows(config.reward.name)):
         size = config.schedule.samples_per_prompt if ":" in config.reward.name else 1
         with (
             unless_down(config, "check the server, its URL, model and key"),

@@ -1,21 +1,28 @@
-"""Try a reward before a run: on the first problem of each set, and the code reward's tests on every row."""
+"""Try a reward before a run: on the first problem of each set, and the code reward on a sample of rows."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import random
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from megarl.rewards.code.cases import tests_of
-from megarl.rewards.pool import Group, RewardPool
-from megarl.rewards.scoring import Completion, TrainerState
+from megarl.rewards.code.cases import Asserts, tests_of
+from megarl.rewards.code.rows import is_program, left_out, solutions_of
+from megarl.rewards.pool import Group, RewardPool, Verdict
+from megarl.rewards.scoring import Completion, TrainerState, columns_of
+from megarl.runtime.terminal import note, warn
 from megarl.types import Prompt, UserError
 
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
 
 MOST_KINDS = 16
+MOST_SOLUTIONS = 3  # of one row that are tried: sets with many have some for an older Python
 
 
 def first_of_each_kind(problems: Iterable[Problem]) -> list[Prompt]:
@@ -43,13 +50,103 @@ def try_reward(pool: RewardPool, name: str, where: str, prompt: Prompt, size: in
         raise UserError(f"reward.name={name} fails on {prompt.id} ({where}) and {response}: {verdict.reason}")
 
 
-def check_tests(where: str, prompts: Iterable[Prompt], key: str | None) -> None:
-    """Raise UserError for the first row whose tests the code reward can't read."""
-    for prompt in prompts:
+def check_tests(where: str, prompts: Iterable[Prompt], key: str | None) -> tuple[dict[str, list[int]], list[int]]:
+    """Read every row's tests, and raise UserError if the code reward can't run them all.
+
+    Returns the places of each source's rows, and of the first row that imports each module.
+    """
+    sources, importers = defaultdict[str, list[int]](list), dict[str, int]()
+    refused, unused = dict[str, str](), dict[str, str]()
+    for place, prompt in enumerate(prompts):
         try:
-            tests_of(prompt, key)
+            tests = tests_of(prompt, key)
         except ValueError as error:
-            raise UserError(
-                f"reward.name=code can't grade {prompt.id} ({where}): {error}; correct the row, or name the column of "
-                "the tests in reward.code.tests_key"
-            ) from None
+            refused[prompt.id] = str(error)
+            continue
+        sources[prompt.source].append(place)
+        for line in [*(tests.requires if isinstance(tests, Asserts) else ()), *tests.starter.preamble.splitlines()]:
+            if module := re.match(r"(?:from|import) (\w+)", line):
+                importers.setdefault(module[1], place)
+        for column in left_out(columns_of(prompt), key):
+            unused.setdefault(column, prompt.id)
+    if refused:
+        first, *others = refused
+        more = f" and {len(others)} more ({', '.join(others[:5])}{', ...' * (len(others) > 5)})" if others else ""
+        raise UserError(
+            f"reward.name=code can't grade {first} ({where}): {refused[first]}; correct or remove this row{more}, or "
+            "name the column of the tests in reward.code.tests_key"
+        )
+    for column, row in unused.items():
+        fix = "; remove reward.code.tests_key to run all tests" if "test" in column else ""
+        warn(f"{row} ({where}): reward.name=code doesn't use the column {column}{fix}", "reward.code.tests_key")
+    return sources, [*importers.values()]
+
+
+def try_tests(
+    pool: RewardPool, where: str, problems: Sequence[Problem], key: str | None, rows: int, may_refuse: bool = True
+) -> None:
+    """Run the tests of `rows` rows of each source, and of a row for each module that tests import. Report the counts.
+
+    Raises UserError if most of a source's sample would reward no right program. `pool` has the code reward alone.
+    """
+    sources, importers = check_tests(where, (problem.as_prompt() for problem in problems), key)
+    pool.check()
+    for source, places in sources.items() if rows else ():
+        sample = random.Random(0).sample(places, min(rows, len(places)))
+        prompts = {
+            place: problems[place].as_prompt() for place in sorted({*sample, *{*importers}.intersection(places)})
+        }
+        idle = _verdicts(pool, prompts, dict.fromkeys(prompts, "pass"))
+        broken = {place: verdict.reason for place, verdict in idle.items() if verdict.status.failed}
+        vacuous = {place: "a program that does nothing passes" for place, verdict in idle.items() if verdict.score}
+        solved = _of_solutions(pool, {place: one for place, one in prompts.items() if place not in broken}, key)
+        rejected = {place: f"its solution fails: {cause_of(one)}" for place, one in solved.items() if not one.score}
+        counts = (
+            f"reward.name=code on {len(prompts)} of {len(places)} rows of {source} ({where}): "
+            f"{len(solved) - len(rejected)} of {len(solved)} reference solutions pass, an empty program passes "
+            f"{len(vacuous)}, and the tests of {len(broken)} can't run"
+        )
+        if not (faults := vacuous | rejected | broken):
+            note(counts, "reward.code")
+            continue
+        ((cause, count),) = Counter(faults.values()).most_common(1)
+        first = prompts[min(place for place in faults if faults[place] == cause)].id
+        message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {_fix(cause)}"
+        if may_refuse and len((rejected | broken).keys() & sample) > len(sample) / 2:
+            raise UserError(f"{message} (reward.code.check_rows=0 skips this check)")
+        warn(message, "reward.code")
+
+
+def cause_of(verdict: Verdict) -> str:
+    """Return why the code reward hasn't accepted a program, without the number of the case."""
+    return re.sub(r"^test \d+: ", "", verdict.extra.get("failure", verdict.reason))
+
+
+def _verdicts(pool: RewardPool, prompts: dict[int, Prompt], responses: dict[int, str]) -> dict[int, Verdict]:
+    futures = {place: pool.submit(Group(prompts[place], 1), 0, Completion(text)) for place, text in responses.items()}
+    return {place: future.result() for place, future in futures.items()}
+
+
+def _of_solutions(pool: RewardPool, prompts: dict[int, Prompt], key: str | None) -> dict[int, Verdict]:
+    """Return a verdict for each row that has reference solutions: of the first that passes, else of the last."""
+    left, found = dict[int, list[str]](), dict[int, Verdict]()
+    for place, prompt in prompts.items():
+        starter = tests_of(prompt, key).starter
+        programs = (one for one in solutions_of(columns_of(prompt)) if is_program(one, starter))
+        left[place] = [*islice(programs, MOST_SOLUTIONS)]
+    while responses := {place: solutions.pop(0) for place, solutions in left.items() if solutions}:
+        found |= _verdicts(pool, prompts, responses)
+        left = {place: left[place] for place in responses if not found[place].score}
+    return found
+
+
+def _fix(cause: str) -> str:
+    if "No module named" in cause:
+        return "install it for the sandbox's Python, or name another in reward.code.python"
+    if "time limit" in cause:
+        return "raise reward.code.seconds"
+    if "memory limit" in cause or "MemoryError" in cause:
+        return "raise reward.code.memory_mib"
+    if "wrong output" in cause:
+        return "remove problems with several right outputs, or check reward.code.tests_key and reward.code.tolerance"
+    return "correct or remove such rows"

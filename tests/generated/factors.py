@@ -298,7 +298,8 @@ FACTORS = {
         "sum": [
             reward(name="0.5 * math + 0.5 * user_code:coin", correct_at=0.5, lenient=True),
             reward(name="0.1 * math_verify + 0.9 * user_code:coin", correct_at=0.9),
-            reward(name="0.5 * code + 0.5 * user_code:coin", correct_at=0.5) | {"reward.code.tests_key": "checks"},
+            reward(name="0.5 * code + 0.5 * user_code:coin", correct_at=0.5)
+            | {"reward.code.tests_key": "checks", "reward.code.check_rows": 0},
         ],
         "judge": [
             reward(name="judge", correct_at=0.5)
@@ -482,5 +483,5 @@ NOT_FACTORS = {
     "acts inside one reward's worker, on no other key: tests/rewards": """
         reward.judge.api_key_variable reward.judge.request reward.judge.concurrency reward.judge.timeout_seconds
         reward.judge.retries reward.code.seconds reward.code.memory_mib reward.code.processes reward.code.output_mib
-        reward.code.python reward.allow_code_execution""",
+        reward.code.python reward.code.tolerance reward.allow_code_execution""",
 }

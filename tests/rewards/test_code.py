@@ -18,7 +18,7 @@ from megarl.data.problems import Problem
 from megarl.preflight import check_reward
 from megarl.rewards.code import failure_of, program_in
 from megarl.rewards.code.cases import tests_of as read_tests
-from megarl.rewards.code.sandbox import Sandbox
+from megarl.rewards.code.sandbox import Case, Sandbox
 from megarl.rollout.sampler import reward_pool
 from megarl.types import Prompt, UserError
 
@@ -191,7 +191,11 @@ def test_without_a_sandbox_nothing_starts_and_doctor_says_so(monkeypatch, bwrap)
         {"inputs": ["1"], "outputs": []},
         [{"a": 1}],
     ]
-    + [{"inputs": [], "outputs": []}, "class TestIt:\n    def test_it(self):\n        assert 0", 15],
+    + [
+        {"inputs": [], "outputs": []},
+        "class TestIt:\n    def __init__(self): pass\n    def test_it(self):\n        assert 0",
+        15,
+    ],
 )
 def test_a_row_whose_tests_would_not_run_is_named_before_the_run(tests):
     config = parse_config({"model": {"path": "m"}, "data": {"train": "arithmetic"}, "reward": {"name": "code"}})
@@ -229,3 +233,83 @@ def test_the_sandbox_works_with_many_open_files(failure):
         while held.enter_context(open("/dev/null")).fileno() < 1024:
             pass
         assert failure("def double(x): return 2 * x") is None
+
+
+def outputs(sandbox, program, count=3):
+    runs = [*sandbox.runs({"program": program}, [Case(str(i)) for i in range(count)])]
+    assert [run.failure for run in runs] == [None] * count
+    return [run.output.strip() for run in runs]
+
+
+@sandboxed
+def test_the_cases_of_a_program_are_processes_of_one_sandbox(sandbox):
+    assert outputs(sandbox, "import os; print(os.getpid(), input())") == ["2 0", "3 1", "4 2"]
+
+
+@sandboxed
+@pytest.mark.parametrize(
+    ("look", "change"),
+    [
+        ("hasattr(os, 'seen')", "os.seen = 1"),
+        ("os.path.exists('seen')", "open('seen', 'w')"),
+        ("os.listdir('/dev/shm')", "os.mkdir('/dev/shm/seen', 0)"),
+        ("os.stat('/tmp').st_mode", "os.chmod('/tmp', 0o700)"),
+        ("open(__file__).read(1)", "open(__file__, 'r+').write('#')"),
+        ("sum(map(str.isdigit, os.listdir('/proc')))", "os.fork() or (os.setsid(), time.sleep(20))"),
+        ("ctypes.CDLL(None).shmget(7, 0, 0)", "assert ctypes.CDLL(None).shmget(7, 4096, 0o1600) >= 0"),
+        ("resource.getrlimit(resource.RLIMIT_NOFILE)", "resource.prlimit(1, resource.RLIMIT_NOFILE, (50, 50))"),
+        ("os.nice(0)", "os.setpriority(os.PRIO_PROCESS, 1, 19)"),
+    ],
+)
+def test_a_case_leaves_nothing_to_the_next(sandbox, look, change):
+    first, second = outputs(sandbox, f"import ctypes, os, resource, time\nprint({look}, flush=True)\n{change}", 2)
+    assert first == second
+
+
+@sandboxed
+def test_a_case_has_only_its_own_descriptors_and_no_hold_on_the_harness(sandbox):
+    program = """
+import os, signal
+assert os.getppid() == 1 and os.getpid() < 5
+for number in (signal.SIGINT, signal.SIGSTOP, signal.SIGKILL):
+    os.kill(1, number)
+print(os.access('/proc/1/mem', os.R_OK), os.access('/proc/1/fd', os.R_OK), *sorted(os.listdir('/proc/self/fd')))
+"""
+    assert outputs(sandbox, program) == ["False False 0 1 2 3 4"] * 3  # the last is the listing's
+
+
+BUSY = """
+import time
+def busy(seconds):
+    end = time.process_time() + seconds
+    while time.process_time() < end: pass
+"""
+
+
+@sandboxed
+def test_each_case_and_each_assert_has_its_own_time(failure):
+    cases = [{"input": seconds, "output": "None"} for seconds in ("0.2", "0.2", "0.2", "5")]
+    assert failure(BUSY + "print(busy(float(input())))", cases) == "test 4: time limit"
+    assert failure(BUSY, ["assert not busy(0.2)"] * 4) is None
+    assert failure(BUSY, ["assert not busy(0)"] * 19 + ["assert not busy(3)"]) == "time limit"
+
+
+@sandboxed
+def test_restarting_the_clock_gains_no_more_than_the_time_of_all_tests(failure):
+    assert failure(f"{BUSY}import os\nfor _ in range(100): os.write(3, b'.'); busy(0.05)\n{RIGHT}") == "time limit"
+
+
+@sandboxed
+@pytest.mark.parametrize(
+    "program",
+    [
+        "import threading, time\nthreading.Thread(target=lambda: (time.sleep(0.02), print(input()))).start()",
+        "import atexit; atexit.register(print, input())",
+        "out = open(1, 'w'); out.write(input())",
+        "import sys; sys.stdout.write(input()); sys.stdout.close()",
+        "class Late:\n    def __del__(self): print(line)\nline, late = input(), Late()",
+        "import os; os.write(1, os.read(0, os.fstat(0).st_size)); quit()",
+    ],
+)
+def test_a_script_ends_as_under_python(sandbox, program):
+    assert outputs(sandbox, program, 2) == ["0", "1"]

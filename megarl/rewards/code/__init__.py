@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import closing
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from megarl.plugins.loader import Unusable
 from megarl.rewards.code.cases import Asserts, Calls, Exchanges, Tests, tests_of
-from megarl.rewards.code.sandbox import Sandbox
+from megarl.rewards.code.compare import TOLERANCE, prints, returns
+from megarl.rewards.code.program import program_in
+from megarl.rewards.code.sandbox import Case, Sandbox, SetupFailed
+from megarl.rewards.code.source import imports_for, is_given_to_tests, names_in, preloads_for, reading
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings
 
-BLOCK = re.compile(r"^([ \t]*)```+[ \t]*([\w+#-]*)[^\n`]*\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
-PYTHON = ("python", "python3", "py")
+# Failures that are never blamed on the tests' set-up, and tests that can reach the program without naming its parts.
+OF_PROGRAM = re.compile(r"AssertionError|Failed|SyntaxError|NameError|time limit|.*'(?:solution|__main__)'")
+INSPECTS = re.compile(
+    r"\b(?:globals|locals|vars|dir|eval|exec|\w+attr|inspect|subprocess|runpy|importlib|__dict__|__file__|solution\.py)\b"
+)
 
 
 def limits(given: Limits, settings: Settings) -> Limits:
@@ -28,48 +36,60 @@ def scorer(settings: Settings) -> Scorer:
     sandbox = Sandbox(code["python"], code["seconds"], code["memory_mib"], code["processes"], code["output_mib"])
 
     def score(batch: Batch) -> list[Score]:
-        failure = failure_of(sandbox, program_in(batch.completions[0].text), tests_of(batch.prompt, code["tests_key"]))
+        tests = tests_of(batch.prompt, code["tests_key"])
+        program = program_in(batch.completions[0].text, tests.starter)
+        try:
+            failure = failure_of(sandbox, program, tests, code.get("tolerance", TOLERANCE))
+        except SetupFailed as error:
+            return [Score(None, f"the tests' set-up fails under {sandbox.python}: {error}")]
         return [Score(0.0, extra={"failure": failure}) if failure else Score(1.0)]
 
     return Scorer(score)
 
 
-def program_in(response: str) -> str:
-    """Return the last Python block after the reasoning, else the last block without a language, else all of it."""
-    answer = response.rpartition("</think>")[2]
-    blocks = BLOCK.findall(re.sub(r"(?<=\S)[ \t]*(?=```(?:python3?|py)[ \t]*\n)", "\n", answer))
-    for languages in (PYTHON, ("",)):
-        for indent, language, program in reversed(blocks):
-            if language.lower() in languages:
-                return re.sub(f"(?m)^{indent}", "", program)
-    return answer.strip()
-
-
-def failure_of(sandbox: Sandbox, program: str, tests: Tests) -> str | None:
-    """Return why the program fails its first failed test, or None. Raises RuntimeError if the tests didn't run."""
+def failure_of(sandbox: Sandbox, program: str, tests: Tests, tolerance: float = TOLERANCE) -> str | None:
+    """Return why the program fails its first failed test, or None. Raises NotStarted if the tests didn't run."""
+    job = _job(program, tests)
     if isinstance(tests, Asserts):
-        return sandbox.run({"program": program, "asserts": tests.code}).failure
-    cases: list[tuple[Any, Any]] = tests.cases
-    for number, (given, expected) in enumerate(cases, 1):
-        if isinstance(tests, Exchanges):
-            run = sandbox.run({"program": program}, given, len(expected))
-            passed = _words(run.output) == _words(expected)
-        else:
-            assert isinstance(tests, Calls)
-            job = {"program": program, "function": tests.function, "arguments": given}
-            run = sandbox.run(job, "", len(json.dumps(expected[0])))
-            passed = not run.failure and _returned(run.output) in expected
-        if run.failure or not passed:
-            return f"test {number}: {run.failure or 'wrong output'}"
+        failure = sandbox.run(job).failure
+        if failure and not OF_PROGRAM.match(failure) and failure == _failure_without_program(sandbox, tests):
+            raise SetupFailed(failure)
+        return failure
+    with reading():
+        failure = _failed_case(sandbox, job, tests, tolerance)
+        if failure and isinstance(tests, Calls) and (other := tests.restored()) != tests:
+            return _failed_case(sandbox, job, other, tolerance)
+    return failure
+
+
+def _job(program: str, tests: Tests) -> dict[str, Any]:
+    preamble = tests.starter.preamble
+    job: dict[str, Any] = {"program": program, "preamble": preamble, "contest": True}
+    lacking = names_in(program)[1] | names_in(preamble)[1]
+    if isinstance(tests, Asserts):
+        job |= {key: value for key, value in vars(tests).items() if key not in ("code", "starter")}
+        job["asserts"] = tests.code
+        lacking.update(filter(is_given_to_tests, tests.needs))
+    else:
+        job["preload"] = preloads_for(f"{preamble}\n{program}")
+        job |= {"function": tests.function} if isinstance(tests, Calls) else {}
+    return job | {"imports": imports_for(lacking - tests.starter.wanted)}
+
+
+def _failed_case(sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls, tolerance: float) -> str | None:
+    pairs: list[tuple[Any, Any]] = tests.cases
+    is_script = isinstance(tests, Exchanges)
+    cases = (Case(given, len(expected if is_script else json.dumps(expected[0]))) for given, expected in pairs)
+    with closing(sandbox.runs(job, cases)) as runs:
+        for number, (run, (_, expected)) in enumerate(zip(runs, pairs, strict=True), 1):
+            if run.failure or not (prints if is_script else returns)(run.output, expected, tolerance):
+                return f"test {number}: {run.failure or 'wrong output'}"
     return None
 
 
-def _words(output: str) -> list[list[str]]:
-    return [words for line in output.splitlines() if (words := line.split())]
-
-
-def _returned(output: str) -> Any:
-    try:
-        return json.loads(output)
-    except (ValueError, RecursionError):
-        return NotImplemented
+@lru_cache(maxsize=16)
+def _failure_without_program(sandbox: Sandbox, tests: Asserts) -> str | None:
+    """Return how the tests fail before they use the program. No response takes part, so none can fake that."""
+    if INSPECTS.search(tests.code):
+        return None
+    return sandbox.run(_job("", tests) | {"absent": tests.starter.wanted}).failure

@@ -4,106 +4,183 @@ from __future__ import annotations
 
 import ast
 import json
-import warnings
+import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from megarl.rewards.code.asserts import Asserts, read_asserts
+from megarl.rewards.code.program import Starter, starter_of
+from megarl.rewards.code.rows import LAYOUTS, SOLUTIONS, at, decoded, is_empty, literal, solutions_of
+from megarl.rewards.code.source import is_given_to_tests, names_in, parsed, reading
 from megarl.rewards.scoring import columns_of, ground_truth_of
 from megarl.types import Prompt
 
-FORMS = 'assert statements, [{"input", "output"}, ...] or {"inputs": [...], "outputs": [...]}'
-
-
-@dataclass(frozen=True)
-class Asserts:
-    code: str  # runs after the program, in its namespace
+FORMS = 'test code, [{"input", "output"}, ...] or {"inputs": [...], "outputs": [...]}'
+PAIRS = (("inputs", "outputs"), ("input", "output"), ("stdin", "stdout"))
+FUNCTION_KEYS = ("fn_name", "func_name", "metadata.func_name", "metadata.fn_name")
+TOP_LEVEL = re.compile(r"^(?:async def|def|class) +(\w+)", re.MULTILINE)
+CALLED, PIPED = {"functional", "function_call"}, {"stdin", "stdin_stdout"}  # values of `testtype` or `type`
 
 
 @dataclass(frozen=True)
 class Exchanges:
     cases: list[tuple[str, str]]  # stdin, stdout
+    starter: Starter = Starter()
 
 
 @dataclass(frozen=True)
 class Calls:
     function: str
     cases: list[tuple[list[Any], list[Any]]]  # arguments, the results that are right
+    starter: Starter = Starter()
+
+    def restored(self) -> Calls:
+        """Return the tests with integers for the arguments' keys that JSON may have turned into texts."""
+        return replace(self, cases=[(_restored(given), results) for given, results in self.cases])
 
 
 Tests = Asserts | Exchanges | Calls
 
 
 def tests_of(prompt: Prompt, key: str | None) -> Tests:
-    """Read the column `key`; None: the column `tests`, else the ground truth. Raises ValueError, saying why."""
+    """Read the column `key`; None: the column `tests`, else the ground truth, else the columns of a published layout.
+
+    Raises ValueError, saying why.
+    """
     columns = columns_of(prompt)
-    value: Any = columns.get(key or "tests")
-    if value is None and key:
-        value = columns
-        for part in key.split("."):
-            value = value.get(part) if isinstance(value, dict) else None
-    elif value is None:
-        value = ground_truth_of(prompt)
-    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
-        with suppress(ValueError):
-            value = json.loads(value)
-    if not value:
+    with reading():
+        if key or columns.get("tests") is not None:
+            return _read([at(columns, key or "tests")], columns, prompt.text)
+        truth = ground_truth_of(prompt)
+        layout = next((names for names in LAYOUTS if any(columns.get(name) for name in names)), ())
+        if columns.get("plus_input") and not truth:
+            raise ValueError("its plus_input has no outputs, unlike evalplus/humanevalplus and evalplus/mbppplus")
+        if not layout:
+            return _read([truth], columns, prompt.text)
+        if truth and all(truth != columns.get(name) for name in (*SOLUTIONS, *layout)):
+            with suppress(ValueError):
+                return _read([truth], columns, prompt.text)
+        return _read([columns.get(name) for name in layout], columns, prompt.text)
+
+
+def _read(values: list[Any], columns: dict[str, Any], text: str) -> Tests:
+    values = [value for value in map(_unwrapped, values) if not is_empty(value)]
+    if not values:
         raise ValueError("it has no tests")
-    if isinstance(value, list) and all(isinstance(one, str) for one in value):
-        value = "\n".join(value)
-    if isinstance(value, str):
-        return _asserts(value, columns.get("entry_point"))
+    texts = [one for one in (columns.get("prompt"), columns.get("starter_code"), text) if isinstance(one, str)]
+    entry_point = one.strip() or None if isinstance(one := columns.get("entry_point"), str) else None
     try:
-        if isinstance(value, list):
-            return _cases([(one["input"], one["output"]) for one in value], value[0].get("fn_name"))
-        inputs, outputs = (value.get(f"{name}s", value.get(name)) for name in ("input", "output"))
-        if isinstance(inputs, str) and isinstance(outputs, str):
-            inputs, outputs = [inputs], [outputs]
-        return _cases(list(zip(inputs, outputs, strict=True)), value.get("fn_name"))
-    except (KeyError, TypeError, AttributeError, ValueError):
+        if all(isinstance(one, str) for value in values for one in (value if isinstance(value, list) else [value])):
+            return _asserts(values, columns, texts, entry_point)
+        cases = [case for value in values for case in _cases(value)]
+        if not cases:
+            raise ValueError("it has no tests")
+        if function := _function([holder for *_, holder in cases], columns, entry_point):
+            starter = replace(starter_of(texts, set(), {function, "Solution"}), wanted=frozenset([function]))
+            return Calls(function, [_call(given, expected) for given, expected, _ in cases], starter)
+        return Exchanges([(_text(given).replace("\r\n", "\n"), _text(expected)) for given, expected, _ in cases])
+    except (TypeError, RecursionError):
         raise ValueError(f"its tests are not {FORMS}") from None
 
 
-def _asserts(code: str, entry_point: Any) -> Asserts:
-    """Add the calls of test functions that the code only defines: without them every program would pass."""
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            tree = ast.parse(code)
-    except (SyntaxError, ValueError) as error:
-        raise ValueError(f"its tests are not {FORMS} ({error})") from None
-    used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
-    runs = False
-    for node in tree.body:
-        has_assert = any(isinstance(inner, ast.Assert) for inner in ast.walk(node))
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)) and node.name not in used:
-            arguments = len(node.args.args) if isinstance(node, ast.FunctionDef) else None
-            if node.name == "check" and arguments == 1 and isinstance(entry_point, str):
-                code += f"\ncheck({entry_point})"
-            elif node.name.startswith("test") and arguments == 0:
-                code += f"\n{node.name}()"
-            elif has_assert and node.name.lower().startswith(("test", "check")):
-                raise ValueError(f"nothing calls {node.name} of its tests (check(f) needs a column entry_point)")
-            else:
-                continue
-        runs |= has_assert
-    if not runs:
-        raise ValueError(f"its tests are not {FORMS}: no assert would run")
-    return Asserts(code)
+def _unwrapped(value: Any) -> Any:
+    """open-r1 keeps its cases under `test_cases`, and DeepCoder its test code under `functional`."""
+    value = decoded(value)
+    if isinstance(value, dict):
+        if value.get("language") not in (None, "python", "python3"):
+            raise ValueError(f"its tests are for {value['language']}, not for Python")
+        return decoded(value.get("test_cases") or value.get("functional") or value)
+    return value
 
 
-def _cases(pairs: list[tuple[Any, Any]], function: str | None) -> Tests:
-    if not pairs:
-        raise ValueError
-    if function:
-        return Calls(function, [_call(given, expected) for given, expected in pairs])
-    return Exchanges([(_text(given), _text(expected)) for given, expected in pairs])
+def _asserts(values: list[Any], columns: dict[str, Any], texts: list[str], entry_point: str | None) -> Asserts:
+    if entry_point and not parsed(f"check({entry_point})"):
+        raise ValueError(f"its entry_point {entry_point[:40]!r} is no Python expression")
+    parts = [columns.get("test_imports"), columns.get("test_setup_code"), *values]
+    parts += [more] if (more := decoded(columns.get("challenge_test_list"))) not in values else []
+    code = "\n".join(_text(part) for part in map(decoded, parts) if part)
+    tests, entry = read_asserts(code, entry_point), names_in(entry_point or "")[1]
+    own = set(TOP_LEVEL.findall(tests.code))
+    if all(map(is_given_to_tests, tests.needs - own)) and (copied := own & (entry or _task(columns))):
+        tests = read_asserts(_without(code, copied), entry_point)  # they would test their own copy of the solution
+    needs = {name for name in tests.needs if not is_given_to_tests(name)}
+    needs = needs or {name for name in tests.needs if name[0].isupper()}  # the task may be to write `Counter`
+    return replace(tests, starter=starter_of(texts, needs, entry))
+
+
+def _task(columns: dict[str, Any]) -> set[str]:
+    """Return the functions in KodCode's test_info, else the last definition of the reference solution."""
+    listed = info if isinstance(info := decoded(columns.get("test_info")), list) else []
+    names = [name for one in listed if (name := at(one, "function_name"))]
+    defined = names or TOP_LEVEL.findall(next(solutions_of(columns), ""))
+    defined = [name for name in defined if not name.lower().startswith("test")]
+    return set(defined if names else defined[-1:])
+
+
+def _without(code: str, names: set[str]) -> str:
+    return "\n".join(ast.unparse(node) for node in ast.parse(code).body if getattr(node, "name", None) not in names)
+
+
+def _cases(value: Any) -> list[tuple[Any, Any, dict[str, Any]]]:
+    """Return each case's input and output, and the mapping that holds them."""
+    cases = []
+    for holder in value if isinstance(value, list) else [value]:
+        if not isinstance(holder, dict):
+            raise TypeError
+        pairs = [(holder[a], holder[b]) for a, b in PAIRS if holder.get(a) is not None and b in holder]
+        if not pairs:
+            raise TypeError
+        for given, expected in pairs:
+            if holder is not value or isinstance(given, str):
+                given, expected = [given], [expected]
+            if len(given) != len(expected):
+                raise ValueError(f"its tests have {len(given)} inputs and {len(expected)} outputs")
+            cases += [(one, other, holder) for one, other in zip(given, expected, strict=True)]
+    return cases
+
+
+def _function(holders: list[dict[str, Any]], columns: dict[str, Any], entry_point: str | None) -> str | None:
+    """Return the function that the cases call, or None if they are a script's input and output."""
+    holders = [*{id(holder): holder for holder in holders}.values()]
+    kinds = {str(holder.get("testtype") or holder.get("type")) for holder in holders}
+    names = {name for holder in holders for key in FUNCTION_KEYS if (name := at(holder, key))}
+    if len(names) > 1 or kinds & CALLED and kinds & PIPED:
+        raise ValueError(f"its tests mix {' and '.join(sorted(names if len(names) > 1 else kinds & (CALLED | PIPED)))}")
+    if kinds & PIPED and not holders[0].get("fn_name"):
+        return None
+    found = [*names, *(at(columns, key) for key in FUNCTION_KEYS)]
+    if kinds & CALLED or "." in (entry_point or ""):
+        signatures = re.findall(r"(?m)^\s*def ([^\W_]\w*)", columns.get("starter_code") or "")
+        found += [(entry_point or "").rpartition(".")[2], *(signatures if len(signatures) == 1 else ())]
+        if not any(found):
+            raise ValueError("its tests are functional, but neither fn_name nor metadata.func_name names the function")
+    return next((str(name) for name in found if name), None)
 
 
 def _call(given: Any, expected: Any) -> tuple[list[Any], list[Any]]:
     """Arguments are a list (APPS, TACO), or a line of JSON each (LiveCodeBench). APPS wraps many results in a list."""
     if isinstance(given, str):
-        return [json.loads(line) for line in given.splitlines()], [json.loads(expected)]
+        given = [literal(line) for line in given.split("\n") if line.strip()]
+        if isinstance(expected, str):
+            return given, [_as_json(literal(expected))]
+    if not isinstance(given, (list, tuple)):
+        raise TypeError
+    expected = _as_json(expected)
     return list(given), [expected, *(expected if isinstance(expected, list) and len(expected) == 1 else [])]
+
+
+def _as_json(value: Any) -> Any:
+    """Results leave the sandbox as JSON, which has no tuples or integer keys."""
+    return json.loads(json.dumps(value))
+
+
+def _restored(value: Any) -> Any:
+    if isinstance(value, dict):
+        are_integers = all(re.fullmatch(r"0|-?[1-9][0-9]{0,99}", str(key)) for key in value)
+        return {int(key) if are_integers else key: _restored(one) for key, one in value.items()}
+    is_nested = isinstance(value, list) and not {list, dict}.isdisjoint(map(type, value))
+    return [*map(_restored, value)] if is_nested else value
 
 
 def _text(value: Any) -> str:

@@ -1,0 +1,155 @@
+"""Find the program in a response, and the code that the problem has given it."""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+from collections.abc import Iterable, Sequence, Set
+from dataclasses import dataclass
+
+from megarl.rewards.code.source import DEFINITIONS, FUNCTIONS, names_in, parsed
+
+BLOCK = re.compile(r"^([ \t]*)```+[ \t]*([\w+#-]*)[^\n`]*\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
+PYTHON = ("python", "python3", "py")
+MOST_BLOCKS = 32  # a response may repeat itself up to its token limit
+DEFINED = re.compile(r"^[ \t]*(?:async def|def|class) +(\w+)", re.MULTILINE)  # in invalid code too
+SIGNATURE = re.compile(r"^([ \t]*)(?:async )?def ", re.MULTILINE)
+CODE = re.compile(r"^(?:async def|def|class|import|from) ", re.MULTILINE)
+READS = re.compile(r"^[^#\n]*(?:\binput\b *[(=]|\bstdin\b|\b(?:open|read)\(0|\bfileinput\b)", re.MULTILINE)
+FAKES_INPUT = re.compile(r"""^[^#\n]*(?:stdin *= *[\w.]*StringIO|patch\(|\binput *= *["'\[])""", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Starter:
+    """What a problem says about its program."""
+
+    wanted: frozenset[str] = frozenset()  # the names that the program is to define; none for a script
+    preamble: str = ""  # the prompt's imports and helpers, which run before the program
+    stub: str = ""  # the prompt's unfinished function, which a response may continue
+
+
+def starter_of(texts: Iterable[str], needs: Set[str], entry: Set[str]) -> Starter:
+    """Read those of a row's texts that are code. The tests use the names `needs`; `entry` are surely the task."""
+    kept: list[ast.stmt] = []
+    stub, wanted = "", set(entry)
+    for text in filter(CODE.search, dict.fromkeys(texts)):
+        for code in [text, *(block for block in _blocks(text) if entry & _defined(block))]:
+            code = code.rstrip()
+            if not (tree := parsed(code) or parsed(f"{code}\n{_indent_after(code)}pass")) or not tree.body:
+                continue
+            last = tree.body[-1]
+            if isinstance(last, DEFINITIONS) and _is_stub(last.body[-1] if isinstance(last, ast.ClassDef) else last):
+                first = min(node.lineno for node in (last, *last.decorator_list))
+                stub = stub or "\n".join(code.split("\n")[first - 1 :])
+                wanted |= set() if entry else {last.name}
+            wanted |= {node.name for node in tree.body if isinstance(node, FUNCTIONS) and _is_stub(node)} & needs
+            kept += [node for node in tree.body if _is_given(node)]
+            break
+    given = names_in("\n".join(map(ast.unparse, kept)))[0]
+    wanted = wanted | (needs - given) or set(needs)  # if the prompt has it all, the task is to rewrite that
+    preamble, missing = [], set(wanted)
+    for node in kept:
+        bound, used = names_in(code := ast.unparse(node))
+        if isinstance(node, DEFINITIONS):  # only these parts are evaluated at once
+            used = names_in("\n".join(map(ast.unparse, [*node.decorator_list, *getattr(node, "bases", ())])))[1]
+        if bound & wanted or used & missing:
+            missing |= bound
+        else:
+            preamble.append(code)
+    return Starter(frozenset(wanted), "\n".join(preamble), stub)
+
+
+def program_in(response: str, starter: Starter | None = None) -> str:
+    """Return the solution among the code blocks after the reasoning, else all of that text."""
+    starter = starter or Starter()
+    answer = response.rpartition("</think>")[2]
+    blocks = _blocks(answer) or [answer]
+    *earlier, program = blocks[: _place_of_solution(blocks, starter) + 1]
+    program = _completed(program, starter)
+    for block in reversed(earlier):  # a solution may come in parts
+        bound, used = names_in(program)
+        missing = used | (starter.wanted - bound - _defined(program))
+        if missing & names_in(block)[0] and (tree := parsed(block)):
+            parts = [node for node in tree.body if isinstance(node, (*DEFINITIONS, ast.Import, ast.ImportFrom))]
+            is_part = all(map(_is_given, tree.body))  # else a draft or an example, whose variables aren't meant
+            joined = f"{block if is_part else _text_of(parts, block)}\n{program}"
+            program = joined if parsed(joined) else program
+    return program
+
+
+def _text_of(nodes: Sequence[ast.stmt], code: str) -> str:
+    lines = re.split(r"\r\n?|\n", code)
+    starts = [min(one.lineno for one in (node, *getattr(node, "decorator_list", ()))) for node in nodes]
+    return "\n".join(
+        line for start, node in zip(starts, nodes, strict=True) for line in lines[start - 1 : node.end_lineno]
+    )
+
+
+def _blocks(text: str) -> list[str]:
+    """Return the Python blocks, else those without a language."""
+    blocks = BLOCK.findall(re.sub(r"(?<=\S)[ \t]*(?=```(?:python3?|py)[ \t]*\n)", "\n", text))
+    for languages in (PYTHON, ("",)):
+        if found := [re.sub(f"(?m)^{indent}", "", code) for indent, name, code in blocks if name.lower() in languages]:
+            return found[-MOST_BLOCKS:]
+    return []
+
+
+def _place_of_solution(blocks: list[str], starter: Starter) -> int:
+    """The last block that defines what the tests use, or that reads the input; else the last that is no example."""
+    places = range(len(blocks) - 1, -1, -1)
+    for place in places if len(blocks) > 1 else ():
+        block = blocks[place]
+        if (
+            starter.wanted & _defined(block)
+            if starter.wanted
+            else READS.search(block) and not FAKES_INPUT.search(block)
+        ):
+            return place
+    for place in places[:-1]:
+        known = starter.wanted.union(*map(_defined, blocks[:place]))
+        is_example = not DEFINED.search(blocks[place]) and names_in(blocks[place])[1] & known
+        if not is_example and not blocks[place].lstrip().startswith(">>>"):
+            return place
+    return 0
+
+
+def _completed(code: str, starter: Starter) -> str:
+    """Return a whole program, with the prompt's signature if the code is only a function's body."""
+    whole = next((one for one in (code.strip(), textwrap.dedent(code)) if parsed(one)), None)
+    is_indented = code.lstrip("\r\n")[:1].isspace()
+    if whole is not None and (not is_indented or starter.wanted & _defined(whole)):
+        return whole
+    if starter.stub:
+        indent = _indent_after(starter.stub)
+        for body in (code, textwrap.indent(textwrap.dedent(code), indent), indent + code.lstrip()):
+            if parsed(joined := f"{starter.stub}\n{body}"):
+                return joined
+    return whole or code.strip()
+
+
+def _defined(code: str) -> set[str]:
+    return {*DEFINED.findall(code), *re.findall(r"(?m)^(\w+) *= *(?:lambda\b|[\w.]+\s*$)", code)}
+
+
+def _indent_after(code: str) -> str:
+    """Return the indentation of the last function's body."""
+    own, last = ["", *SIGNATURE.findall(code)][-1], code.rpartition("\n")[2]
+    indent = last[: len(last) - len(last.lstrip())]
+    return indent if len(indent) > len(own) and not last.endswith(":") else own + ("\t" if "\t" in own else "    ")
+
+
+def _is_stub(node: ast.stmt) -> bool:
+    return isinstance(node, FUNCTIONS) and all(
+        isinstance(one, (ast.Pass, ast.Import, ast.ImportFrom))
+        or (isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant))
+        for one in node.body
+    )
+
+
+def _is_given(node: ast.stmt) -> bool:
+    if isinstance(node, ast.ImportFrom):
+        return node.module != "__future__"
+    if isinstance(node, (ast.Assign, ast.AnnAssign)):
+        return not any(getattr(one, "id", getattr(one, "attr", "")) in ("input", "stdin") for one in ast.walk(node))
+    return isinstance(node, (*DEFINITIONS, ast.Import, ast.Try))
