@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+BUFFERED = 16  # tokens whose masks are found together: for a single row, NumPy's overhead is most of the time
+
 
 def listed_tokens(top_k: int) -> int:
     """Return how many tokens to ask for. Top-k also keeps all that tie with the k-th, as bf16 logits often do."""
@@ -20,24 +22,46 @@ def listed_tokens(top_k: int) -> int:
 class TokenLogprobs:
     def __init__(self, listed: int) -> None:
         """`listed`: how many of the likeliest tokens the request has asked for."""
-        self._listed, self._logprobs, self._supports = listed, list[float](), list[np.ndarray]()
+        self._listed, self._logprobs = listed, list[float]()
+        self._sizes, self._supports = list[int](), list[np.ndarray]()
+        self._rows = 0  # that are buffered
+        self._allocate(2)
 
     def add(self, ids: np.ndarray, logprobs: np.ndarray) -> None:
         """Take vLLM's [new tokens, columns]: the sampled token, then the likeliest, as many as any request wants."""
         if not self._listed:
             return self._logprobs.extend(logprobs[:, 0].tolist())
-        for tokens, values in zip(ids[:, : self._listed + 1], logprobs[:, : self._listed + 1], strict=True):
-            is_kept = (values > -np.inf) & (tokens != tokens[0])
-            is_kept[0] = True
-            self._supports.append(tokens[is_kept].astype(np.int32))
-            # If even more tokens tie, engine and learner both normalise over the listed ones.
-            total = np.logaddexp.reduce(values[is_kept].astype(np.float64)) if values[-1] > -np.inf else 0.0
-            self._logprobs.append(float(values[0] - total))
+        for row in range(len(ids)):
+            # The likeliest come first, so only the columns up to the first -inf are copied.
+            if self._width <= self._listed and logprobs.item(row, self._width - 1) > -np.inf:
+                self._find_masks()
+                self._allocate(int(np.count_nonzero(logprobs[row] > -np.inf)) + 16)
+            self._ids[self._rows], self._values[self._rows] = ids[row, : self._width], logprobs[row, : self._width]
+            self._rows += 1
+            if self._rows == BUFFERED:
+                self._find_masks()
 
     def arrays(self, tokens: int | None = None) -> dict[str, Any]:
         """Return fields of a Response of so many tokens. Drafts that were accepted after a stop string aren't kept."""
-        arrays, supports = {"logprobs": np.array(self._logprobs[:tokens], np.float32)}, self._supports[:tokens]
+        self._find_masks()
+        arrays = {"logprobs": np.array(self._logprobs[:tokens], np.float32)}
         if self._listed:
-            arrays["support_sizes"] = np.array([len(ids) for ids in supports], np.int32)
-            arrays["support_ids"] = np.concatenate(supports)
+            arrays["support_sizes"] = np.array(self._sizes[:tokens], np.int32)
+            arrays["support_ids"] = np.concatenate(self._supports)[: sum(self._sizes[:tokens])]
         return arrays
+
+    def _allocate(self, width: int) -> None:
+        self._width = min(width, self._listed + 1)
+        self._ids, self._values = (np.empty((BUFFERED, self._width), kind) for kind in (np.int32, np.float32))
+
+    def _find_masks(self) -> None:
+        ids, values = self._ids[: self._rows], self._values[: self._rows]
+        is_kept = (values > -np.inf) & (ids != ids[:, :1])
+        is_kept[:, 0], self._rows = True, 0
+        self._supports.append(ids[is_kept])
+        self._sizes += is_kept.sum(1, dtype=np.int32).tolist()
+        sampled = values[:, 0].astype(np.float64)
+        # If even more tokens tie, engine and learner both normalise over the listed ones.
+        for row in np.flatnonzero(values[:, -1] > -np.inf):
+            sampled[row] -= np.logaddexp.reduce(values[row, is_kept[row]].astype(np.float64))
+        self._logprobs += sampled.tolist()

@@ -35,3 +35,13 @@ def test_a_request_without_a_mask_takes_only_its_own_logprobs():
     logprobs = TokenLogprobs(0)
     logprobs.add(np.array([[4, 1], [5, 1]]), np.array([[-1.0, -0.5], [-2.0, -0.5]]))
     assert {name: array.tolist() for name, array in logprobs.arrays().items()} == {"logprobs": [-1.0, -2.0]}
+
+
+def test_a_long_response_with_drafts_is_cut_with_its_masks():
+    logits, logprobs = np.random.default_rng(0).normal(size=(150, VOCABULARY)), TokenLogprobs(listed_tokens(TOP_K))
+    for step in np.split(logits, 75):
+        rows = [reported(row, row.argmax(), listed_tokens(TOP_K)) for row in step]
+        logprobs.add(*map(np.concatenate, zip(*rows, strict=True)))
+    found, likeliest = logprobs.arrays(149), np.sort(logits[:149])[:, -TOP_K:]
+    assert np.array_equal(found["support_ids"], np.argsort(-logits[:149])[:, :TOP_K].ravel())
+    assert found["logprobs"] == pytest.approx(likeliest[:, -1] - np.logaddexp.reduce(likeliest, 1), abs=1e-6)
