@@ -3,6 +3,7 @@
 `rejecting` plants a bias: every draft is rejected, whatever the policy says.
 """
 
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
-from megarl.rollout.engines import supervisor
+from megarl.rollout.engines import speculation, supervisor
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
@@ -26,13 +27,19 @@ def rejecting_all(options):
     return options
 
 
+async def beside_a_short_one(pool, requests):
+    own, short = (Sampling(TEMPERATURE, 1.0, 0, tokens, ignore_eos=True) for tokens in (TOKENS, 6))
+    return (await asyncio.gather(pool.generate(requests, own), pool.generate(requests[:1], short)))[0]
+
+
 def main(model, out, seed, drafts, rejecting=None):
     settings = f"model.path={model} rollout.speculative_tokens={drafts} rollout.max_response_tokens={TOKENS}"
-    settings += f" rollout.max_sequences={RESPONSES} rollout.engines=1 rollout.enforce_eager=true"
+    settings += f" rollout.max_sequences={RESPONSES + 1} rollout.engines=1 rollout.enforce_eager=true"
     config = load_config("quickstart", f"{settings} rollout.vllm.max_num_batched_tokens=128".split())
     arch, options, rounds = architecture(read_hf_config(model)), supervisor.engine_options, []
     if rejecting:
         supervisor.engine_options = lambda *given: rejecting_all(options(*given))
+    speculation.DRAFTED_TOKENS = RESPONSES * (1 + int(drafts))  # the first steps have a sequence more, and no drafts
     with RolloutPool(config, Path(out).parent, policy_manifest(config, arch)) as pool:
         pool.wait_ready()
         for version in range(2):
@@ -40,7 +47,7 @@ def main(model, out, seed, drafts, rejecting=None):
             pool.update_weights(HuggingFaceFiles(model).tensors(arch), version)
             pool.wake()
             requests = [Request(ids, int(seed) * 1000 + version * 100 + i) for i, ids in enumerate(PROMPTS)]
-            responses = pool.run(pool.generate(requests, Sampling(TEMPERATURE, 1.0, 0, TOKENS, ignore_eos=True)))
+            responses = pool.run(beside_a_short_one(pool, requests))
             pool.verify()
             rounds.append(
                 {name: [getattr(one, name).tolist() for one in responses] for name in ("token_ids", "logprobs")}

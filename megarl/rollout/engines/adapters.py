@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from megarl.config import Config
@@ -14,6 +15,7 @@ from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 ADAPTER_ID = 1  # that every request names
+DUAL_STREAM = "VLLM_LORA_ENABLE_DUAL_STREAM"
 
 
 def serves_adapters(config: Config) -> bool:
@@ -50,6 +52,14 @@ def adapter_options(tensors: Manifest) -> dict[str, Any]:
     }
 
 
+def refuse_dual_stream() -> None:
+    if (value := os.environ.get(DUAL_STREAM, "0")).strip() != "0":
+        raise UserError(
+            f"{DUAL_STREAM}={value}: vLLM would add the adapters' outputs without stochastic rounding, which loses "
+            "small updates; unset it"
+        )
+
+
 def check_adapters(config: Config, arch: Architecture, on_gpu: bool) -> None:
     """Say which adapters have to be merged, where that loses something. Raises UserError."""
     lora, is_exact = config.learner.lora, config.model.precision == "fp32"
@@ -57,6 +67,8 @@ def check_adapters(config: Config, arch: Architecture, on_gpu: bool) -> None:
         return
     if is_exact and on_gpu and serves_adapters(config):
         raise UserError("rollout.lora=adapters: vLLM's LoRA kernels for GPUs don't take model.precision=fp32; use auto")
+    if serves_adapters(config):
+        refuse_dual_stream()
     loss = "" if is_exact else ", which rounds off small updates in bf16"
     merged = [row.hf[0].split(".")[-2] for row in adapted_rows(arch, lora.targets) if not is_servable(row)]
     if lora.rank > RANKS[-1] and (loss or config.rollout.lora == "adapters"):

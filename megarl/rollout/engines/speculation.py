@@ -13,6 +13,9 @@ from megarl.config.rollout import RolloutConfig
 
 HEAD = "mtp_head"  # its name among the modules of `with_head`
 OF_HEAD = ("model_type", "architectures", "n_predict")  # keys of config.json by which vLLM builds a head
+# Of a step with drafts, at most. Beyond, an H100's GEMMs are compute-bound, so rejected drafts cost as much as tokens.
+# vLLM's CUDA graphs cover twice as many.
+DRAFTED_TOKENS = 256
 Overrides = dict[str, Any] | Callable[[Any], Any]
 
 
@@ -21,8 +24,12 @@ def speculation_options(rollout: RolloutConfig, options: dict[str, Any]) -> dict
     counted = {"per_request_spec_decode_metrics": "summary"}
     if not rollout.speculative_tokens:
         return counted if options.get("speculative_config") else {}
+    count, slots = rollout.speculative_tokens, rollout.max_sequences
+    drafts: dict[str, Any] = {"method": "mtp", "num_speculative_tokens": count}
+    if (few := DRAFTED_TOKENS // (1 + count)) < slots:
+        drafts["num_speculative_tokens_per_batch_size"] = [(1, few, count), (few + 1, slots, 0)]
     return counted | {
-        "speculative_config": {"method": "mtp", "num_speculative_tokens": rollout.speculative_tokens},
+        "speculative_config": drafts,
         "hf_overrides": partial(_for_policy_and_head, options["hf_overrides"]),
     }
 

@@ -17,6 +17,7 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
 from megarl.preflight import check_machine
+from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.engine import engine_environment, local_caches
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import engine_options
@@ -39,6 +40,19 @@ def config_of(*overrides):
 
 def test_without_images_arguments_for_pixels_are_accepted_and_load_no_processor():
     assert engine_options(config_of("rollout.vllm.mm_processor_kwargs={size: 1}")) == engine_options(config_of())
+
+
+@pytest.mark.parametrize(("slots", "tiers"), [(85, None), (256, [(1, 85, 2), (86, 256, 0)])])
+def test_only_small_batches_draft(slots, tiers):
+    options = engine_options(config_of("rollout.speculative_tokens=2", f"rollout.max_sequences={slots}"), on_gpu=True)
+    assert options["speculative_config"].get("num_speculative_tokens_per_batch_size") == tiers
+
+
+def test_adapters_on_a_second_stream_are_refused(monkeypatch):
+    monkeypatch.setenv("VLLM_LORA_ENABLE_DUAL_STREAM", "1")
+    check_adapters(config_of("learner.lora.rank=8", "rollout.lora=merged"), None, on_gpu=True)
+    with pytest.raises(UserError, match="VLLM_LORA_ENABLE_DUAL_STREAM=1: .* unset it"):
+        check_adapters(config_of("learner.lora.rank=8", "model.precision=bf16"), None, on_gpu=True)
 
 
 def test_arguments_reach_vllm_with_their_types_and_replace_defaults():
