@@ -226,6 +226,11 @@ def _plan_arguments(parser: Parser) -> None:
     _config_arguments(parser)
     parser.add_argument("--gpus", type=int, default=8, metavar="N", help="number of GPUs; default: %(default)s")
     parser.add_argument("--gpu", type=str.lower, default="h100", help=f"{', '.join(GPUS)}; default: %(default)s")
+    for name in ("prompt", "response"):
+        parser.add_argument(
+            f"--{name}-tokens", type=int, metavar="N", help=f"mean of a {name}; default: half the limit"
+        )
+    parser.add_argument("--tool-tokens", type=int, metavar="N", help="of a response's tokens, those that tools write")
     _json_argument(parser)
 
 

@@ -224,6 +224,7 @@ def _converted_gib(config: Config, arch: Architecture) -> float:
 def cached_per_token(config: Config, arch: Architecture) -> float:
     """Bytes of keys and values on each GPU of an engine, of the layers that see the whole sequence."""
     width = 4 if config.model.precision == "fp32" else 2
+    width = 1 if config.rollout.kv_cache_dtype == "fp8" else width
     with_head = 1 + 1 / arch.global_layers if config.rollout.speculative_tokens else 1  # the MTP head is one more
     return arch.cached_numbers(config.rollout.tensor_parallel_size) * with_head * width
 

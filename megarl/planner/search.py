@@ -28,6 +28,7 @@ from megarl.config.contradictions import contradictions
 from megarl.config.learner import LoraConfig
 from megarl.models.family import Architecture
 from megarl.models.storage.quantization import refuse_quantized
+from megarl.planner.engine_advice import engine_advice
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
 from megarl.planner.ledger import of_sync
@@ -46,7 +47,7 @@ from megarl.planner.memory import (
     parameters,
     planned_architecture,
 )
-from megarl.planner.step_time import RANGE, compute_seconds
+from megarl.planner.step_time import RANGE, Lengths, compute_seconds, sampled_responses
 from megarl.planner.step_time import read_of as read_of
 from megarl.planner.step_time import step_seconds as step_seconds
 from megarl.planner.sync_time import sync_seconds
@@ -128,7 +129,8 @@ def plan(options: argparse.Namespace, config: Config) -> None:
                 refuse_quantized(Path(folder))
         except UserError as error:
             note(f"planning for unquantized weights: {error}".replace("model.path=", f"model.{key}="), f"model.{key}")
-    found = list(layouts(config, arch, options.gpus, gpu))
+    lengths = _lengths(options, config)
+    found = list(layouts(config, arch, options.gpus, gpu, lengths))
     best: dict[str, Layout] = {}  # by name; the first layout of each name has the best engines
     for one in _ranked([layout for layout in found if layout.refusal is None]):
         best.setdefault(one.name, one)
@@ -151,14 +153,28 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     console.print(_table(fitting[:SHOWN], f"{len(fitting)} of {len(found)} layouts fit {options.gpus} {options.gpu}"))
     console.print("The first of them:\n")
     console.print(" ".join(f"{name}={value}" for name, value in fitting[0].settings.items()), soft_wrap=True)
-    responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
+    responses = round(sampled_responses(config, lengths))
     of = fitting[0].memory
     console.print(
         f"\nIt also takes about {of.nccl:.0f} GiB of a GPU for NCCL, and of a node's memory "
         f"{describe(fitting[0].host(arch))}.\n\nTimes assume {responses:,} responses a step of "
-        f"{config.rollout.max_response_tokens // 2:,} tokens on average. They are calibrated on NeMo-RL's published "
+        f"{int(lengths.response):,} tokens on average. They are calibrated on NeMo-RL's published "
         "runs on H100s, not measured with megarl (docs/scaling.md)."
     )
+    alike = (one for one in found if one.refusal is None and one.name == fitting[0].name)
+    by_size = {one.config.rollout.tensor_parallel_size: one.seconds["generation"] for one in alike}
+    console.print("\n" + " ".join(engine_advice(fitting[0].config, arch, of, gpu, lengths, by_size)))
+
+
+def _lengths(options: argparse.Namespace, config: Config) -> Lengths:
+    """Return the mean lengths that the flags give, or else the assumed ones. Raises UserError."""
+    given = {name: getattr(options, f"{name}_tokens", None) for name in ("prompt", "response", "tool")}
+    lengths = replace(Lengths.assumed(config), **{name: count for name, count in given.items() if count is not None})
+    limits = config.data.max_prompt_tokens, config.rollout.max_response_tokens, int(lengths.response)
+    for (name, count), least, most in zip(given.items(), (1, 1, 0), limits, strict=True):
+        if count is not None and not least <= count <= most:
+            raise UserError(f"--{name}-tokens {count}: expected a mean from {least} to {most}")
+    return lengths
 
 
 def _with_syncs(shown: list[Layout], arch: Architecture, gpus: int, gpu: Gpu) -> list[Layout]:
@@ -208,7 +224,9 @@ def _ranked(found: list[Layout]) -> list[Layout]:
     return ranked
 
 
-def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
+def layouts(
+    config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengths: Lengths | None = None
+) -> Iterator[Layout]:
     """Yield every legal layout whose sizes are powers of two, with tensor parallelism within a node."""
     sizes = [2**i for i in range(11) if 2**i <= gpus]
     experts = [ep for ep in sizes if arch.experts and arch.experts.count % ep == 0] or [1]
@@ -243,14 +261,14 @@ def layouts(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator
         except (ValidationError, UserError):
             continue
         if not any(contradictions(changed)):
-            yield from _with_engines(changed, arch, gpus, gpu)
+            yield from _with_engines(changed, arch, gpus, gpu, lengths)
 
 
 def _changed(config: Config, **sections: dict[str, Any]) -> Config:
     return config.model_copy(update={n: getattr(config, n).model_copy(update=values) for n, values in sections.items()})
 
 
-def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> Iterator[Layout]:
+def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengths: Lengths | None) -> Iterator[Layout]:
     """Yield the layout with engines of each size within a node, of two nodes if their weights fill half of one, and of
     more nodes until they fit. The engines get all memory that the resting learner leaves, and the learner offloads only
     as much as it must for them to fit."""
@@ -278,7 +296,7 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> It
         crowded = (size == NODE and of.engine_weights > gpu.gib / 2) or (refusal is not None and learner_fits)
         if missing and config.model.precision == "fp8":
             refusal = f"fp8 needs Transformer Engine's layers, but {missing}"
-        yield Layout(spread, of, compute_seconds(spread, arch, of, gpus, gpu), refusal)
+        yield Layout(spread, of, compute_seconds(spread, arch, of, gpus, gpu, lengths), refusal)
 
 
 @cache

@@ -9,6 +9,11 @@ from dataclasses import dataclass
 
 from megarl.config import Config
 from megarl.models.family import Architecture
+from megarl.planner.engine_rates import ALL_REDUCE as ALL_REDUCE
+from megarl.planner.engine_rates import LAYER as LAYER
+from megarl.planner.engine_rates import MATH as MATH
+from megarl.planner.engine_rates import MEMORY as MEMORY
+from megarl.planner.engine_rates import engine_rates
 from megarl.planner.flops import Gpu
 from megarl.planner.memory import (
     ENGINE_GIB,
@@ -22,12 +27,11 @@ from megarl.planner.memory import (
 from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
-MATH, MEMORY = 0.4, 0.6  # shares reached: of a GPU's bf16 peak in training, of its bandwidth in decoding
 EXPERT_MATH = 0.2  # of the peak in experts' GEMMs, which are small and wait for the rank with the most tokens
 NETWORK = 50e9  # bytes per second and GPU, between nodes
 EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
-LAYER = 100e-6  # seconds of a layer's small kernels in a decoding step
-ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
+FILTERED = 0.4  # share of the groups that a round leaves in need of another
+SPREAD = 0.8  # variance over squared mean, of lengths far below their limit
 RANGE = 0.9, 1.8  # of a real step's time over the planned one
 
 
@@ -37,10 +41,12 @@ class Lengths:
 
     prompt: float
     response: float
+    tool: float = 0.0  # those of an episode's response that its environment says
+    filtered: float = 0.0  # see FILTERED
 
     @classmethod
     def assumed(cls, config: Config) -> Lengths:
-        return cls(config.data.max_prompt_tokens / 2, config.rollout.max_response_tokens / 2)
+        return cls(config.data.max_prompt_tokens / 2, config.rollout.max_response_tokens / 2, filtered=FILTERED)
 
     @property
     def sequence(self) -> float:
@@ -133,22 +139,42 @@ def _link(ranks: int, gpu: Gpu) -> float:
     return gpu.link if ranks <= NODE else NETWORK
 
 
+def sampled_rounds(config: Config, lengths: Lengths) -> float:
+    """Return the mean number of rounds of a prompt's slot."""
+    again = {"none": 0.0, "budget": 1.0}.get(config.recipe.backfill, lengths.filtered)
+    return sum(again**round for round in range(config.recipe.backfill_rounds))
+
+
+def sampled_responses(config: Config, lengths: Lengths) -> float:
+    """Return the responses that a step generates, with further rounds and greedy baselines."""
+    each = (config.recipe.samples_per_round or config.schedule.samples_per_prompt) * sampled_rounds(config, lengths)
+    return config.schedule.prompts_per_step * (each + (config.recipe.baseline == "greedy"))
+
+
+def cached_responses(config: Config, arch: Architecture, of: Budget, lengths: Lengths) -> float:
+    """Return how many running responses an engine's KV cache holds."""
+    room = max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB
+    return room / cached_per_sequence(config, arch, _running_tokens(config, lengths))
+
+
+def _running_tokens(config: Config, lengths: Lengths) -> float:
+    """Return the mean context of a decoded token. Long responses run for longer, so unequal lengths raise it."""
+    variance = SPREAD * max(1 - lengths.response / config.rollout.max_response_tokens, 0)
+    return lengths.prompt + lengths.response * (1 + variance) / 2
+
+
 def _generation_seconds(config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths) -> float:
     """Engines decode as many responses at once as their KV cache holds, and then wait for one of full length."""
-    per_engine, schedule = config.rollout.tensor_parallel_size, config.schedule
-    cache = cached_per_sequence(config, arch, lengths.prompt + lengths.response / 2)
-    room = max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB
-    responses = schedule.prompts_per_step * schedule.samples_per_prompt / (gpus / per_engine)
-    at_once = max(min(responses, config.rollout.max_sequences, room / cache), 1)
-
-    def decoding_step(tokens: float) -> float:
-        read = read_of(arch, tokens) * _width(config) / per_engine + tokens * cache
-        return read / (gpu.memory * MEMORY) + arch.num_layers * (LAYER + 2 * ALL_REDUCE * (per_engine > 1))
-
-    decoded = max(responses / at_once, 1) * lengths.response * decoding_step(at_once)
-    tail = (config.rollout.max_response_tokens - lengths.response) * decoding_step(1)
-    prefilled = 2 * parameters(arch).active * lengths.prompt * schedule.prompts_per_step / (gpus * gpu.flops * MATH)
-    return decoded + tail + prefilled
+    rollout, rates, rounds = config.rollout, engine_rates(config, arch, of, gpu), sampled_rounds(config, lengths)
+    engines, own = gpus / rollout.tensor_parallel_size, lengths.response - lengths.tool
+    responses = sampled_responses(config, lengths) / engines
+    at_once = max(min(responses / rounds, rollout.max_sequences, cached_responses(config, arch, of, lengths)), 1)
+    reading = cached_per_sequence(config, arch, _running_tokens(config, lengths)) / (gpu.memory * MEMORY)
+    decoded = max(responses / at_once, 1) * own * (rates.step(at_once, 0) + at_once * reading)
+    tail = max(rollout.max_response_tokens - lengths.response, 0) * rounds * (rates.step(1, 0) + reading)
+    prompts = config.schedule.prompts_per_step * rounds / engines * lengths.prompt * rates.computed_token
+    said = responses * lengths.tool * (rates.computed_token + rates.attended_pair * _running_tokens(config, lengths))
+    return decoded + tail + prompts + said
 
 
 def read_of(arch: Architecture, tokens: float) -> float:

@@ -9,7 +9,7 @@ from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget
-from megarl.planner.step_time import RANGE, Lengths, executed_flop, step_seconds
+from megarl.planner.step_time import RANGE, Lengths, compute_seconds, executed_flop, step_seconds
 
 LLAMA_8B = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32, "num_attention_heads": 32}
 SHAPES = {name: shape for name, (_, shape) in MODELS.items()}
@@ -63,3 +63,13 @@ def test_recomputation_repeats_the_forward_pass_of_what_it_names(tmp_path):
     assert flop["none"] == pytest.approx(3 * forward + head)
     assert flop["selective"] - flop["none"] == pytest.approx(2 * 64 * 3 * 5120 * 25600, rel=1e-3)
     assert flop["full"] - flop["none"] == pytest.approx(forward - head)
+
+
+def test_generation_counts_further_rounds_and_the_caches_type(tmp_path):
+    def seconds(*overrides):
+        config, arch = loaded("qwen3_32b", tmp_path, *overrides)
+        return compute_seconds(config, arch, budget(config, arch, 32, 32, 79), 32, GPUS["h100"])["generation"]
+
+    once = seconds("recipe=grpo")
+    assert seconds("recipe=dapo", "recipe.backfill_rounds=3") == pytest.approx((1 + 0.4 + 0.16) * once)
+    assert seconds("recipe=grpo", "recipe.mismatch=token_tis", "rollout.kv_cache_dtype=fp8") < 0.8 * once

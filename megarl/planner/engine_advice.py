@@ -1,0 +1,38 @@
+"""What `megarl plan` says about a layout's engines: their KV cache, their size, and settings that would be faster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from megarl.config import Config
+from megarl.models.family import Architecture
+from megarl.planner.flops import Gpu
+from megarl.planner.memory import Budget
+from megarl.planner.step_time import Lengths, cached_responses, compute_seconds
+
+WORTHWHILE = 0.05  # least share of the generation time that a setting must save
+
+
+def engine_advice(
+    config: Config, arch: Architecture, of: Budget, gpu: Gpu, lengths: Lengths, by_size: Mapping[int, float]
+) -> Iterator[str]:
+    """Yield sentences. `by_size`: GPUs of an engine -> seconds of generation."""
+
+    def seconds(**changes: Any) -> float:
+        changed = config.model_copy(update={"rollout": config.rollout.model_copy(update=changes)})
+        return compute_seconds(changed, arch, of, config.learner.world_size or 1, gpu, lengths)["generation"]
+
+    yield f"An engine's KV cache holds about {cached_responses(config, arch, of, lengths):,.0f} running responses."
+    if len(by_size) > 1:
+        times = ", ".join(f"{time:,.0f} s with {size}" for size, time in sorted(by_size.items()))
+        yield f"By the GPUs of an engine, generation takes {times}."
+    slots = 2 * config.rollout.max_sequences
+    if (saved := 1 - seconds(max_sequences=slots) / seconds()) >= WORTHWHILE:
+        yield f"Raising rollout.max_sequences to {slots} would save {saved:.0%} of the generation time."
+    has_fp8 = gpu.capability >= (8, 9) and config.model.precision != "fp32"
+    if has_fp8 and (saved := 1 - seconds(kv_cache_dtype="fp8") / seconds()) >= WORTHWHILE:
+        yield (
+            f"An FP8 cache (rollout.kv_cache_dtype) would save {saved:.0%} of the generation time, but it changes the "
+            "sampled policy, and needs recipe.mismatch."
+        )
