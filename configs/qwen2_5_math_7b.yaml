@@ -21,4 +21,5 @@ learner:
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
   engines: 8
+  max_sequences: 512 # an engine's whole share of a step
   gpu_memory_utilization: 0.4

@@ -1,6 +1,6 @@
 # Qwen3-30B-A3B, an MoE with 128 experts, on 2 nodes of 8 GPUs of 80 GB.
 #   sbatch --nodes=2 --gpus-per-node=8 launch/slurm.sbatch train qwen3_30b_a3b model.path=DIR data.train=FILE
-# On 4 nodes add learner.world_size=32 rollout.engines=16.
+# On 4 nodes add learner.world_size=32 rollout.engines=8.
 run:
   dir: runs/qwen3_30b_a3b
   steps: 400
@@ -34,7 +34,8 @@ learner:
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 8
-  tensor_parallel_size: 2
+  engines: 4
+  tensor_parallel_size: 4 # one key-value head on each GPU; change it together with engines
+  max_sequences: 512
   max_response_tokens: 8192
   gpu_memory_utilization: 0.7

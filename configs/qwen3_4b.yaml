@@ -26,6 +26,8 @@ learner:
   micro_batch_tokens: 20480
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 8
+  engines: 2
+  tensor_parallel_size: 4 # fewer copies of the weights, and a faster tail; change it together with engines
+  max_sequences: 512
   max_response_tokens: 16384
   gpu_memory_utilization: 0.65

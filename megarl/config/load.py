@@ -21,7 +21,7 @@ from megarl.config import yaml12
 from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.mistakes import ELSEWHERE as ELSEWHERE
 from megarl.config.mistakes import validated as validated
-from megarl.config.old_defaults import old_values, with_old_defaults
+from megarl.config.old_defaults import keep_engine_layout, old_values, with_old_defaults
 from megarl.config.overrides import apply_overrides, keep_texts
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
@@ -47,6 +47,7 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     if folder and isinstance(run, dict) and realpath(expanduser(str(run.get("dir")))) != realpath(folder):
         run["dir"] = str(folder)
     apply_overrides(values, overrides or [])
+    keep_engine_layout(values, old_values(path), overrides or [])
     folders = run_folders(values)
     for key, old in old_values(path).items():
         section, name = key.split(".")
@@ -85,6 +86,9 @@ def parse_as_begun(values: dict[str, Any], runs: Iterable[Path], quiet: bool = F
 
     for run in runs:
         begun = _begun_with(run)
+        with suppress(LookupError, TypeError):
+            if _begun_with(run)["schedule"]["replacements"] == "per_round":
+                values = values | {"schedule": {"replacements": "per_round"} | values.get("schedule", {})}
         with suppress(LookupError, TypeError):
             if values["data"]["images"]:
                 values = values | {"data": {"image_alpha": begun["data"]["image_alpha"]} | values["data"]}

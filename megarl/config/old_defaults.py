@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,9 @@ from megarl.config.shipped import CONFIGS, find_config
 # Of release edf48da: built-in config -> the values that it had.
 CONFIG_VALUES: dict[str, dict[str, Any]] = {
     "llama_3_2_3b": {"run.steps": 400},
-    "qwen2_5_math_7b": {"run.steps": 400},
+    "qwen2_5_math_7b": {"run.steps": 400, "rollout.max_sequences": 256},
+    "qwen3_4b": {"rollout.engines": 8, "rollout.tensor_parallel_size": 1, "rollout.max_sequences": 256},
+    "qwen3_30b_a3b": {"rollout.engines": 8, "rollout.tensor_parallel_size": 2, "rollout.max_sequences": 256},
     "study_paper": {
         "data.train": "data/numina_paper.jsonl",
         "reward.name": "math",
@@ -35,6 +38,16 @@ def old_values(config: str | Path) -> dict[str, Any]:
     """Return section.key -> the value that a built-in config had in an earlier release; nothing for another file."""
     file = find_config(Path(config).expanduser()).resolve()
     return next((values for name, values in CONFIG_VALUES.items() if CONFIGS[name].resolve() == file), {})
+
+
+def keep_engine_layout(values: dict[str, Any], old: dict[str, Any], overrides: list[str]) -> None:
+    """Keep commands working that give only the number or the size of a built-in config's engines: the other takes its
+    `old` value, unless today's fills the ranks' GPUs."""
+    given = {override.partition("=")[0] for override in overrides}
+    with suppress(LookupError, TypeError, ValueError):
+        (other,), rollout = {"rollout.engines", "rollout.tensor_parallel_size"} - given, values["rollout"]
+        if int(rollout["engines"]) * rollout["tensor_parallel_size"] != values["learner"]["world_size"]:
+            rollout[other.removeprefix("rollout.")] = old[other]
 
 
 def with_old_defaults(values: dict[str, Any], base: str, changes: dict[str, Any]) -> dict[str, Any]:

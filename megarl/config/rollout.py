@@ -39,8 +39,9 @@ class RolloutConfig(Section):
     nodes_per_engine: Runtime[int] = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
     load_balancing: Runtime[Literal["auto", "queue", "round_robin"]] = Field(
         "auto",
-        description="queue: engines take groups as they have room; round_robin: groups are assigned in advance, which "
-        "is reproducible; auto: queue for several engines on GPUs or with schedule.max_staleness",
+        description="queue: engines take responses and episodes as their KV caches have room; round_robin: groups are "
+        "assigned in advance, which is reproducible; auto: queue for episodes, and for several engines on GPUs or with "
+        "schedule.max_staleness",
     )
     quantization: Literal["none", "fp8_per_block", "fp8_per_channel", "fp8_per_tensor"] = Field(
         "none", description="engines quantize the synced weights to FP8; needs a mismatch correction (GPU only)"

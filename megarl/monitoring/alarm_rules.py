@@ -211,6 +211,15 @@ ALARMS = (
         above=0,
     ),
     Rule(
+        "engines/recomputed_prefill",
+        recent,
+        "{value:.0%} of the episodes' prompt tokens are prefilled again",
+        "Their histories leave the KV cache between turns: it can't hold all that wait for slow tools.",
+        "Raise rollout.gpu_memory_utilization or rollout.tensor_parallel_size (on CPUs, rollout.kv_cache_gib); don't "
+        "use rollout.load_balancing=round_robin.",
+        above=0.5,
+    ),
+    Rule(
         "experts/idle",
         recent,
         "{value:.0%} of the experts get no tokens",

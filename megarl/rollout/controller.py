@@ -147,7 +147,10 @@ class RolloutController:
             await asyncio.wrap_future(probe)
         known = step - self.config.schedule.max_staleness  # results of earlier steps are there whenever this starts
         retired = {prompt for prompt, when in self.retired.items() if when < known}
-        return await sample_step(self.config, self.train_prompts, step, self.sampler.sample, task.arrive, retired)
+        sample, barriers = self.sampler.sample, self.sampler.has_barriers
+        rollout = await sample_step(self.config, self.train_prompts, step, sample, task.arrive, retired, barriers)
+        self.sampler.review(step)
+        return rollout
 
 
 async def sample_probe(sampler: Sampler, prompts: PromptSet, version: int = 0) -> list[SampleGroup]:

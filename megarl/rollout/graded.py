@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -70,19 +71,24 @@ def recorded_verdicts(
     verifier was down, and everything is graded again.
     """
     try:
-        with files_of(folder, requests[0].due)[0].open("rb") as file:
-            known = {
-                (seed, digest): Verdict(RewardStatus(status), extracted, reason or "recorded", *rest)
-                for seed, digest, status, extracted, reason, *rest in json.loads(file.readline())["verdicts"]
-            }
+        status = (file := files_of(folder, requests[0].due)[0]).stat()
+        known = _verdicts_in(file, (status.st_ino, status.st_size, status.st_mtime_ns))
     except (OSError, ValueError, LookupError, TypeError):
-        return {}
-    if sum(verdict.status.failed for verdict in known.values()) > len(known) / 2:
         return {}
     keys = {place: (requests[place].seed, _digest(response.token_ids)) for place, response in responses.items()}
     groups = (range(first, first + group) for first in range(0, len(requests), group))
     whole = (places for places in groups if all(keys.get(place) in known for place in places))
     return {place: known[keys[place]] for places in whole for place in places}
+
+
+@lru_cache(maxsize=8)  # a step may ask for each of its groups
+def _verdicts_in(path: Path, version: object) -> dict[tuple[int, int], Verdict]:
+    with path.open("rb") as file:
+        known = {
+            (seed, digest): Verdict(RewardStatus(status), extracted, reason or "recorded", *rest)
+            for seed, digest, status, extracted, reason, *rest in json.loads(file.readline())["verdicts"]
+        }
+    return {} if sum(verdict.status.failed for verdict in known.values()) > len(known) / 2 else known
 
 
 def _digest(token_ids: np.ndarray) -> int:

@@ -72,15 +72,19 @@ class KeptResponses:
         """Whether `of` would answer for this step from memory; else it first reads and tidies the folder."""
         return step == FIRST or step in self._files
 
-    def of(self, requests: Sequence[Request], group: int) -> dict[int, Response]:
-        """Return place -> response, for each `group` of requests that was finished."""
+    def of(self, requests: Sequence[Request], group: int, by_prompt: bool = False) -> dict[int, Response]:
+        """Return place -> response, for each `group` of requests that was finished. `by_prompt`: the step asks for its
+        groups one by one."""
         if not requests or requests[0].due == FIRST:
             return {}
         found = self._open(requests[0].due)
         groups = [range(i, i + group) for i in range(0, len(requests), group)]
         whole = [places for places in groups if all(requests[place].seed in found for place in places)]
         failed = [places for places in whole if all(found[requests[place].seed].failure for place in places)]
-        if len(failed) > len(whole) / 2:  # something that the environment needs was missing, and may be back
+        is_most = len(failed) > len(whole) / 2
+        if is_most and by_prompt:
+            is_most = sum(bool(one.failure) for one in found.values()) > len(found) / 2
+        if is_most:  # something that the environment needs was missing, and may be back
             whole = [places for places in whole if places not in failed]
             self._forget_beyond(requests[0].due)
         if lost := [places for places in whole if any(_lacks_image(found[requests[place].seed]) for place in places)]:

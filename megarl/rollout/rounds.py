@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from megarl.algorithms.credit import is_filtered, is_masked
+from megarl.algorithms.credit import is_masked
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
 from megarl.data.prompts import PromptSet, shared_out
 from megarl.rewards.unscored import score_unscored
-from megarl.rollout.sampler import all_of, training_sampling
+from megarl.rollout.replacements import Draw, Replacements
+from megarl.rollout.sampler import all_of, at_once, draws_by_prompt, training_sampling
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
 MOST_TIMES = 4
-Draw = Callable[..., Awaitable[list[SampleGroup]]]  # (prompts, `first`: index of each one's first sample) -> groups
 
 
 async def sample_step(
@@ -28,53 +30,82 @@ async def sample_step(
     sample: Draw,
     on_response: Callable[[], object] = lambda: None,
     retired: Set[str] = frozenset(),
+    barriers: bool = True,
 ) -> Rollout:
     """Return the samples of a step. They depend only on the step, the retired prompts and what `sample` (that of
-    `Sampler`) draws."""
+    `Sampler`) draws. With `barriers`, each round is one batch that waits for the round before it. Without, every draw
+    starts as soon as it is known to be needed; the samples are the same."""
     recipe, schedule, sampling = config.recipe, config.schedule, training_sampling(config)
     retired = {*retired, *schedule.skip_prompts}
-    n, seconds = schedule.samples_per_prompt, defaultdict[str, float](float)
-    sample = partial(sample, due=step, on_response=on_response, seconds=seconds)
-    draw = partial(sample, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
+    n, timed = schedule.samples_per_prompt, TimedDraws(partial(sample, due=step, on_response=on_response))
+    draw = partial(timed.draw, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
     chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, retired)
     if any(prompt.id in schedule.skip_prompts for prompt in chosen):  # too many are retired to replace it
         chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, {*schedule.skip_prompts})
-    rollout = Rollout(await draw(chosen))
+    replacements = Replacements(config, prompts, step, chosen, retired)
+    greedy: dict[str, Sample] = {}  # one more response per prompt (ReMax, 2310.10505)
+
+    async def draw_greedy(asked: list[Prompt]) -> None:
+        if recipe.baseline == "greedy" and (asked := [prompt for prompt in asked if prompt.id not in greedy]):
+            likeliest = replace(sampling, temperature=0.0, keeps_support=False)
+            for group in await timed.draw(asked, n=1, sampling=likeliest, seed=("greedy", step)):
+                greedy[group.prompt.id] = group.samples[0]
+
+    groups: dict[int, SampleGroup] = {}  # by slot: the place of a prompt in the step
+
+    async def fill(slots: Sequence[int]) -> None:
+        """Run the rounds of these slots, which wait for each other."""
+        part = Rollout(await draw([chosen[slot] for slot in slots]))
+        groups.update(zip(slots, part.groups, strict=True))
+        if recipe.backfill == "resample":
+            await replacements.draw_assigned(groups, slots, draw)
+            if not barriers:
+                await draw_greedy([groups[slot].prompt for slot in slots if replacements.is_final(groups[slot])])
+        elif recipe.samples_on:
+            await sample_on(recipe, part, draw, n)
+        elif recipe.backfill == "budget":
+            await spend(recipe, part, draw, partial(all_of, config))
+
+    every = range(len(chosen))
+    work = [fill([slot]) for slot in every] if draws_by_prompt(recipe) and not barriers else [fill(every)]
+    await at_once(work if barriers or recipe.backfill == "resample" else [*work, draw_greedy(chosen)])
     if recipe.backfill == "resample":
-        await resample(recipe, rollout, draw, partial(prompts.replacements, step, seed=config.run.seed), retired)
-    elif recipe.samples_on:
-        await sample_on(recipe, rollout, draw, n)
-    elif recipe.backfill == "budget":
-        await spend(recipe, rollout, draw, partial(all_of, config))
-    if recipe.baseline == "greedy":  # one more response per prompt (ReMax, 2310.10505)
-        asked = [group.prompt for group in rollout.groups]
-        greedy = await sample(
-            asked, n=1, sampling=replace(sampling, temperature=0.0, keeps_support=False), seed=("greedy", step)
-        )
-        for group, answer in zip(rollout.groups, greedy, strict=True):
-            group.greedy = answer.samples[0]
+        await replacements.draw_rest(groups, draw)
+    rollout = Rollout([groups[slot] for slot in every], replacements.replaced)
+    await draw_greedy([group.prompt for group in rollout.groups])
+    for group in rollout.groups:
+        group.greedy = greedy.get(group.prompt.id)
     for name, task in config.of_tasks.items():  # later rounds may have brought lower scores
-        groups = [group for group in (*rollout.groups, *rollout.replaced) if group.prompt.task == name]
-        score_unscored(groups, task.reward.truncated_score)
-    rollout.seconds = dict(seconds)
+        own = [group for group in (*rollout.groups, *rollout.replaced) if group.prompt.task == name]
+        score_unscored(own, task.reward.truncated_score)
+    rollout.seconds = timed.seconds()
     return rollout
 
 
-async def resample(
-    recipe: Recipe, rollout: Rollout, draw: Draw, replacements: Callable[..., list[Prompt]], retired: Set[str]
-) -> None:
-    """Replace the groups that the recipe filters by groups of new prompts (DAPO's dynamic sampling, 2503.14476)."""
-    groups = rollout.groups
-    used = {*retired, *(group.prompt.id for group in groups)}
-    for _ in range(1, recipe.backfill_rounds):
-        slots = [i for i, group in enumerate(groups) if is_filtered(recipe, group)]
-        fresh = replacements(lost=[groups[slot].prompt for slot in slots], exclude=used)
-        if not fresh:
-            return
-        used |= {prompt.id for prompt in fresh}
-        for slot, group in zip(slots, await draw(fresh), strict=False):  # a small set may have fewer prompts left
-            rollout.replaced.append(groups[slot])
-            groups[slot] = group
+class TimedDraws:
+    """Times a step's draws, which may overlap. Grading counts only while nothing is being generated."""
+
+    def __init__(self, sample: Draw) -> None:
+        self._sample, self._spans = sample, list[tuple[float, float, float]]()
+
+    async def draw(self, prompts: list[Prompt], **arguments: Any) -> list[SampleGroup]:
+        began, seconds = time.monotonic(), defaultdict[str, float](float)
+        groups = await self._sample(prompts, seconds=seconds, **arguments)
+        if seconds:
+            self._spans.append((began, began + seconds["generation"], began + sum(seconds.values())))
+        return groups
+
+    def seconds(self) -> dict[str, float]:
+        generation = _covered((began, generated) for began, generated, _ in self._spans)
+        both = _covered((began, graded) for began, _, graded in self._spans)
+        return {"generation": generation, "grading": max(both - generation, 0.0)} if self._spans else {}
+
+
+def _covered(spans: Iterable[tuple[float, float]]) -> float:
+    total, reached = 0.0, -math.inf
+    for start, end in sorted(spans):
+        total, reached = total + max(end - max(start, reached), 0), max(reached, end)
+    return total
 
 
 async def spend(

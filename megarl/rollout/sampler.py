@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
+from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.data.prompts import stable_hash
@@ -30,6 +31,7 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
+from megarl.rollout.engines.router import depends_on_timing
 from megarl.rollout.graded import recorded_verdicts, write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import FOLDER, KeptResponses
@@ -42,6 +44,7 @@ from megarl.services.waits import WaitReporter
 from megarl.types import Prompt, Rollout, SampleGroup
 
 T = TypeVar("T")
+Graded = tuple[Task, list[SampleGroup], list[Verdict], list[str]]  # a draw, with the texts of its responses
 
 
 class Log(Protocol):
@@ -69,6 +72,9 @@ class Sampler:
         warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
         more = math.inf if config.run.checkpoint_minutes else config.schedule.max_staleness  # then time limits its size
         self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped, more_steps=more)
+        self.has_barriers = not depends_on_timing(config, self.pool.on_gpu)  # between the rounds of a step
+        self._by_prompt = draws_by_prompt(config.recipe) and not self.has_barriers
+        self._unreviewed = defaultdict[int, list[Graded]](list)  # by step
         self._discards = 0  # calls of `discard` so far
         self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
         self._waits = WaitReporter(log.folder, log.say)
@@ -149,9 +155,9 @@ class Sampler:
             for i in range(first, first + n)
         ]
         if self.kept.is_open(due):
-            responses = self.kept.of(requests, n)
+            responses = self.kept.of(requests, n, self._by_prompt)
         else:
-            responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n))
+            responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n, self._by_prompt))
         if len(responses) < len(requests) and is_bitwise(self.config):
             responses = {}  # the rest alone would be another batch, with other rounding
         recorded: dict[int, Verdict] = {}
@@ -204,8 +210,6 @@ class Sampler:
         await writes.finish()  # the step may be marked as complete once this returns
         spans.append((generated, time.monotonic()))
         texts, verdicts = [text for text, _ in graded], [verdict for _, verdict in graded]
-        if alarm := self.alarm.message(self.pool.version if due == FIRST else ("step", due), verdicts):
-            self.log.say(alarm)
         samples = [
             responses[i].as_sample(
                 first + i % n,
@@ -226,9 +230,24 @@ class Sampler:
             for i, prompt in enumerate(prompts)
         ]
         score_unscored(groups, reward.truncated_score, across_prompts=due != FIRST)
-        if seed[0] == "step":
-            task.look(groups, verdicts, texts)
+        draw = task, groups if seed[0] == "step" else [], verdicts, texts
+        if self._by_prompt and due != FIRST:  # the first groups to end are few and short, so they would mislead
+            self._unreviewed[due].append(draw)
+        else:
+            self._review(due, [draw])
         return groups
+
+    def review(self, step: int) -> None:
+        """Once a step is sampled, raise the alarms about the groups that were drawn one by one."""
+        self._review(step, self._unreviewed.pop(step, []))
+
+    def _review(self, due: int, draws: list[Graded]) -> None:
+        verdicts = [verdict for _, _, own, _ in draws for verdict in own]
+        if alarm := self.alarm.message(self.pool.version if due == FIRST else ("step", due), verdicts):
+            self.log.say(alarm)
+        for task in self.tasks.values():
+            if trained := [draw[1:] for draw in draws if draw[0] is task and draw[1]]:
+                task.look(*([*itertools.chain(*column)] for column in zip(*trained, strict=True)))
 
     def _keep(self, discards: int, batch: list[tuple[Request, Response]]) -> None:
         for request, response in batch if discards == self._discards else ():  # else its step was given up meanwhile
@@ -252,6 +271,7 @@ class Sampler:
     def discard(self, engines: Set[int], step: int) -> None:
         """Remove these engines' responses from the journal, from this step on. Cancel all sampling first."""
         self._discards += 1
+        self._unreviewed.clear()
         self._journal.submit(self.kept.forget_engines, engines, step).result()
 
     async def evaluate(self, prompts: Sequence[Prompt], advance: Callable[[int], object]) -> list[SampleGroup]:
@@ -287,7 +307,22 @@ async def all_of(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws of samples at once; in a bit-reproducible run in turn, or timing would decide the batches."""
     if is_bitwise(config):
         return [await draw for draw in draws]
-    return await asyncio.gather(*draws)
+    return await at_once(draws)
+
+
+async def at_once(draws: Iterable[Awaitable[T]]) -> list[T]:
+    """Await draws concurrently. If one fails, the others are cancelled."""
+    tasks = [asyncio.ensure_future(draw) for draw in draws]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def draws_by_prompt(recipe: Recipe) -> bool:
+    """Whether a group's own verdicts decide its further rounds, so that without barriers each is drawn by itself."""
+    return recipe.backfill == "resample" or recipe.samples_on
 
 
 def training_sampling(config: Config) -> Sampling:

@@ -28,7 +28,7 @@ class Task:
         self.config, self.reader, self._say = config, reader, lambda text: say(about(name, text))
         self.rewards = reward_pool(config.reward, pool.other_nodes, self._say, logs / "reward.log")
         self.episodes = (
-            Episodes(config, reader, pool, logs, self._say, pool.other_nodes)
+            Episodes(config, reader, pool, logs, self._say, pool.other_nodes, pool.admit)
             if config.environment.has_episodes
             else None
         )

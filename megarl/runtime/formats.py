@@ -4,6 +4,7 @@
 2  release 3eeac77: the recipe has `rejection`, and cispo a lower bound; samples have `reward` and `weight_versions`
 3  release f13e57b: config.yaml states `format_version`; rollouts/ has JSON records (pickled ones are still read)
 4  a reward model gives raw scores, unless reward.judge.probabilities is set; images and chats are read as by vLLM
+   schedule.replacements is per_slot
 
 A resumed folder has files of several versions, so each file, or each line of samples, is migrated by itself.
 """
@@ -48,6 +49,9 @@ def migrate_config(config: dict[str, Any]) -> dict[str, Any]:
         for judge in judges_of(config).values():
             if judge.get("api") == "classify":
                 judge.setdefault("probabilities", True)
+        recipe, schedule = config.get("recipe"), config.get("schedule")
+        if isinstance(recipe, dict) and recipe.get("backfill") == "resample" and isinstance(schedule, dict):
+            schedule.setdefault("replacements", "per_round")
     return config
 
 

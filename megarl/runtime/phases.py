@@ -91,8 +91,10 @@ def marked_by(marker: Callable[[str], AbstractContextManager[Any]]) -> Iterator[
 
 
 def running_phases() -> list[Phase]:
-    """Return the phases that run now, on any thread, in the order in which they began."""
-    return list(_running)
+    """Return the phases that run now, on any thread, in the order in which they began. Of several with one
+    name, such as the grading of single groups, only the first."""
+    first: dict[str, Phase] = {}
+    return [one for one in list(_running) if first.setdefault(one.name, one) is one]
 
 
 def get_on() -> None:

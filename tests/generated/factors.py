@@ -97,6 +97,7 @@ RECIPE = {  # by the code paths that they take
     "resample": [
         recipe("dapo"),
         recipe("dapo", overlong_cache_tokens=6, backfill_rounds=2),
+        recipe("dapo", overlong_cache_tokens=6) | schedule(replacements="per_round"),
         recipe("dapo", group_filter="zero_variance"),
         recipe("scale_rl", retire_at=0.75),
     ],

@@ -21,7 +21,7 @@ ON_ONE_NODE = ("rollout.tensor_parallel_size=8", "rollout.nodes_per_engine=1", "
 
 
 @pytest.mark.parametrize(
-    ("name", "gib"), [("qwen3_4b", 0), ("moonlight_16b_a3b", 0), ("qwen3_32b", 1), ("qwen3_30b_a3b", 2)]
+    ("name", "gib"), [("qwen2_5_math_7b", 0), ("moonlight_16b_a3b", 0), ("qwen3_32b", 1), ("qwen3_30b_a3b", 2)]
 )
 def test_the_communicators_of_a_tensor_parallel_engine_count_in_every_phase(name, gib):
     config, _, of = shipped(name)
@@ -90,3 +90,17 @@ def test_a_workers_weights_are_its_shards_with_what_every_worker_holds_whole(nam
     _, arch, of = shipped(name, f"rollout.tensor_parallel_size={size}", "rollout.engines=1")
     shards = sum(box.numel for box in engine_shards(arch, size)[0].values())
     assert of.engine_weights == pytest.approx(2 * shards / 2**30, rel=5e-4)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "layout"),
+    [
+        ("", (4, 4)),
+        ("learner.world_size=32 rollout.engines=8", (8, 4)),
+        ("learner.world_size=32 rollout.engines=16", (16, 2)),
+        ("rollout.tensor_parallel_size=2", (8, 2)),
+    ],
+)
+def test_overrides_for_a_configs_earlier_engines_still_fill_its_gpus(overrides, layout):
+    rollout = shipped("qwen3_30b_a3b", *overrides.split())[0].rollout
+    assert (rollout.engines, rollout.tensor_parallel_size) == layout

@@ -277,3 +277,14 @@ def test_a_users_files_among_them_stay(killed):
     kept.close()
     kept.forget_all()
     assert {file: file.read_text() for file in (killed / "rollouts").iterdir()} == dict.fromkeys(planted, "mine")
+
+
+@pytest.mark.parametrize(("failed", "reused"), [(2, [0, 1]), (4, [])])
+def test_a_failed_group_that_is_asked_for_alone_is_played_again_only_if_most_of_its_step_failed(
+    tmp_path, failed, reused
+):
+    kept = KeptResponses(tmp_path, print)
+    kept.of(REQUESTS, GROUP)
+    for i, request in enumerate(REQUESTS):
+        kept.keep(request, replace(response(i), failure="no sandbox" if i < failed else None))
+    assert sorted(KeptResponses(tmp_path, print).of(REQUESTS[:GROUP], GROUP, by_prompt=True)) == reused

@@ -3,13 +3,15 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
+import yaml
 
 from megarl.algorithms.credit import is_filtered
-from megarl.config import parse_config
-from megarl.data.prompts import PromptSet
+from megarl.config import dump_config, load_config, parse_config
+from megarl.data.prompts import Part, PromptSet
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.sampler import training_sampling
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
@@ -45,14 +47,14 @@ class KnownVerdicts:
 class Steps:
     """Steps of a configuration over prompts with ids "0" to "29"."""
 
-    def __init__(self, recipe, verdict, *, n=4, prompts_per_step=6, prompts=30) -> None:
+    def __init__(self, recipe, verdict, *, n=4, prompts_per_step=6, prompts=30, **schedule) -> None:
         self.sampler = KnownVerdicts(verdict)
         self.config = parse_config(
             {
                 "model": {"path": "unused"},
                 "data": {"train": "arithmetic"},
                 "recipe": recipe,
-                "schedule": {"prompts_per_step": prompts_per_step, "samples_per_prompt": n},
+                "schedule": {"prompts_per_step": prompts_per_step, "samples_per_prompt": n} | schedule,
             }
         )
         self.prompts = PromptSet(
@@ -172,6 +174,38 @@ def test_the_last_prompts_fill_the_first_slots():
 def test_resampling_draws_no_more_once_nothing_is_filtered():
     steps = Steps(resampling(backfill_rounds=10), lambda prompt, i: "cw"[i % 2])
     assert steps.sample(0).replaced == [] and len(steps.sampler.draws) == 1
+
+
+@pytest.mark.parametrize("rare", [3, 30])
+def test_a_slot_keeps_its_source_while_that_has_prompts(rare):
+    steps = Steps(resampling(), lambda prompt, i: "w" if int(prompt) >= rare else "cw"[i % 2], prompts=90)
+    prompts = [replace(one, source="ba"[int(one.id) >= rare]) for one in steps.prompts.prompts]
+    steps.prompts = PromptSet(prompts, 0, (Part("b", range(rare), 1), Part("a", range(rare, 90), 2)))
+    rollout = steps.sample(0)
+    assert [group.prompt.source for group in rollout.groups] == [one.source for one in steps.prompts.at_step(0, 6, 0)]
+    assert len(set(ids(rollout.replaced))) == 4 * 3
+
+
+def test_per_round_replacements_are_those_of_earlier_releases():
+    rollout = Steps(resampling(), every_third_is_mixed, replacements="per_round").sample(1)
+    assert (
+        " ".join(ids(rollout.groups + rollout.replaced)) == "0 20 3 18 15 27 1 22 29 16 26 10 28 2 19 14 25 7"
+    )  # as release edf48da draws them
+
+
+def test_a_run_of_an_earlier_release_keeps_its_replacements(tmp_path):
+    settings, file = [f"run.dir={tmp_path}", "recipe=dapo"], tmp_path / "config.yaml"
+    (tmp_path / "versions.json").write_text('{\n  "megarl": "0.1.0"\n}\n')
+    (tmp_path / "metrics.jsonl").touch()
+    file.write_text(dump_config(load_config("quickstart", settings)))
+    assert load_config("quickstart", settings).schedule.replacements == "per_slot"
+    old = yaml.safe_load(file.read_text()) | {"format_version": 3}
+    del old["schedule"]["replacements"]
+    file.write_text(yaml.safe_dump(old))
+    for _ in range(2):  # a resume records the config again
+        assert load_config(file).schedule.replacements == "per_round"
+        assert (resumed := load_config("quickstart", settings)).schedule.replacements == "per_round"
+        file.write_text(dump_config(resumed))
 
 
 # ---- budget and retirement -------------------------------------------------------------------------------------------

@@ -31,6 +31,8 @@ from megarl.models.weights import manifest  # noqa: E402
 from megarl.rollout.engines.messages import Finished, Request, Sampling  # noqa: E402
 from megarl.rollout.engines.pool import RolloutPool  # noqa: E402
 from megarl.rollout.engines.replica import EngineReplica  # noqa: E402
+from megarl.rollout.engines.request_queue import RequestQueue  # noqa: E402
+from megarl.rollout.engines.router import RoundRobin  # noqa: E402
 
 SLOTS, GROUP, LIMIT = 16, 4, 64
 ENDS = range(10)  # of the toy's 320 tokens: lengths are geometric, with a mean of about 28
@@ -41,7 +43,8 @@ class TimedPool(RolloutPool):
     arrivals: defaultdict[int, list[tuple[float, int]]]  # engine -> (time, tokens) of its responses
 
     def balance(self, queued: bool) -> None:
-        self.supervisor.router.slots, self.arrivals = SLOTS if queued else None, defaultdict(list)
+        router, self.arrivals = self.supervisor.router, defaultdict(list)
+        router.policy = RequestQueue(self.replicas, SLOTS, router.dispatch) if queued else RoundRobin(by_place=True)
         for replica in self.replicas:
             replica._receive = partial(self.on_message, replica)
 

@@ -72,6 +72,7 @@ class Request:
     routes_from: int = 0  # with routing replay: the first token of the prompt whose routes are wanted
     images: tuple[Image, ...] = ()  # of the placeholders in `prompt_ids`
     grammar: Grammar | None = None
+    history: int = field(default=0, kw_only=True)  # leading tokens of the prompt that an earlier turn has computed
 
 
 @dataclass(frozen=True)
@@ -204,7 +205,7 @@ class Done:
     """The last command was carried out, or failed with this error."""
 
     error: WeightTransferError | None = None
-    results: list[Any] = field(default_factory=list)  # of CallWorkers, one for each worker
+    results: list[Any] = field(default_factory=list)  # of CallWorkers, one for each worker; of Start, the cache's size
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,7 @@ class RolloutPool:
         self.version: int | None = None  # of the weights served; None: none yet, or the last ones were refused
         self.supervisor = Supervisor(config, log_dir, Start({}, tuple(ends), manifest), say, nodes, self.on_gpu)
         self.replicas, self.generate = self.supervisor.replicas, self.supervisor.router.generate
+        self.admit = self.supervisor.router.admit
         self.background = Background("rollout")
         self.clock = Clock()  # times the parts of weight syncs
         self.own_sync = WeightSync(Alone(), manifest, self.clock)  # of `update_weights`

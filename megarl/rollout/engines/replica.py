@@ -66,6 +66,7 @@ class EngineReplica:
     busy: float = 0.0  # seconds of generation, in all of its processes
     busy_before: float = 0.0  # the part of `busy` from processes that died
     usage: Usage = field(default_factory=Usage)  # since the metrics were last taken
+    cache_tokens: int = 0  # that its prefix cache holds; 0: it has none
     postponed: bool = False  # whether its restart has been put off to the next rollout once already
     lives: int = 0  # processes started so far
     deaths: int = 0  # since it last finished a response
@@ -100,6 +101,7 @@ class EngineReplica:
         finally:
             self.loading = False
         self.state, self.postponed = State.STALE, False
+        self.cache_tokens = reply.results[0] if reply.results else 0
 
     def mark_synced(self, life: int) -> None:
         if life == self.lives and self.state is State.STALE:

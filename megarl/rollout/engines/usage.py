@@ -18,6 +18,7 @@ class Usage:
     preemptions: int = 0  # of finished responses, for lack of cache
     prompt_tokens: int = 0  # of finished responses
     cached_tokens: int = 0  # those that the prefix cache had
+    recomputed_tokens: int = 0  # those that it had lost since an earlier turn of their episode
     drafts: int = 0  # of finished responses: the decode steps that verified drafted tokens
     accepted: int = 0  # the drafted tokens that they accepted
     is_full: bool = False  # whether requests wait for room in the cache
@@ -30,6 +31,7 @@ class Usage:
         self.preemptions += later.preemptions
         self.prompt_tokens += later.prompt_tokens
         self.cached_tokens += later.cached_tokens
+        self.recomputed_tokens += later.recomputed_tokens
         self.drafts += later.drafts
         self.accepted += later.accepted
         self.is_full, self.cache_bytes = later.is_full, later.cache_bytes
@@ -51,5 +53,6 @@ def usage_metrics(engines: Sequence[Usage]) -> Metrics:
         "engines/kv_cache_mean": total.filled_seconds / total.seconds if total.seconds else 0.0,
         "engines/kv_cache_max": total.peak,
         "engines/prefix_cache_hit_rate": total.cached_tokens / max(total.prompt_tokens, 1),
+        "engines/recomputed_prefill": total.recomputed_tokens / max(total.prompt_tokens, 1),
         "engines/imbalance": longest * len(engines) / total.seconds if total.seconds else 1.0,
     }

@@ -83,6 +83,8 @@ class Engine:
         self.llm = LLM(**options, **tokenizer_options(options["model"]))
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
         self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
+        cache = self._core.vllm_config.cache_config
+        self.cache_tokens: int = (cache.kv_cache_size_tokens or 0) if cache.enable_prefix_caching else 0
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
         self._logprobs: dict[int, TokenLogprobs] = {}  # likewise
         self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
@@ -307,6 +309,9 @@ class Engine:
         self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
         self._usage.prompt_tokens += len(request.prompt_ids)
         self._usage.cached_tokens += output.num_cached_tokens or 0
+        if self.cache_tokens:  # it keeps whole blocks
+            kept = request.history - request.history % self._core.scheduler.block_size
+            self._usage.recomputed_tokens += max(kept - (output.num_cached_tokens or 0), 0)
         for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
             self._usage.drafts += steps
             self._usage.accepted += steps * accepted

@@ -18,6 +18,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from megarl.rollout.engines.adapters import refuse_dual_stream
 from megarl.rollout.engines.messages import (
     Abort,
     CallEngine,
@@ -97,13 +98,16 @@ class Worker:
             case CallEngine(method, named):
                 self._carry_out(lambda: getattr(engine, method)(**named))
 
-    def _start(self, start: Start) -> None:
+    def _start(self, start: Start) -> list[int]:
         check_libraries(*ENGINES)  # this may be another node
+        if start.options.get("enable_lora"):
+            refuse_dual_stream()
         if start.address:
             listen_at(start.address)
         if start.options.get("node_rank"):
             follow(start.options)
         self._engine = Engine(start.options, start.ends, start.manifest)
+        return [self._engine.cache_tokens]
 
     def _carry_out(self, command: Callable[[], list[Any] | None]) -> None:
         """Carry out a command and report the result; then free its memory.

@@ -17,10 +17,11 @@ from megarl.monitoring.metrics import grammar_shares
 from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
+from megarl.rollout.engines.admission import History
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import Affinity
-from megarl.rollout.multi_turn.branches import Branches, Generator
+from megarl.rollout.multi_turn.branches import Branches
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import Process, snapshot, start_process, wait_for_servers
 from megarl.rollout.multi_turn.processes import check_environment as check_environment
@@ -34,6 +35,7 @@ ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some 
 MOST_FORCED = 0.9  # share of the sampled tokens
 WAVE = 16  # episodes that begin at a time, so that the first reach an engine before the last have begun
 SPREAD = 16  # processes for the second attempt, and at a time for the third
+Admit = Callable[[Request, Sampling, Affinity], AbstractAsyncContextManager[Affinity]]
 
 
 class Episodes:
@@ -48,7 +50,10 @@ class Episodes:
         log_dir: Path,
         say: Callable[[str], object],
         nodes: Sequence[Node] = (),
+        admit: Admit = lambda request, sampling, siblings: nullcontext(siblings),
     ) -> None:
+        """`admit`: the pool's; by default all episodes start at once."""
+        self._admit = admit
         self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
         self._say, self._has_said = say, False
         self._warned: set[str] = set()
@@ -75,12 +80,11 @@ class Episodes:
     ) -> list[Response]:
         """Return a response for each request, as `RolloutPool.generate` does; each prompt has equally many requests."""
         group = len(requests) // max(len(prompts), 1)
-        # All turns of a prompt's episodes go to one engine, whose prefix cache has what came before.
-        engines = [partial(self.pool.generate, first=i, affinity=Affinity()) for i in range(len(prompts))]
+        siblings = [Affinity() for _ in prompts]
 
         async def one(place: int, request: Request) -> Response:
             async with self._room:
-                response = await self._played(prompts[place // group], request, sampling, engines[place // group])
+                response = await self._played(prompts[place // group], request, sampling, siblings[place // group])
             on_response(place, response)
             return response
 
@@ -107,13 +111,17 @@ class Episodes:
         for process in self._processes:
             process.kill()
 
-    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, generate: Generator) -> Response:
+    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, siblings: Affinity) -> Response:
         """Play an episode to its end; return its response, which names the failure if there was one."""
-        reason = ""
+        reason, affinity, history = "", siblings, History()
+
+        async def generate(requests: list[Request], of_turn: Sampling) -> list[Response]:
+            return await self.pool.generate([*map(history.marked, requests)], of_turn, affinity=affinity)
+
         for attempt in range(ATTEMPTS):
             branches = Branches(self.config, self.reader, self._parser, prompt, request, sampling, generate)
             try:
-                async with self._process(attempt) as process:
+                async with self._process(attempt) as process, self._admit(request, sampling, siblings) as affinity:
                     over = await self._episode(process, branches, prompt)
                     response = branches.response(self.pool.version or 0, over)
                     if prompt.images and not response.images:

@@ -189,7 +189,7 @@ def test_an_engine_whose_kv_cache_is_full_takes_no_more(started):
 def test_later_turns_follow_their_prefix_past_the_queue_until_its_engine_dies(started):
     async def run():
         supervisor, (other, home) = await started(config_of(load_balancing="queue"))
-        affinity = Affinity()
+        affinity = Affinity(1)
         await ask(supervisor, [30], first=1, affinity=affinity)
         await ask(supervisor, [9] * 20)
         await ask(supervisor, [31], affinity=affinity)
@@ -210,7 +210,7 @@ def test_later_turns_follow_their_prefix_past_the_queue_until_its_engine_dies(st
     ("sections", "expected"),
     [
         ({}, [True, True, True]),
-        ({"environment": {"name": "calculator"}}, [True, False, True]),
+        ({"environment": {"name": "calculator"}}, [False, False, False]),
         ({"schedule": {"max_staleness": 1}}, [False, False, False]),
     ],
 )
@@ -229,13 +229,16 @@ def test_metrics_cover_all_engines_since_they_were_last_taken(started):
         supervisor, (one, other) = await started(config_of())
         one.said.put_nowait(Progress(0, 0.0, Usage(1.0, 0.5, 0.9, preemptions=2, prompt_tokens=10, cached_tokens=5)))
         one.said.put_nowait(Finished([], 0.0, Usage(2.0, 1.0, 0.6, preemptions=1, prompt_tokens=10)))
-        other.said.put_nowait(Finished([], 0.0, Usage(1.0, 0.1, 0.2, prompt_tokens=20, cached_tokens=5)))
+        other.said.put_nowait(
+            Finished([], 0.0, Usage(1.0, 0.1, 0.2, prompt_tokens=20, cached_tokens=5, recomputed_tokens=4))
+        )
         await settled()
         taken = [usage_metrics([replica.take_usage() for replica in supervisor.replicas]) for _ in "12"]
         return [{name.removeprefix("engines/"): value for name, value in metrics.items()} for metrics in taken]
 
     first, second = asyncio.run(run())
     expected = {"preemptions": 3, "kv_cache_mean": 0.4, "kv_cache_max": 0.9, "prefix_cache_hit_rate": 0.25}
+    expected["recomputed_prefill"] = 0.1
     assert first == pytest.approx(expected | {"imbalance": 1.5})
     assert second == dict.fromkeys(expected, 0) | {"imbalance": 1}
 
