@@ -41,7 +41,7 @@ VARIABLES = ("NCCL_", "TORCH_NCCL_", "NVTE_", "CUDA_", "PYTORCH_")  # prefixes o
 # Part -> its share of the time; later parts get the time that a part leaves over.
 ON_EVERY_NODE = {"doctor": 70, "nccl": 50, "layouts": 220, "resume": 70, "mfu": 130}  # first: other nodes then end
 ON_NODE_0 = {"fusions": 70, "train": 240, "engine": 120, "quickstart": 160, "learner": 60, "fp8": 70, "te": 60}
-PARTS = ON_EVERY_NODE | ON_NODE_0 | {"kernels": 70, "packing": 120, "engine_options": 260}
+PARTS = ON_EVERY_NODE | ON_NODE_0 | {"kernels": 70, "packing": 120, "engine_options": 260, "rates": 180}
 DEVICES = """
 import json, torch
 found = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count() * torch.cuda.is_available())]
@@ -110,7 +110,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default=",".join(PARTS), help="parts, with commas between (default: %(default)s)")
     parser.add_argument(
-        "--minutes", type=float, default=23.0, help="limit for all parts together (default: %(default)g)"
+        "--minutes", type=float, default=26.0, help="limit for all parts together (default: %(default)g)"
     )
     parser.add_argument("--ranks", type=int, help="ranks on each node (default: its GPUs; 2 in a dry run)")
     parser.add_argument("--toy", action="store_true", help="tiny models and no timings")

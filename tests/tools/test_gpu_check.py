@@ -14,7 +14,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
 PARTS = ["doctor", "nccl", "layouts", "resume", "mfu", "fusions", "train"]
-PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "engine_options"]
+PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "engine_options", "rates"]
 
 
 def check(*arguments, **variables):
@@ -83,7 +83,7 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     ):
         assert name in results
     skipped = {name for name, result in results.items() if "skipped" in result and "fit 2" not in result["skipped"]}
-    needs_a_gpu = ("kernels: ", "engine_options: ", "fp8", "on against off")
+    needs_a_gpu = ("kernels: ", "engine_options: ", "rates: speculation", "fp8", "on against off")
     assert {name for name in skipped if not any(word in name for word in needs_a_gpu)} == {"te: attention"}
     assert results["learner: bf16 packed: gradient, median of 4 recipes"]["value"] > 0  # bars that something could miss
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
