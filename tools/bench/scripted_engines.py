@@ -1,12 +1,12 @@
 """Engines that sleep instead of computing, for cluster.py. Their message loop and their rules of weight sync are real.
 
+Their scheduler and KV cache are those of simulation/engine_model.py.
 The rates are those of Qwen3-8B in bf16 on one H100; docs/results/cluster.md gives their sources.
 """
 
 from __future__ import annotations
 
 import ctypes
-import heapq
 import multiprocessing
 import random
 import socket
@@ -18,16 +18,25 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
+from simulation.engine_model import EngineModel, Job
 
+from megarl.planner.engine_rates import EngineRates
 from megarl.rollout.engines import worker
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling, Start
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_engine import Engine
 from megarl.runtime.distributed.rank import end_with_parent
 
-DECODE_SECONDS = 9.6e-3  # of a decode step, however few its sequences
-CACHED_TOKEN_SECONDS = 147_456 / (0.6 * 3.35e12)  # for each token in its KV cache
-PREFILL_RATE = 3 * 5762  # tokens a second
+RATES = EngineRates(
+    cache_tokens=380_000,
+    launches=0.0,
+    dense=9.6e-3,
+    experts=0.0,
+    routed=0.0,
+    computed_token=1 / (3 * 5762),
+    cached_token=147_456 / (0.6 * 3.35e12),
+    attended_pair=0.0,
+)
 MEDIAN_SHARE, PROMPT_SIGMA, RESPONSE_SIGMA = 0.18, 0.7, 0.45  # of lengths: log-normal, and cut at the limit
 SLICE_SECONDS = 0.25  # of decode steps that are slept at once, at most
 
@@ -55,12 +64,10 @@ class Script:
 
 class ScriptedEngine(Engine):
     def __init__(self, script: Script, slots: int) -> None:
-        self._script, self.slots, self.busy, self._usage = script, slots, 0.0, Usage()
+        self._script, self.slots, self.busy, self._model = script, slots, 0.0, EngineModel(RATES, slots)
         self.version, self.update, self._images = None, None, None
         self._asleep, self._waiting, self._running = set(), [], {}
-        self._steps = self._cached = self._prefill = 0  # decode steps so far; tokens in the cache, and yet to prefill
-        self._ends: list[tuple[int, int]] = []  # a heap: at which decode step each response ends, and its number
-        self._plans: dict[int, tuple[int, Request, np.ndarray]] = {}  # its first decode step, and its tokens
+        self._plans: dict[int, tuple[Job, Request, np.ndarray]] = {}  # with the tokens of each response
 
     def settle(self) -> None:
         self._script.timeline.paused = time.monotonic()
@@ -77,30 +84,25 @@ class ScriptedEngine(Engine):
     def finish_update(self, update: int, version: int) -> None:
         for number, changes in self._running.items():
             changes.append((self._tokens(number), version))
-        self.version, self.update, self._prefill = version, None, self._cached
+        self.version, self.update = version, None
+        self._model.reset_cache()
+
+    def take_usage(self) -> Usage:
+        usage, self._model.usage = self._model.usage, self._model.usage.continued()
+        return usage
 
     def step(self) -> list[tuple[int, Response]]:
         """Prefill, or run decode steps until a response ends."""
-        timeline, count = self._script.timeline, 0
-        if self._prefill:
-            seconds = self._sleep((tokens := min(self._prefill, PREFILL_RATE * SLICE_SECONDS)) / PREFILL_RATE)
-            self._prefill -= int(tokens)
-        else:
-            each = DECODE_SECONDS + self._cached * CACHED_TOKEN_SECONDS
-            count = min(self._ends[0][0] - self._steps, max(int(SLICE_SECONDS / each), 1))
-            seconds = self._sleep(count * each)
-        self._steps, self._cached = self._steps + count, self._cached + count * len(self._running)
+        timeline, model = self._script.timeline, self._model
+        count = min(model.schedule(), max(int(SLICE_SECONDS / model.seconds(1)), 1))
+        seconds = self._sleep(model.seconds(count))
         with _counting:
-            timeline.tokens += count * len(self._running)
-            timeline.decoding += seconds * bool(count)
-            timeline.prefilling += seconds * (not count)
+            timeline.tokens += count * len(model.running)
+            timeline.decoding += seconds * (not model.prefill)
+            timeline.prefilling += seconds * bool(model.prefill)
         self.busy += seconds
-        self._usage.seconds += seconds
-        finished = []
-        while self._ends and self._ends[0][0] <= self._steps:
-            number = heapq.heappop(self._ends)[1]
-            finished.append((number, self._finish(number)))
-        return finished
+        model.usage.seconds += seconds
+        return [(job.number, self._finish(job.number)) for job in model.advance(count)]
 
     def _sleep(self, seconds: float) -> float:
         began = time.monotonic()
@@ -117,23 +119,22 @@ class ScriptedEngine(Engine):
         length = sampling.max_tokens if request.due == FIRST else int(share * sampling.max_tokens)
         ending, first = script.endings[own.random() < of_prompt.random()], own.randrange(len(script.text) // 2)
         tokens = np.concatenate([script.text[first : first + length], ending])[: sampling.max_tokens]
-        if all(other.prompt_ids != request.prompt_ids for _, other, _ in self._plans.values()):
-            self._prefill += len(request.prompt_ids)
+        prompt = len(request.prompt_ids)
+        self._model.add(
+            job := Job(number, hash(tuple(request.prompt_ids)), number, prompt, prompt, prompt + len(tokens))
+        )
         assert self.version is not None
-        self._running[number], self._plans[number] = [(0, self.version)], (self._steps, request, tokens)
-        self._cached += len(request.prompt_ids)
-        heapq.heappush(self._ends, (self._steps + len(tokens), number))
+        self._running[number], self._plans[number] = [(0, self.version)], (job, request, tokens)
         script.timeline.began[request.due] = script.timeline.began[request.due] or time.monotonic()
 
     def _tokens(self, number: int) -> int:
-        return self._steps - self._plans[number][0]
+        return self._model.tokens_of(job := self._plans[number][0]) - job.shared
 
     def _finish(self, number: int) -> Response:
         _, request, tokens = self._plans.pop(number)
         versions = np.empty(len(tokens), np.int32)
         for first, version in self._running.pop(number):
             versions[first:] = version
-        self._cached -= len(request.prompt_ids) + len(tokens)
         self._script.timeline.finished[request.due] = time.monotonic()
         reason = "stop" if tokens[-1] == self._script.endings[0][-1] else "length"
         return Response(tokens, np.full(len(tokens), -0.5, np.float32), reason, versions)
@@ -144,8 +145,9 @@ class ScriptedWorker(worker.Worker):
         super().__init__(connection)
         self._script = script
 
-    def _start(self, start: Start) -> None:
+    def _start(self, start: Start) -> list[int]:
         self._engine = ScriptedEngine(self._script, start.options["max_num_seqs"])
+        return [RATES.cache_tokens]
 
     def work(self) -> None:
         with suppress(EOFError, ConnectionError):

@@ -1,0 +1,1 @@
+"""A rollout on a virtual clock: megarl's rounds, router and replicas against models of vLLM's scheduler."""
