@@ -46,7 +46,7 @@ HUMAN_EVAL = {
 
 
 def problem(row, number=1):
-    return Problem(f"rows:{number}", "Double it.", "", "rows", row=row)
+    return Problem(f"rows:{number}", row.get("question", "Double it."), "", "rows", row=row)
 
 
 def compressed(value):
@@ -245,6 +245,81 @@ def test_setup_that_fails_because_of_the_program_is_wrong(grade, program):
     assert grade(program, {"tests": tests}).value == 0
 
 
+@pytest.mark.parametrize(
+    ("right", "tests"),
+    [
+        (METHOD, f"{METHOD}\ndef test_it(): assert Solution().double(3) == 6"),
+        (FUNCTION, f"{FUNCTION}\ndef unused(): other()\n{HARD}"),
+        (f"{FUNCTION}\nother = 1", f"from solution import other\n{FUNCTION}\n{HARD}"),
+        (FUNCTION, f"{METHOD}\nassert double(3) == Solution().double(3)"),
+    ],
+)
+def test_a_copy_in_the_tests_does_not_solve_the_problem(grade, right, tests):
+    row = {"test": tests, "test_info": [{"function_name": "double"}]}
+    tells_right_from_wrong(grade, right, row)
+    assert grade("pass", row).value == 0
+
+
+@pytest.mark.parametrize(
+    ("program", "tests", "question"),
+    [
+        ("pass", "y = max([])\nassert y is None", ""),
+        (FUNCTION, f"y = max([])\n{HARD}", "Write `max` and `double`."),
+        ("pass", "text = open('out.txt').read()\nassert text", ""),
+        (FUNCTION, f"open('/tmp/out.txt')\n{HARD}", "Also write out.txt."),
+        ("class Absent: pass\ntable = Absent()", "y = table[0]\nassert y", ""),
+        ("flag = True", "y = 1 / (not flag)\nassert y", ""),
+    ],
+)
+def test_a_failure_that_a_program_could_avoid_is_no_error(grade, program, tests, question):
+    assert grade(program, {"tests": tests, "question": question}).value == 0
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        UNITTEST + "    def test_easy(self): pass\nskip = 1\nprint(skip)",
+        UNITTEST + "    def test_easy(self): pass\n    def helper(self): self.reader.skip()",
+        UNITTEST.replace("    def", "    @unittest.skipIf(False, '')\n    def") + "    def test_easy(self): pass",
+        PARAMETRIZED + "skip = 1\nprint(skip)",
+        PARAMETRIZED.replace("def ", "@pytest.mark.skipif(False, reason='')\ndef "),
+    ],
+)
+def test_only_the_tests_may_skip(grade, tests):
+    score = grade("def double(x):\n    if x == 2: return 4\n    raise unittest.SkipTest", {"tests": tests})
+    assert score.value == 0 and "skipped" in score.extra["failure"]
+
+
+@pytest.mark.parametrize("example", ["data = load('a')", "data = open('a')", "from yours import load"])
+def test_an_example_in_the_prompt_may_fail(grade, example):
+    prompt = "Complete this:\n" + fenced(f"{example}\n{HUMAN_EVAL['prompt']}")
+    tells_right_from_wrong(grade, FUNCTION, HUMAN_EVAL | {"prompt": prompt})
+
+
+@pytest.mark.parametrize("test", [HARD, f"def test_it(tmp_path): {HARD}"])
+def test_an_imported_program_gets_only_what_it_lacks_from_the_tests(grade, test):
+    tests = f"from solution import double\nclass Box(int): pass\nown = abs = None\n{test}"
+    tells_right_from_wrong(grade, "own = int\ndef double(x): return 2 * Box(own(abs(x)))", {"tests": tests})
+
+
+@pytest.mark.parametrize(
+    ("tests", "blocks"),
+    [
+        ([THREE], [f"def main():\n    {SCRIPT}", "if __name__ == '__main__':\n    main()", "print(1)"]),
+        ([THREE], [f"def main():\n    {SCRIPT}\nmain()", "if __name__ == '__main__':\n    main()"]),
+        ([THREE], ["def read(): return int(input())", FUNCTION, "print(double(read()))"]),
+        ([THREE], ["print(double(int(input())))", FUNCTION]),
+        (HARD, ["def double(x): return twice(x)", "ONE = 1\ndef twice(x): return 2 * x * ONE\ny = double(1)"]),
+        ([THREE], ["x = int(input())\nprint(2 * x)", "x = int(input())  # reads"]),
+        ([THREE], [f"{SCRIPT}\nprint('debug')", SCRIPT]),
+        (HARD, [FUNCTION, "def double(x):"]),
+        (HARD, [FUNCTION, "def double(x):\n    ..."]),
+    ],
+)
+def test_later_blocks_may_complete_or_quote_the_program(grade, tests, blocks):
+    tells_right_from_wrong(grade, fenced(*blocks), {"tests": tests})
+
+
 DEEP = "sys.setrecursionlimit(10**6)\n@lru_cache(None)\ndef depth(n): return n and 1 + depth(n - 1)\n"
 
 
@@ -283,6 +358,8 @@ def test_a_function_may_return_the_values_of_numpy(grade):
         ("0.33334", "0.33333", False),
         ("1e-09", "0.000", True),
         ("1000000001", "1000000000.0", True),
+        ("1000000500", "1000000000.0", True),
+        ("1000002000", "1000000000.0", False),
         ("2.0", "2", True),
         ("2.0000001", "2", False),
         ("1000000001", "1000000000", False),

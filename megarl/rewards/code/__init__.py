@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import json
 import re
 from contextlib import closing
@@ -13,12 +14,14 @@ from megarl.plugins.loader import Unusable
 from megarl.rewards.code.cases import Asserts, Calls, Exchanges, Tests, tests_of
 from megarl.rewards.code.compare import TOLERANCE, prints, returns
 from megarl.rewards.code.program import program_in
+from megarl.rewards.code.rows import solutions_of
 from megarl.rewards.code.sandbox import Case, Sandbox, SetupFailed
 from megarl.rewards.code.source import imports_for, is_given_to_tests, names_in, preloads_for, reading
-from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings
+from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
+from megarl.types import Prompt
 
 # Failures that are never blamed on the tests' set-up, and tests that can reach the program without naming its parts.
-OF_PROGRAM = re.compile(r"AssertionError|Failed|SyntaxError|NameError|time limit|.*'(?:solution|__main__)'")
+OF_PROGRAM = re.compile(r"AssertionError|Failed|SyntaxError|NameError|TypeError|time limit|.*'(?:solution|__main__)'")
 INSPECTS = re.compile(
     r"\b(?:globals|locals|vars|dir|eval|exec|\w+attr|inspect|subprocess|runpy|importlib|__dict__|__file__|solution\.py)\b"
 )
@@ -40,6 +43,8 @@ def scorer(settings: Settings) -> Scorer:
         program = program_in(batch.completions[0].text, tests.starter)
         try:
             failure = failure_of(sandbox, program, tests, code.get("tolerance", TOLERANCE))
+            if failure and isinstance(tests, Asserts) and _is_of_setup(failure, sandbox, tests, batch.prompt):
+                raise SetupFailed(failure)
         except SetupFailed as error:
             return [Score(None, f"the tests' set-up fails under {sandbox.python}: {error}")]
         return [Score(0.0, extra={"failure": failure}) if failure else Score(1.0)]
@@ -51,10 +56,7 @@ def failure_of(sandbox: Sandbox, program: str, tests: Tests, tolerance: float = 
     """Return why the program fails its first failed test, or None. Raises NotStarted if the tests didn't run."""
     job = _job(program, tests)
     if isinstance(tests, Asserts):
-        failure = sandbox.run(job).failure
-        if failure and not OF_PROGRAM.match(failure) and failure == _failure_without_program(sandbox, tests):
-            raise SetupFailed(failure)
-        return failure
+        return sandbox.run(job).failure
     with reading():
         failure = _failed_case(sandbox, job, tests, tolerance)
         if failure and isinstance(tests, Calls) and (other := tests.restored()) != tests:
@@ -69,6 +71,7 @@ def _job(program: str, tests: Tests) -> dict[str, Any]:
     if isinstance(tests, Asserts):
         job |= {key: value for key, value in vars(tests).items() if key not in ("code", "starter")}
         job["asserts"] = tests.code
+        job["borrowed"] = sorted(lacking - tests.needs) if tests.own_module else []
         lacking.update(filter(is_given_to_tests, tests.needs))
     else:
         job["preload"] = preloads_for(f"{preamble}\n{program}")
@@ -87,9 +90,19 @@ def _failed_case(sandbox: Sandbox, job: dict[str, Any], tests: Exchanges | Calls
     return None
 
 
+def _is_of_setup(failure: str, sandbox: Sandbox, tests: Asserts, prompt: Prompt) -> bool:
+    """Whether no program could have avoided the failure. In doubt it is the program's, as an error has no penalty."""
+    if OF_PROGRAM.match(failure) or not tests.starter.wanted or INSPECTS.search(tests.code):
+        return False
+    reference = next(solutions_of(columns_of(prompt)), "")
+    file = re.match(r"FileNotFoundError.*['/]([^'/]+)'$", failure)
+    if file and file[1] in prompt.text + reference:  # the task may be to write it
+        return False
+    named = {*re.findall(r"\b(\w+)[(`]", prompt.text), *names_in(reference)[0]}
+    return failure == _failure_without_program(sandbox, tests, tests.starter.wanted | (named & vars(builtins).keys()))
+
+
 @lru_cache(maxsize=16)
-def _failure_without_program(sandbox: Sandbox, tests: Asserts) -> str | None:
+def _failure_without_program(sandbox: Sandbox, tests: Asserts, absent: frozenset[str]) -> str | None:
     """Return how the tests fail before they use the program. No response takes part, so none can fake that."""
-    if INSPECTS.search(tests.code):
-        return None
-    return sandbox.run(_job("", tests) | {"absent": tests.starter.wanted}).failure
+    return sandbox.run(_job("", tests) | {"absent": absent}).failure

@@ -101,7 +101,7 @@ class _Reader:
             tuple(calls),
             "pytest" if needs_pytest else "unittest",
             tuple(one.name for one in ([*tests, *classes] if needs_pytest else classes)),
-            tuple(_optional(self._tree)) if self._words & SKIPS else (),
+            tuple(_optional(self._tree, _skips(self._tree))) if self._words & SKIPS else (),
             tuple(dict.fromkeys([*requires, *["import numpy"] * ("np" in needs)])),
             frozenset(needs),
             imported is not None,
@@ -253,15 +253,27 @@ def _imports(nodes: Iterable[ast.AST]) -> Iterator[str]:
             yield from _imports(getattr(node, "body", ()))
 
 
-def _optional(scope: ast.Module | ast.ClassDef, inherited: bool = False) -> Iterator[str]:
+def _skips(tree: ast.Module) -> set[ast.AST]:
+    """Return the uses of pytest's and unittest's ways to skip, but not of other things with such a name."""
+    nodes, frameworks = [*_walk(tree)], ("pytest", "unittest")
+    roots = set(frameworks)
+    for node in nodes:
+        for one in node.names if isinstance(node, (ast.Import, ast.ImportFrom)) else ():
+            if (getattr(node, "module", None) or one.name).partition(".")[0] in frameworks:
+                roots |= {"mark", *SKIPS} if one.name == "*" else {one.asname or one.name}
+    paths = {node: ast.unparse(node).split(".") for node in nodes if isinstance(node, (ast.Name, ast.Attribute))}
+    return {node for node, path in paths.items() if path[0] in roots and path[-1] in SKIPS or path[1:] == ["skipTest"]}
+
+
+def _optional(scope: ast.Module | ast.ClassDef, skips: set[ast.AST], inherited: bool = False) -> Iterator[str]:
     """Yield the tests whose own code, or the code that they share, speaks of skipping."""
     shared = [node for node in scope.body if not _is_named_test(node) and not isinstance(node, ast.ClassDef)]
     shared += map(ast.Expr, getattr(scope, "decorator_list", ()))
-    inherited |= any(_Statement(node).words & SKIPS for node in shared)
+    inherited |= any(skips.intersection(_Statement(node).nodes) for node in shared)
     for node in _definitions(scope):
         if isinstance(node, ast.ClassDef):
-            yield from _optional(node, inherited)
-        elif inherited or _Statement(node).words & SKIPS:
+            yield from _optional(node, skips, inherited)
+        elif inherited or skips.intersection(_Statement(node).nodes):
             yield from (node.name, f"{node.name}_line_{node.lineno}")
 
 

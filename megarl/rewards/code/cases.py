@@ -101,21 +101,30 @@ def _asserts(values: list[Any], columns: dict[str, Any], texts: list[str], entry
     parts += [more] if (more := decoded(columns.get("challenge_test_list"))) not in values else []
     code = "\n".join(_text(part) for part in map(decoded, parts) if part)
     tests, entry = read_asserts(code, entry_point), names_in(entry_point or "")[1]
-    own = set(TOP_LEVEL.findall(tests.code))
-    if all(map(is_given_to_tests, tests.needs - own)) and (copied := own & (entry or _task(columns))):
+    if copied := _copies(tests, entry, columns):
         tests = read_asserts(_without(code, copied), entry_point)  # they would test their own copy of the solution
     needs = {name for name in tests.needs if not is_given_to_tests(name)}
     needs = needs or {name for name in tests.needs if name[0].isupper()}  # the task may be to write `Counter`
     return replace(tests, starter=starter_of(texts, needs, entry))
 
 
-def _task(columns: dict[str, Any]) -> set[str]:
-    """Return the functions in KodCode's test_info, else the last definition of the reference solution."""
+def _copies(tests: Asserts, entry: set[str], columns: dict[str, Any]) -> set[str]:
+    """Return the tests' definitions of the entry point, else of test_info's functions, else of the reference's last."""
+    own = {name for name in TOP_LEVEL.findall(tests.code) if not name.lower().startswith("test")}
+    if entry or not own:
+        return own & entry
+    solved = [name for name in TOP_LEVEL.findall(next(solutions_of(columns), "")) if name[:4].lower() != "test"]
+    needs = {name for name in tests.needs - own if not is_given_to_tests(name)}
     listed = info if isinstance(info := decoded(columns.get("test_info")), list) else []
-    names = [name for one in listed if (name := at(one, "function_name"))]
-    defined = names or TOP_LEVEL.findall(next(solutions_of(columns), ""))
-    defined = [name for name in defined if not name.lower().startswith("test")]
-    return set(defined if names else defined[-1:])
+    task = {name for one in listed if (name := at(one, "function_name")) and not name.startswith("__")}
+    if not task:  # if the tests need another part of the reference, its last may be a helper of theirs
+        return set() if needs.intersection(solved) else own.intersection(solved[-1:])
+    owners = {
+        node.name
+        for node in ast.parse(tests.code).body
+        if isinstance(node, ast.ClassDef) and any(getattr(one, "name", "") in task - needs for one in node.body)
+    }
+    return own & (task | (owners & {"Solution", *solved} if needs else owners))  # other classes may be mocks
 
 
 def _without(code: str, names: set[str]) -> str:

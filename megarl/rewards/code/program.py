@@ -17,6 +17,7 @@ DEFINED = re.compile(r"^[ \t]*(?:async def|def|class) +(\w+)", re.MULTILINE)  # 
 SIGNATURE = re.compile(r"^([ \t]*)(?:async )?def ", re.MULTILINE)
 CODE = re.compile(r"^(?:async def|def|class|import|from) ", re.MULTILINE)
 READS = re.compile(r"^[^#\n]*(?:\binput\b *[(=]|\bstdin\b|\b(?:open|read)\(0|\bfileinput\b)", re.MULTILINE)
+WRITES = re.compile(r"(?:print|write\w*) *\(")
 FAKES_INPUT = re.compile(r"""^[^#\n]*(?:stdin *= *[\w.]*StringIO|patch\(|\binput *= *["'\[])""", re.MULTILINE)
 
 
@@ -32,6 +33,7 @@ class Starter:
 def starter_of(texts: Iterable[str], needs: Set[str], entry: Set[str]) -> Starter:
     """Read those of a row's texts that are code. The tests use the names `needs`; `entry` are surely the task."""
     kept: list[ast.stmt] = []
+    fenced: set[ast.stmt] = set()
     stub, wanted = "", set(entry)
     for text in filter(CODE.search, dict.fromkeys(texts)):
         for code in [text, *(block for block in _blocks(text) if entry & _defined(block))]:
@@ -45,6 +47,7 @@ def starter_of(texts: Iterable[str], needs: Set[str], entry: Set[str]) -> Starte
                 wanted |= set() if entry else {last.name}
             wanted |= {node.name for node in tree.body if isinstance(node, FUNCTIONS) and _is_stub(node)} & needs
             kept += [node for node in tree.body if _is_given(node)]
+            fenced.update(tree.body if code != text.rstrip() else ())
             break
     given = names_in("\n".join(map(ast.unparse, kept)))[0]
     wanted = wanted | (needs - given) or set(needs)  # if the prompt has it all, the task is to rewrite that
@@ -55,6 +58,9 @@ def starter_of(texts: Iterable[str], needs: Set[str], entry: Set[str]) -> Starte
             used = names_in("\n".join(map(ast.unparse, [*node.decorator_list, *getattr(node, "bases", ())])))[1]
         if bound & wanted or used & missing:
             missing |= bound
+        elif node in fenced or not isinstance(node, (*DEFINITIONS, ast.Import, ast.ImportFrom)):  # maybe an example
+            ignore = ast.ExceptHandler(ast.Name("Exception"), None, [ast.Pass()])
+            preamble.append(ast.unparse(ast.Try([node], [ignore], [], [])))
         else:
             preamble.append(code)
     return Starter(frozenset(wanted), "\n".join(preamble), stub)
@@ -65,9 +71,65 @@ def program_in(response: str, starter: Starter | None = None) -> str:
     starter = starter or Starter()
     answer = response.rpartition("</think>")[2]
     blocks = _blocks(answer) or [answer]
-    *earlier, program = blocks[: _place_of_solution(blocks, starter) + 1]
-    program = _completed(program, starter)
-    for block in reversed(earlier):  # a solution may come in parts
+    blocks = [one for place, one in enumerate(blocks) if not _is_quoted(one, blocks[:place], starter)]
+    place = _place_of_solution(blocks, starter)
+    solution, earlier, later = _completed(blocks[place], starter), blocks[:place], blocks[place + 1 :]
+    program = _with_parts(solution, earlier, later, starter)
+    if later and not starter.wanted and not WRITES.search(_reached(program)):  # the script's driver may follow
+        for driver in reversed(later):
+            reached = _reached(f"{program}\n{driver}")
+            if READS.search(reached) and WRITES.search(reached) and not FAKES_INPUT.search(driver):
+                return _with_parts(f"{program}\n{driver}", earlier, later, starter)
+    return program
+
+
+def _is_quoted(block: str, earlier: list[str], starter: Starter) -> bool:
+    """Whether the block is an excerpt of an earlier one, other than a whole solution without its trailing checks."""
+    for whole in earlier:
+        before, found, after = _bare(whole).partition(_bare(block))
+        if found and (before or after) and parsed(whole):
+            is_whole = not before and (starter.wanted & _defined(block) or WRITES.search(block)) and parsed(block)
+            return not (is_whole and all(line.startswith(("print", "assert")) for line in after.splitlines()))
+    return False
+
+
+def _bare(code: str) -> str:
+    """Return the lines without indentation, comments and ellipses, each between two line breaks."""
+    lines = (re.split(r"(?:^|\s)#", line)[0].strip() for line in code.splitlines())
+    return "\n".join(["", *(line for line in lines if line.strip(".")), ""])
+
+
+def _reached(script: str) -> str:
+    """Return a script without its imports, and without the definitions that nothing leads to."""
+    body = tree.body if (tree := parsed(script)) else []
+    left = {node.name: node for node in body if isinstance(node, DEFINITIONS)}
+    texts = [_text_of([one for one in body if not isinstance(one, (*DEFINITIONS, ast.Import, ast.ImportFrom))], script)]
+    for text in texts:
+        texts += [_text_of([left.pop(word)], script) for word in re.findall(r"\w+", text) if word in left]
+    return "\n".join(texts)
+
+
+def _with_parts(program: str, earlier: list[str], later: list[str], starter: Starter) -> str:
+    """A solution may come in parts. Later blocks are mostly examples, so they give only the statements it lacks."""
+    program = _with_earlier(program, earlier, starter)
+    trees = {block: tree for block in reversed(later) if (tree := parsed(block))}
+    texts = {node: _text_of([node], block) for block, tree in trees.items() for node in filter(_is_given, tree.body)}
+    names = {node: names_in(text) for node, text in texts.items()}
+    for _ in range(min(len(texts), MOST_BLOCKS)):
+        bound, missing = names_in(program)
+        missing -= names_in(starter.preamble)[0]
+        for node, (gives, uses) in names.items():
+            is_helper = gives & missing and (isinstance(node, DEFINITIONS) or not uses & bound)
+            if is_helper and parsed(joined := f"{texts[node]}\n{program}"):
+                program = _with_earlier(joined, earlier, starter)
+                break
+        else:
+            break
+    return program
+
+
+def _with_earlier(program: str, earlier: list[str], starter: Starter) -> str:
+    for block in reversed(earlier):
         bound, used = names_in(program)
         missing = used | (starter.wanted - bound - _defined(program))
         if missing & names_in(block)[0] and (tree := parsed(block)):

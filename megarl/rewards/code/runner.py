@@ -22,6 +22,7 @@ FILE, TEST_FILE, REPORT = "/tmp/solution.py", "/tmp/test_solution.py", 3
 PLAIN = (type(None), bool, int, float, complex, str, bytes)
 CONTAINERS = (list, tuple, set, frozenset, dict)
 EQUAL = [f"assert{kind}Equal" for kind in ("", "Almost", "List", "Tuple", "Dict", "Sequence", "Count")]
+SKIPS = ("Skipped", "SkipTest", "XFailed")
 TICK_SECONDS = 0.02
 PYTEST = "-qq --tb=no --assert=plain --noconftest -c /dev/null --rootdir=/tmp -p no:cacheprovider -p no:faulthandler"
 
@@ -42,11 +43,15 @@ class Runner:
         self._touched = self._ever_touched = False
         self._unfinished: set[str] = set()
         tree = Instrument().visit(ast.parse(job["asserts"]))
+        for place, node in reversed([*enumerate(tree.body, 1)]) if job.get("borrowed") else ():
+            if not isinstance(node, ast.Expr) and getattr(node, "module", "") != "__future__":
+                tree.body.insert(place, ast.copy_location(ast.Expr(called("__lend__", [], node)), node))
         self._code = compile(tree, "tests", "exec", dont_inherit=True)
         for statement in job.get("requires", ()):
             exec(statement, {})
         if "absent" in job:
-            absent = type("Absent", (), {"__call__": self._touch, "__getattribute__": self._touch})()
+            uses = ("call", "getattribute", "bool", "eq", "hash", "repr", "enter", "exit")  # others raise TypeError
+            absent = type("Absent", (), {f"__{use}__": self._touch for use in uses})()
             vars(solution).update(dict.fromkeys(job["absent"], absent))
 
     def run(self) -> None:
@@ -63,6 +68,7 @@ class Runner:
         names = vars(module)
         names.update(of_program, __name__="__main__")
         names.update(__honest__=honest, __comparable__=comparable, __tick__=self._assert_begins, __leave__=leave)
+        names.update(__lend__=lambda: self._lend(names))
         try:  # noqa: SIM105
             exec(self._code, names)
         except TestsExit:
@@ -79,6 +85,11 @@ class Runner:
             self._unittest([names[name] for name in job["collected"]])
         if not self._passed:
             self._fail("every test was skipped")
+
+    def _lend(self, names: dict[str, Any]) -> None:
+        """Give the program what it lacks and the tests have defined so far, such as a class of tree nodes."""
+        for name in names.keys() & self._job["borrowed"]:
+            vars(self._solution).setdefault(name, names[name])
 
     def _fail(self, why: str) -> None:
         if not self._touched:
@@ -104,6 +115,14 @@ class Runner:
         if name not in self._job["optional"]:  # a program can raise SkipTest too
             self._fail(f"{name} was skipped")
 
+    def _refuse_skip_by_program(self, error: BaseException | None) -> None:
+        for one in (error, getattr(error, "__context__", None)):  # pytest wraps the skip of a TestCase
+            trace = one.__traceback__ if one is not None and type(one).__name__ in SKIPS else None
+            while trace:
+                if trace.tb_frame.f_code.co_filename == FILE:
+                    self._fail("the program has skipped a test")
+                trace = trace.tb_next
+
     def _unittest(self, classes: list[Any]) -> None:
         import unittest
 
@@ -114,6 +133,7 @@ class Runner:
         result, passed = unittest.TestResult(), []  # type: ignore[var-annotated]
         vars(result).update(addError=failed, addFailure=failed, addSubTest=lambda _, *rest: failed(*rest))
         vars(result).update(startTest=lambda _: self._tick(), addSuccess=passed.append)
+        vars(result).update(addSkip=lambda *_: self._refuse_skip_by_program(sys.exc_info()[1]))
         tests = [test for one in classes for test in unittest.TestLoader().loadTestsFromTestCase(one)]
         unittest.TestSuite(tests).run(result)
         for test in set(tests).difference(passed):
@@ -146,13 +166,24 @@ class Runner:
 
     def pytest_pyfunc_call(self, pyfuncitem: Any) -> None:
         test = pyfuncitem.obj
-        pyfuncitem.obj = lambda **fixtures: finished(test(**fixtures))
+
+        def run(**fixtures: Any) -> None:
+            try:
+                finished(test(**fixtures))
+            except Exception as error:  # pytest drops the traceback of a SkipTest before it reports it
+                self._refuse_skip_by_program(error)
+                raise
+
+        pyfuncitem.obj = run
 
     def pytest_runtest_makereport(self, item: Any, call: Any) -> None:
         self._touched |= self._ever_touched and call.when != "setup"
         if call.excinfo is None:
             self._passed += call.when == "call"
-        elif call.excinfo.typename in ("Skipped", "SkipTest", "XFailed") or item.get_closest_marker("xfail"):
+        elif item.get_closest_marker("xfail"):
+            self._skipped(item.originalname)
+        elif call.excinfo.typename in SKIPS:
+            self._refuse_skip_by_program(call.excinfo.value)
             self._skipped(item.originalname)
         else:
             self._fail(summary(call.excinfo.value))
