@@ -8,6 +8,7 @@ mask once, with an index per position: 0 for no mask, else 1 + its place among t
 from __future__ import annotations
 
 import base64
+import sys
 import zlib
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
@@ -38,7 +39,7 @@ def merged(parts: Iterable[tuple[np.ndarray, Sequence[str]]]) -> tuple[list[np.n
         np.array([0, *(numbers.setdefault(mask, len(numbers) + 1) for mask in masks)], np.int32)[index]
         for index, masks in parts
     ]
-    return indices, [*numbers]
+    return indices, [*map(sys.intern, numbers)]  # episodes with one schema have mostly the same masks
 
 
 def table_of(masks: Sequence[str], vocabulary: int) -> np.ndarray:

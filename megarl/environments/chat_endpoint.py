@@ -8,12 +8,15 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+import sys
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from megarl.environments.causes import SharedClient
 from megarl.environments.continuations import ByMessages, ByText
 from megarl.environments.episode import Episode, checked_tools, converted, served_turn
 from megarl.environments.messages import Api, BadRequest, ChatRequest, ReadRequest, Reply, Said, WriteReply
@@ -31,6 +34,7 @@ MAX_BYTES = 2**30  # of a conversation
 TOO_LONG = "maximum context length exceeded: rollout.max_response_tokens or environment.max_tokens is used up"
 LIMIT_CODE = "context_length_exceeded"  # as in OpenAI's API
 END_SECONDS = 0.1  # patience with requests in progress when the episode ends: their tokens may never come
+_unasked = Counter[str]()  # the problems of the open endpoints that have had no request
 
 
 @asynccontextmanager
@@ -68,6 +72,8 @@ async def chat_endpoint(episode: Episode) -> AsyncIterator[str]:
     finally:
         chat.close()
         await runner.cleanup()
+        if chat.is_shared and not isinstance(sys.exc_info()[1], asyncio.CancelledError):
+            raise SharedClient("the endpoint got another episode's request; create the client inside each episode")
 
 
 class _Chat:
@@ -78,10 +84,14 @@ class _Chat:
         self._requests: dict[int, asyncio.Task[Reply | BadRequest]] = {}  # by the hash of their bodies, for retries
         self._tasks: list[asyncio.Task[Reply | BadRequest]] = []
         self._stored = StoredConversations()
+        self.is_shared = False  # its turns are partly another episode's, so they must not be trained under its score
+        self._is_unasked = True
+        _unasked[episode.problem] += 1
 
     async def answer(self, api: Api, request: Any) -> Any:
         from aiohttp import web
 
+        self._note_asked()
         body = await request.read()
         if request.headers.get(RETRIED, "0") == "0" or hash(body) not in self._requests:
             self._tasks.append(asyncio.create_task(self._reply(api, body)))
@@ -92,7 +102,13 @@ class _Chat:
             text=reply.body, content_type="text/event-stream" if reply.is_stream else "application/json"
         )
 
+    def _note_asked(self) -> None:
+        if self._is_unasked and (others := _unasked.pop(self._episode.problem) - 1):
+            _unasked[self._episode.problem] = others
+        self._is_unasked = False
+
     def close(self) -> None:
+        self._note_asked()
         for task in self._tasks:
             task.cancel()
 
@@ -101,6 +117,8 @@ class _Chat:
             asked = self._stored.completed(api, json.loads(body))
             if isinstance(request := await self._read(api, asked), BadRequest):
                 return request
+            problem = next((str(one.get("content")) for one in request.messages if one["role"] == "user"), "")
+            self.is_shared |= problem in _unasked and problem != self._episode.problem
             history = self._by_messages if request.text is None else self._by_text
             branch, start = history.branch_for(request, self._is_first)
         except (ValueError, TypeError, KeyError, AttributeError) as error:

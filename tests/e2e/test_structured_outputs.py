@@ -70,7 +70,8 @@ def test_constrained_tokens_are_trained_within_their_masks(model, tmp_path, monk
         assert gone(tmp_path / "run", 60)
     train(config, "run", *settings, *["--resume"] * is_killed)
     steps = metrics_of(tmp_path / "run")
-    assert steps[0]["episode/forced"] and steps[0]["optim/grad_norm"]  # later, top-k may cut the end of the reasoning
+    reasoned = steps[:1] if "rollout.top_k=5" in settings else steps  # later, top-k may cut the end of the reasoning
+    assert all(step["episode/forced"] and step["optim/grad_norm"] for step in reasoned)
     for step in steps:
         assert step["episode/forced"] < step["episode/constrained"] < 1
         assert step["mismatch/max"] < 1e-5 and not step["reward/error"]

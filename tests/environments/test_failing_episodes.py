@@ -6,7 +6,7 @@ from scripted_episodes import answer, call, config_in, in_turns, play, results_o
 pytestmark = pytest.mark.processes
 
 CODE = '''
-import os, time, types
+import asyncio, os, time, types
 from pathlib import Path
 
 async def agent(episode):
@@ -19,6 +19,20 @@ async def agent(episode):
     refusal.response = types.SimpleNamespace(status_code=429)
     causes = {"reset": ExceptionGroup("tasks", [ConnectionResetError()]), "refused": refusal}
     raise RuntimeError("no such tool") from causes.get(episode.problem)
+
+URLS, BOTH = [], asyncio.Barrier(2)
+
+async def sharing(episode):
+    from megarl.environments import chat_endpoint
+    from openai import AsyncOpenAI
+
+    async with chat_endpoint(episode) as url:
+        URLS.append(url)
+        await BOTH.wait()
+        client = AsyncOpenAI(base_url=URLS[0], api_key="none")
+        await client.chat.completions.create(model="policy", messages=episode.conversation)
+        await BOTH.wait()
+    return 1.0
 
 def look():
     """Look."""
@@ -50,3 +64,11 @@ def test_a_tool_that_has_timed_out_stops_and_costs_no_other_episode(tmp_path):
     config = config_in(tmp_path, {"tools": ["kit:look"], "seconds": 2, "concurrency": 1}, rows)
     (first, *later), _ = play(config, tmp_path, in_turns(call("look", {}), answer("so")))
     assert "silent" in first.failure and not any(one.failure for one in later) and results_of(later[-1]) == ["stopped"]
+
+
+@pytest.mark.full
+def test_with_a_shared_client_the_episode_that_gets_all_turns_is_not_trained_either(tmp_path):
+    environment = {"name": "kit:sharing", "error_score": 0.0, "seconds": 300}
+    config = config_in(tmp_path, environment, [{"question": "1?"}, {"question": "2?"}], family="qwen2_5")
+    responses, contexts = play(config, tmp_path, lambda _: "so<|im_end|>")
+    assert len(contexts) == 2 and all("create the client inside each episode" in one.failure for one in responses)

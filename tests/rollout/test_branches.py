@@ -4,6 +4,7 @@ import asyncio
 import random
 import re
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelC
 from megarl.data.batching import Rules, make_plan
 from megarl.data.templates import Unwritable, render
 from megarl.environments import OutOfTokens, chat_endpoint
+from megarl.grammar_masks import packed
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Response
 from megarl.rollout.grading import _judged
@@ -309,6 +311,12 @@ def test_a_served_teacher_reads_each_branch_in_its_own_context():
     teacher._top_k, teacher._ask = 0, ask
     taught = asyncio.run(teacher.taught(None, response))
     assert np.array_equal(taught.teacher_logprobs[response.sampled, 0], response.logprobs[response.sampled])
+    index, (forced, narrowed) = np.zeros(len(response.sampled), np.int32), np.flatnonzero(response.sampled)[:2]
+    index[forced], index[narrowed], taught.teacher_logprobs[forced] = 1, 2, 0
+    teacher._say, teacher._has_warned = (said := []).append, False
+    constrained = replace(response, grammar_index=index, grammar_masks=[packed(b"\x04"), packed(b"\x05")])
+    assert np.array_equal(asyncio.run(teacher.taught(None, constrained)).teacher_logprobs, taught.teacher_logprobs)
+    assert "not renormalised over a grammar" in said[0]
 
 
 @pytest.mark.parametrize(

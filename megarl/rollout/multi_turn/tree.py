@@ -130,7 +130,7 @@ class Tree:
                 given = given[len(roles) - roles[::-1].index("assistant") :]
             elif call.after is None:
                 given = [message for message in given if key(message) not in opened]
-                opened.update(map(key, given))
+                opened.update(key(one) for one in given if not call.index or one is not call.given[-1])  # it may recur
             messages += [message for message in given if call.index and id(message) not in shown] + [call.message]
             shown.update(map(id, given))  # the choices of a request share its messages
         return messages

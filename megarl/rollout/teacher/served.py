@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from megarl.config import Config
+from megarl.grammar_masks import is_forced
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.judge import SILENT_SECONDS
 from megarl.rewards.messages import Load
@@ -36,6 +37,7 @@ class Teacher:
     def __init__(self, config: Config, say: Callable[[str], object] = print) -> None:
         teacher, self._top_k = config.teacher, config.recipe.kl_top_k or 0
         assert teacher
+        self._say, self._has_warned = say, False
         times = CPU_SECONDS, SILENT_SECONDS
         limits = Limits(worker_count(cores()), False, teacher.concurrency, *times, MEMORY_BYTES, 1 << 60)
         load = Load("teacher", teacher.model_dump(), MEMORY_BYTES, "megarl.rollout.teacher.client")
@@ -43,6 +45,19 @@ class Teacher:
 
     async def taught(self, request: Request, response: Response) -> Response:
         """Return the response with the teacher's log-probs. Raises NoVerdict and ServiceDown."""
+        taught = await self._unconstrained(request, response)
+        if response.grammar_masks and taught.teacher_logprobs is not None:
+            forced = np.array([False, *map(is_forced, response.grammar_masks)])[response.grammar_index]
+            taught.teacher_logprobs[forced, 0] = 0  # within the grammar, the teacher has no other choice either
+            if not (self._top_k or self._has_warned):
+                self._has_warned = True
+                self._say(
+                    "warning: a served teacher's log-probs are not renormalised over a grammar, which overstates the "
+                    "KL of constrained tokens; use recipe.kl_top_k, or model.reference"
+                )
+        return taught
+
+    async def _unconstrained(self, request: Request, response: Response) -> Response:
         sampled, context = response.token_ids.tolist(), response.context_ids
         if response.parents is not None:
             return await self._taught_branches(response)
