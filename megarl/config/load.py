@@ -21,7 +21,7 @@ from megarl.config import yaml12
 from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.mistakes import ELSEWHERE as ELSEWHERE
 from megarl.config.mistakes import validated as validated
-from megarl.config.old_defaults import keep_engine_layout, old_values, with_old_defaults
+from megarl.config.old_defaults import ENGINE_LAYOUT, keep_engine_layout, old_values, with_old_defaults
 from megarl.config.overrides import apply_overrides, keep_texts
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
@@ -49,11 +49,13 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     apply_overrides(values, overrides or [])
     keep_engine_layout(values, old_values(path), overrides or [])
     folders = run_folders(values)
-    for key, old in old_values(path).items():
+    for key, old in (olds := old_values(path)).items():
         section, name = key.split(".")
         is_given = any(override.startswith((f"{key}=", f"{section}=")) for override in overrides or [])
         with suppress(ValueError, OSError, LookupError, TypeError):  # no such run; if damaged, that is reported later
-            if not is_given and _read_config(config_file(folders[0]))[section][name] == old:
+            recorded = _read_config(config_file(folders[0]))[section]
+            keys = ENGINE_LAYOUT if key in ENGINE_LAYOUT else [key]
+            if not is_given and all(recorded[one.partition(".")[2]] == olds[one] for one in keys):
                 values[section][name] = old
     for begun in map(_begun_with, folders):
         keep_texts(values, overrides or [], begun)

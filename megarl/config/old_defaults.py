@@ -23,6 +23,7 @@ CONFIG_VALUES: dict[str, dict[str, Any]] = {
         "optim.weight_decay": 0.01,  # of iterative_dpo
     },
 }
+ENGINE_LAYOUT = {"rollout.engines", "rollout.tensor_parallel_size"}  # old values that hold only together
 # Of release a33da4c.
 RECIPE_FIELDS: dict[str, dict[str, Any]] = {
     "grpo": {"kl_coef": 0.001},
@@ -45,8 +46,9 @@ def keep_engine_layout(values: dict[str, Any], old: dict[str, Any], overrides: l
     `old` value, unless today's fills the ranks' GPUs."""
     given = {override.partition("=")[0] for override in overrides}
     with suppress(LookupError, TypeError, ValueError):
-        (other,), rollout = {"rollout.engines", "rollout.tensor_parallel_size"} - given, values["rollout"]
-        if int(rollout["engines"]) * rollout["tensor_parallel_size"] != values["learner"]["world_size"]:
+        (other,), rollout = ENGINE_LAYOUT - given, values["rollout"]
+        count = 0 if rollout["engines"] == "auto" else int(rollout["engines"])
+        if count * rollout["tensor_parallel_size"] != values["learner"]["world_size"]:
             rollout[other.removeprefix("rollout.")] = old[other]
 
 

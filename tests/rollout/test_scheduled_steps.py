@@ -155,6 +155,25 @@ def test_the_turns_of_a_dead_engine_pass_the_episodes_that_wait_for_their_room()
     assert run_virtually(run()) == 48
 
 
+def test_an_episodes_parallel_turns_resume_together():
+    async def run():
+        world, clock = simulation(EPISODES, cache=2000), asyncio.get_running_loop().time
+
+        async def play(owner, tokens, *times):
+            async def turn(at):
+                await asyncio.sleep(at - clock())
+                request = Request([-owner] * tokens, owner * LONGEST + 700)
+                await world.router.generate([request], SAMPLING, affinity=affinity)
+
+            async with world.router.admit(Request([1] * 8, 0), SAMPLING, Affinity()) as affinity:
+                await asyncio.gather(*map(turn, times))
+
+        await asyncio.gather(play(2, 1200, 5), play(3, 1100, 5.1, 5.3), play(4, 1100, 5.2))
+        return clock()
+
+    assert run_virtually(run()) < PAUSE_SECONDS
+
+
 def test_a_paused_turn_is_answered_although_a_longer_episode_goes_on():
     async def run():
         world, clock = simulation(EPISODES, cache=2000), asyncio.get_running_loop().time

@@ -145,7 +145,10 @@ class RequestQueue:
         self._pinned = []
         for index, turns in list(self._paused.items()):
             while turns and (turns[0].is_overdue or not turns[0].awaited or self._fits(turns[0], index)):
-                self._start(turns.popleft(), index, assigned)
+                self._start(first := turns.popleft(), index, assigned)
+                if isinstance(episode := first.affinity, EpisodeReservation) and episode.turns > 1:
+                    # Its hold can't expire while another of its turns waits behind one that needs the room.
+                    turns = self._paused[index] = deque(sorted(turns, key=lambda one: one.affinity is not episode))
             if not turns:
                 del self._paused[index]
         if self._waiting:

@@ -121,7 +121,11 @@ class Episodes:
         for attempt in range(ATTEMPTS):
             branches = Branches(self.config, self.reader, self._parser, prompt, request, sampling, generate)
             try:
-                async with self._process(attempt) as process, self._admit(request, sampling, siblings) as affinity:
+                async with (
+                    self._process(attempt) as started,  # first, since an engine holds its room only briefly
+                    self._admit(request, sampling, siblings) as affinity,
+                    self._current(started, attempt) as process,
+                ):
                     over = await self._episode(process, branches, prompt)
                     response = branches.response(self.pool.version or 0, over)
                     if prompt.images and not response.images:
@@ -205,6 +209,10 @@ class Episodes:
                 yield process
         else:
             yield process
+
+    def _current(self, process: Process, attempt: int) -> AbstractAsyncContextManager[Process]:
+        """Provide this process, or another if it was shared and has been retired while the episode waited."""
+        return self._process(attempt) if process.is_retired and attempt < ATTEMPTS - 1 else nullcontext(process)
 
     async def _start(self, node: Node) -> Process:
         start = partial(start_process, self.config, node, self._files, self.log_path.absolute())
