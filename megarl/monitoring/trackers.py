@@ -129,8 +129,8 @@ class WandbFeed:
         with process.stdout:
             said, code = process.stdout.read().decode(errors="replace"), process.wait()
         if code == NOT_UPLOADED:
-            command = f"{self._sync(shlex.quote(said))} --no-skip-online"
-            self._say(f"alarm: W&B's upload is incomplete. To finish it: {command}")
+            sync = f"{self._sync(shlex.quote(said))} --no-skip-online"
+            self._say(f"alarm: W&B's upload is incomplete. To finish it: {sync}")
         return "" if code in (0, NOT_UPLOADED) else said or self._reason or f"its process {describe_exit(code)}"
 
     def _arguments(self) -> dict[str, Any]:
