@@ -170,7 +170,7 @@ class Job:
             self._save()
         self.store.commit(wait=True)
         profiler.end()
-        if self.stop.reason not in (Reason.NONE, Reason.OUTAGE):  # an outage is the command's error
+        if self.stop.reason and self.stop.reason is not Reason.OUTAGE:  # an outage is the command's error
             self.log.say(self.stop.message(self.done))
 
     def is_due(self, every: int) -> bool:

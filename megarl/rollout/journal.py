@@ -27,7 +27,6 @@ from typing import IO, Any
 import numpy as np
 import xxhash
 
-from megarl.environments.tools.tool import ToolUnavailable
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
 from megarl.rollout.engines.messages import FIRST, Request, Response
@@ -88,8 +87,6 @@ class KeptResponses:
         if is_most:  # something that the environment needs was missing, and may be back
             whole = [places for places in whole if places not in failed]
             self._forget_beyond(requests[0].due)
-        if requests[0].due not in self._were_complete:  # the run may have stopped for the outage that masked these
-            whole = [places for places in whole if not any(_lacks_tool(found[requests[i].seed]) for i in places)]
         if lost := [places for places in whole if any(_lacks_image(found[requests[place].seed]) for place in places)]:
             whole = [places for places in whole if places not in lost]
             self._forget_beyond(requests[0].due)
@@ -223,10 +220,6 @@ class KeptResponses:
         if files and len(behind) == len(files):
             with suppress(OSError):  # it holds other files
                 self._folder.rmdir()
-
-
-def _lacks_tool(response: Response) -> bool:
-    return (response.failure or "").startswith(ToolUnavailable.__name__)
 
 
 def _lacks_image(response: Response) -> bool:

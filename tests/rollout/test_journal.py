@@ -288,14 +288,3 @@ def test_a_failed_group_that_is_asked_for_alone_is_played_again_only_if_most_of_
     for i, request in enumerate(REQUESTS):
         kept.keep(request, replace(response(i), failure="no sandbox" if i < failed else None))
     assert sorted(KeptResponses(tmp_path, print).of(REQUESTS[:GROUP], GROUP, by_prompt=True)) == reused
-
-
-@pytest.mark.parametrize(("was_learned", "first"), [(False, GROUP), (True, 0)])
-def test_a_group_that_lacked_its_tool_is_played_again_unless_its_step_was_learned_from(tmp_path, was_learned, first):
-    kept = KeptResponses(tmp_path, print)
-    kept.of(REQUESTS, GROUP)
-    for i, request in enumerate(REQUESTS):
-        kept.keep(request, replace(response(i), failure=None if i else "ToolUnavailable: HTTP 502"))
-    if was_learned:
-        kept.complete(4)
-    assert sorted(KeptResponses(tmp_path, print).of(REQUESTS, GROUP)) == [*range(first, 6)]

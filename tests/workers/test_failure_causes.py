@@ -34,6 +34,7 @@ READS_TEXT = {
     "_trl": "Python: a string was indexed as a message",
     "json_lines": "json: a bad escape",
     "row": "json: the text ends within a string",
+    "reason_of": "agent libraries: the first line only announces the cause",
     "check_reference": "megarl's, but only to avoid naming a key twice",
 }
 MESSAGES = {"msg", "last_words", "error", "failure", "reason"}  # attributes that hold one
