@@ -109,6 +109,7 @@ ALARMING = {  # metric -> its last values, and the beginning of what is said
     "mismatch/mean": (0.2, "Engine and learner differ by 0.2"),
     "eval/avg@8": (0.4, "Held-out accuracy is 0.100 below"),
     "engines/restarts": (2, "Engine restarts: 2"),
+    "engines/recomputed_prefill": (0.8, "80% of the episodes"),
     "experts/idle": (0.5, "50% of the experts"),
 }
 
