@@ -24,6 +24,7 @@ class DeltaNet(GatedDeltaNet):
         choose_delta_rule_by_tensor()
         super().__init__(*args, **kwargs)
         self.in_proj.sections = dict(zip(self.in_proj_split_names, self.in_proj_split_sections, strict=True))
+        self.out_proj.register_forward_pre_hook(_with_plain_strides)
 
     def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, None]:
         # Megatron never calls conv1d, in whose hooks DDP waits for an overlapped parameter gather.
@@ -37,6 +38,12 @@ class DeltaNet(GatedDeltaNet):
 
     def _apply_gated_norm(self, x: Tensor, gate: Tensor) -> Tensor:
         return self.out_norm(x, gate)
+
+
+def _with_plain_strides(_: torch.nn.Module, inputs: tuple[Tensor]) -> Tensor:
+    """A packed input [T, 1, H] keeps a transposed stride. With a frozen weight, torch.matmul then makes T products in
+    place of one GEMM, so the reference would round otherwise than an equal policy."""
+    return inputs[0].flatten().view_as(inputs[0])
 
 
 class GatedNorm(torch.nn.Module):
