@@ -98,6 +98,8 @@ class Trainer:
         job.mesh.wait_for_rank_0()
         self.source.placement.claim_memory()
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
+        if self.learner.why_unshared:
+            self.log.say(f"prefixes are not shared: {self.learner.why_unshared}")
         self.source.give_up, self.source.on_outage = job.stop.now, job.stop.for_outage
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")

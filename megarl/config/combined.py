@@ -140,6 +140,10 @@ class Sections(Section):
         return self.data.max_prompt_tokens + max(self.rollout.max_response_tokens, self.eval.max_response_tokens or 0)
 
     @property
+    def wants_served_adapters(self) -> bool:
+        return self.model.precision != "fp32" if self.rollout.lora == "auto" else self.rollout.lora == "adapters"
+
+    @property
     def max_sample_tokens(self) -> int:
         """What a micro-batch must hold: an episode with branches may have more tokens than any one context."""
         return max(self.max_sequence_tokens, self.data.max_prompt_tokens + max(self.response_limits.values()))

@@ -71,7 +71,7 @@ class LearnerConfig(Section):
     share_prompts: Changeable[Literal["auto", True, False]] = Field(
         "auto",
         description="compute common prefixes (prompts, episodes' histories) once per micro-batch; auto: if it saves "
-        "tokens, with Transformer Engine's attention only in steps with branching episodes",
+        "enough tokens",
     )
     lora: Checkpointed[LoraConfig | None] = Field(
         None, description="LoRA: rank, alpha, targets; null: full fine-tuning"
@@ -143,11 +143,6 @@ class LearnerConfig(Section):
             raise UserError(
                 f"learner.context_parallel_size={self.context_parallel_size} shards packed sequences, but "
                 "learner.packing=false; use true"
-            )
-        if self.context_parallel_size > 1 and self.share_prompts is True:
-            raise UserError(
-                f"learner.context_parallel_size={self.context_parallel_size} is incompatible with "
-                "learner.share_prompts=true; use auto"
             )
         return self
 

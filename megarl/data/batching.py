@@ -7,10 +7,12 @@ gets the plan and its own sequences.
 from __future__ import annotations
 
 import heapq
+import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import chain
+from functools import partial
+from itertools import chain, groupby
 
 import torch
 from torch import Tensor
@@ -21,6 +23,7 @@ from megarl.data.prefix_tree import PrefixTree
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]
 WORTH_SHARING = 0.95  # share prefixes if a pass then takes at most this part of the tokens
+WORTH_EXCHANGING = 0.8  # likewise where that replaces ring attention, which hides its communication, by all-to-alls
 
 
 @dataclass(frozen=True)
@@ -36,6 +39,7 @@ class Rules:
     pad_each: bool = False  # pad every sequence in a row likewise
     minibatch_prompts: int | None = None  # per update, filtered ones included; with pairs, those that have a pair
     needs_advantage: bool = False  # don't run sequences without an advantage, though the loss counts them
+    worth_sharing: float = WORTH_SHARING
 
     def padded(self, tokens: int) -> int:
         return -(-tokens // self.multiple) * self.multiple
@@ -50,7 +54,7 @@ class Plan:
     members: list[list[int]]  # the sequences that each update's loss counts
     updates: list[list[MicroBatches]]  # update -> data-parallel rank -> its micro-batches, equally many on every rank
     share_prompts: bool  # a micro-batch is laid out as a prefix tree
-    tokens: int  # in a pass over all sequences
+    tokens: int  # that a pass over all micro-batches computes, without padding
     unshared_tokens: int  # in such a pass if nothing were shared
     oversized: int = 0  # tokens of the largest episode whose unshared branches exceed a micro-batch
 
@@ -169,30 +173,24 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     sizes = _Sizes(sequences, rules)
     idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sizes.prompts))).tolist()
     run = [i for i in range(len(idle)) if not idle[i]]
-    shared = unshared = sum(sum(sizes.rows[i]) for i in run)
-    trees: dict[int, int] = {}  # prompt -> the tokens of its group's prefix tree
-    may = rules.share_prompts == "auto" or rules.share_prompts == "branches" and bool(sequences.branches.any())
-    if share := rules.share_prompts is True or may and rules.packing:
-        trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
-        shared = sum(trees.values())
-        share = rules.share_prompts is True or shared <= WORTH_SHARING * unshared
+    unshared = sum(sum(sizes.rows[i]) for i in run)
+    largest = max((sum(sizes.rows[i]) for i in run if len(sizes.rows[i]) > 1), default=0)
+    oversized = largest if largest > rules.micro_batch_tokens else 0
     members = _updates(sequences.prompt_index, rules)
-    updates = []
-    for update in members:
-        running = [i for i in update if not idle[i]]
-        units = _shared_units(running, sizes, trees, rules) if share else _units(running, sizes, rules)
-        updates.append(_deal(units, sizes.rows, rules))
-    largest = 0 if share else max((sum(sizes.rows[i]) for i in run if len(sizes.rows[i]) > 1), default=0)
-    return Plan(
-        sequences.prompt_index,
-        sequences.response_tokens,
-        members,
-        updates,
-        share,
-        tokens=shared if share else unshared,
-        unshared_tokens=unshared,
-        oversized=largest if largest > rules.micro_batch_tokens else 0,
-    )
+    running = [[i for i in update if not idle[i]] for update in members]
+    plan = partial(Plan, sequences.prompt_index, sequences.response_tokens, members, unshared_tokens=unshared)
+    may = rules.share_prompts == "auto" or rules.share_prompts == "branches" and bool(sequences.branches.any())
+    if rules.share_prompts is True or may and rules.packing:
+        # An episode that fits a micro-batch only as a tree is shared, however little the step saves.
+        most = math.inf if rules.share_prompts is True or oversized else rules.worth_sharing * unshared
+        trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
+        if sum(trees.values()) <= most:
+            updates = [_deal(_shared_units(update, sizes, trees, rules), sizes.rows, rules) for update in running]
+            tokens = sum(sizes.shared(cut) for update in updates for cuts in update for cut in cuts)
+            if tokens <= most:  # each part of a split group repeats the prompt
+                return plan(updates, True, tokens)
+    updates = [_deal(_units(update, sizes, rules), sizes.rows, rules) for update in running]
+    return plan(updates, False, unshared, oversized=oversized)
 
 
 def _updates(prompts: Tensor, rules: Rules) -> list[list[int]]:
@@ -227,6 +225,12 @@ class _Sizes:
 
     def unshared(self, i: int) -> int:
         return sum(map(self._rules.padded, self.rows[i]) if self._rules.pad_each else self.rows[i])
+
+    def shared(self, cut: list[int]) -> int:
+        """Return the tokens of a micro-batch's prefix tree, as `packing.segments_of` makes it."""
+        if all(self._single_turn[i] for i in cut):
+            return sum(sum(self.added([*group])) for _, group in groupby(cut, self.prompts.__getitem__))
+        return sum(self.added(cut))
 
     def added(self, group: list[int]) -> Iterator[int]:
         """Yield the tokens that each sequence of a group adds to the prefix tree of those before it."""

@@ -55,11 +55,13 @@ def segment_positions(cu_seqlens: Tensor, prefix: Tensor | None) -> Tensor:
     return torch.arange(int(cu_seqlens[-1]), device=cu_seqlens.device) - torch.repeat_interleave(first, lengths)
 
 
-def context_parts(cu_seqlens: Tensor, ranks: int) -> Tensor:
+def context_parts(cu_seqlens: Tensor, ranks: int, is_tree: bool = False) -> Tensor:
     """Return i64[ranks, S / ranks]: the tokens of each context-parallel rank, for segments of 2 * ranks * k tokens.
 
     Each rank has a piece of a segment's front and one as far from its end: causal attention costs every rank the same.
+    A prefix tree is divided as one segment, since the ranks share its attention by heads.
     """
+    cu_seqlens = cu_seqlens[[0, -1]] if is_tree else cu_seqlens
     lengths = cu_seqlens.long().diff()
     place = segment_positions(cu_seqlens.long(), None) // torch.repeat_interleave(lengths // (2 * ranks), lengths)
     return torch.minimum(place, 2 * ranks - 1 - place).argsort(stable=True).view(ranks, -1)
@@ -71,7 +73,7 @@ def lay_out(
     """Yield the share's micro-batches, then empty ones until their number is a multiple of `turns`.
 
     There is at least one, so that every rank joins every collective. Rows are padded to a length divisible by
-    `multiple`; with `pad_each`, every packed context is too.
+    `multiple`; with `pad_each`, every packed context is too, unless prefixes are shared.
     """
     cuts = share.micro_batches or [[]]
     for sequences in cuts + [[]] * (-len(cuts) % turns):
@@ -88,7 +90,7 @@ def _micro_batch(
         slots, counts, prefix = torch.arange(len(tree.token)), tree.cu_seqlens.diff(), tree.prefix
     else:
         slots, counts, prefix = paths(tree.cu_seqlens, tree.prefix, tree.leaves), tree.rows, None
-    widths = -(-counts // multiple) * multiple if pad_each else counts
+    widths = -(-counts // multiple) * multiple if pad_each and not share_prompts else counts
     if not packing:
         widths = torch.full_like(widths, -(-int(widths.max()) // multiple) * multiple)
     elif padding := -int(widths.sum()) % multiple:  # a segment of its own

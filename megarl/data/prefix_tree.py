@@ -17,6 +17,8 @@ from torch import Tensor
 
 from megarl.batch import Contexts
 
+KEYS_PER_TOKEN = 4  # one call of an attention kernel gathers at most so many keys for each token of its micro-batch
+
 
 class Segments(NamedTuple):
     """Slots in runs, each of which begins a context or continues an earlier run from its end."""

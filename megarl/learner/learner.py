@@ -34,7 +34,6 @@ from megarl.learner.model import (
     build_critic,
     build_model,
     check_options,
-    prefix_sharing,
     token_multiple,
     transformer_config,
 )
@@ -43,6 +42,7 @@ from megarl.learner.modules.lora import add_adapters, merged, save_adapters, unm
 from megarl.learner.modules.routing import Routes, watch_routers
 from megarl.learner.offload import LearnerOffload
 from megarl.learner.passes import Head, run_pass
+from megarl.learner.sharing import sharing_obstacle
 from megarl.learner.trainable import Trainable, learning_rate
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import Architecture, architecture, read_hf_config
@@ -76,9 +76,6 @@ class Learner:
         self.arch = architecture(hf_config)
         precision = config.model.precision
         check_options(config.learner, precision, hf_config)
-        self.share_prompts = prefix_sharing(config.learner, precision, self.arch)
-        if config.learner.replay_routes and recipe.rejection != "none":
-            self.share_prompts = False  # the routes of a prompt are those of its first response, which may be rejected
 
         def transformer(of: Any = hf_config) -> Any:  # one for each model: Megatron attaches its gradient hooks to it
             made = transformer_config(of, config.learner, precision)
@@ -108,19 +105,22 @@ class Learner:
         self.reference, self.reference_arch = None, self.arch
         self.is_taught = any(task.teacher for task in config.trained_tasks.values())
         compares = config.model_copy(update={"recipe": recipe}).has_local_reference
+        scorers = [(self.policy.module, self.arch)]
         if compares and config.model.reference:
             other = read_hf_config(config.model.reference)
             settings, self.reference_arch = transformer(other), architecture(other)
             self.reference = build_model(other, settings, mesh).requires_grad_(False)
             load_hf_weights(self.reference, self.reference_arch, mesh, config.model.reference)
             self.token_multiple = math.lcm(self.token_multiple, token_multiple(settings))
-            if not self.reference_arch.shares_prompts:  # it scores the policy's micro-batches
-                self.share_prompts = False
+            scorers.append((self.reference, self.reference_arch))
         elif compares and self.policy.frozen:
             self.reference = self.policy.module  # without its adapters
         elif compares:
             self.reference = build_model(hf_config, transformer(), mesh).requires_grad_(False)
             self.renew_reference()
+        asked = config.learner.share_prompts
+        self.why_unshared = sharing_obstacle(config.learner, recipe.rejection, scorers, mesh) if asked else None
+        self.share_prompts: bool | str = not self.why_unshared and asked
         self._visions = self._with_encoders() if config.data.images else None
         self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))

@@ -13,6 +13,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.config.attention import has_fused_layers, missing_here
+from megarl.config.sharing import layout_obstacle
 from megarl.learner.families import builder_of
 from megarl.learner.fast_paths import check_attention_backend, fast_paths
 from megarl.learner.megatron_patches import (
@@ -119,21 +120,14 @@ def token_multiple(config: TransformerConfig) -> int:
 
 
 def can_share_prompts(learner: LearnerConfig, precision: Precision, arch: Architecture | None = None) -> bool:
-    """Return whether several responses may continue one shared prompt: not under context parallelism, nor with a
-    load-balancing loss, which counts a micro-batch's tokens; and in Transformer Engine's attention only if
-    learner.share_prompts=true asks for it."""
-    if learner.router_aux_loss or arch is not None and not arch.shares_prompts:
-        return False
-    dtype = params_dtype(precision)
-    fused = uses_transformer_engine(dtype) if arch is None else has_fused_layers(arch, learner, dtype)
-    return learner.context_parallel_size == 1 and (not fused or learner.share_prompts is True)
+    """Return whether several responses may continue one shared prompt in this layout."""
+    fused = arch is not None and has_fused_layers(arch, learner, params_dtype(precision))
+    return not layout_obstacle(learner, arch, fused)
 
 
 def prefix_sharing(learner: LearnerConfig, precision: Precision, arch: Architecture) -> bool | str:
-    """Return `Rules.share_prompts`. Branches are shared wherever they can be: apart, they may exceed a micro-batch."""
-    if can_share_prompts(learner, precision, arch) or not learner.share_prompts:
-        return learner.share_prompts
-    return can_share_prompts(learner.model_copy(update={"share_prompts": True}), precision, arch) and "branches"
+    """Return `Rules.share_prompts`, as far as the layout decides it."""
+    return can_share_prompts(learner, precision, arch) and learner.share_prompts
 
 
 def name_in_chunk(name: str) -> str:

@@ -93,7 +93,7 @@ def _context_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[
     if mesh.cp_size == 1:
         return micro, lambda values: values
     assert micro.cu_seqlens is not None
-    parts = context_parts(micro.cu_seqlens, mesh.cp_size)
+    parts = context_parts(micro.cu_seqlens, mesh.cp_size, is_tree=micro.prefix is not None)
     order = upload(parts.flatten().argsort(), mesh.device)
 
     def rejoin(values: Tensor) -> Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from megarl.algorithms.loss import needs_advantage
 from megarl.batch import Samples, Sequences
-from megarl.data.batching import Deal, Rules, make_plan
+from megarl.data.batching import WORTH_EXCHANGING, WORTH_SHARING, Deal, Rules, make_plan
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import engine_routes
 
@@ -18,6 +18,7 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
     plan = parts = None
     if mesh.rank == 0:
         assert sequences is not None
+        has_ring = mesh.cp_size > 1 and learner.policy.module.config.with_transformer_engine
         rules = Rules(
             mesh.dp_size,
             config.micro_batch_tokens,
@@ -32,6 +33,7 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
             and learner.reference is None
             and not learner.is_taught
             and not config.router_aux_loss,
+            worth_sharing=WORTH_EXCHANGING if has_ring else WORTH_SHARING,
         )
         plan = make_plan(sequences, rules)
         parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))

@@ -9,12 +9,15 @@ import math
 
 from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
+from megarl.config.sharing import assumed_branches, layout_obstacle, recipe_obstacle
+from megarl.data.prefix_tree import KEYS_PER_TOKEN
 from megarl.models.family import Architecture, layers_of_stages
 from megarl.ops.tuning import TILES
 
 TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
 FP8_BYTES = {"tensorwise": 1.0, "blockwise": 1 + 4 / 128}  # of an activation, with its share of a float32 scale
 ROUTER_BYTES = 10  # per token and expert: float32 scores, the routing map, and the permutation's row map
+MASK_BYTES = 32  # per id of a sampling mask: its indices and its logit; one TP rank may have all likely ids
 
 
 def has_local_layers(config: Config, arch: Architecture, own_layers: bool) -> bool:
@@ -41,15 +44,24 @@ def activations(
         transient = 0.0
     else:
         attention, mlp, transient = _bytes_per_token(config, arch)
+    obstacle = layout_obstacle(learner, arch, not local) or recipe_obstacle(learner, config.recipe.rejection)
+    if shares := learner.share_prompts and not obstacle:
+        exchanged, gathered = _tree_bytes(config, arch, width, local)
+        attention, transient = attention + exchanged, max(transient, gathered - mlp)  # the MLP's are freed by then
+    if learner.lora:  # of a block's two adapters, the first keeps its product for the tokens of all TP ranks
+        products = width * learner.lora.rank * (learner.tensor_model_parallel_size + 1)
+        attention, mlp = attention + products, mlp + products * (not arch.experts)
     residual = arch.hidden_size * width
     kept, recomputed = {  # of each layer, and of the one that is in its backward pass
         "none": (attention + mlp, 0.0),
         "selective": (attention - residual * (not local and not arch.experts), mlp),  # a dense MLP has its norm fused
         "full": (residual, attention + mlp),
     }[learner.recompute]
-    tokens = learner.micro_batch_tokens / learner.context_parallel_size
+    contexts = 0 if shares or not (branches := assumed_branches(config)) else 1 + len(branches)
+    tokens = max(learner.micro_batch_tokens, contexts * config.max_sequence_tokens) / learner.context_parallel_size
     own_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
     head = (tile * (4 + width) + tokens * arch.hidden_size * (width + 4)) * (behind == 0)
+    head += MASK_BYTES * tokens * config.rollout.top_k * config.rollout.sampling_mask * (behind == 0)
     in_a_layer = (recomputed + transient) * own_tokens
     return layers * kept * own_tokens + (in_a_layer + head if local else max(in_a_layer, head))
 
@@ -70,6 +82,16 @@ def critical_stages(config: Config, arch: Architecture) -> list[int]:
 def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, int]:
     """Return what `Architecture.activation_numbers` does."""
     return arch.activation_numbers(local)
+
+
+def _tree_bytes(config: Config, arch: Architecture, width: int, local: bool) -> tuple[float, float]:
+    """Return what else a layer keeps for a token of a prefix tree, and what its backward pass holds at most."""
+    tp, cp = config.learner.tensor_model_parallel_size, config.learner.context_parallel_size
+    heads, groups = (max(count // tp, 1) for count in (arch.num_attention_heads, arch.num_query_groups))
+    repeated, size = heads if heads % cp else math.lcm(groups, cp), tp * arch.head_dim
+    exchanged = width * size * (heads + 2 * (repeated - groups)) * (cp > 1 and not local)  # the output is kept twice
+    # Keys and values with their gradients, which kernels first compute for every query head; then float32 sums.
+    return exchanged, 2 * size * (KEYS_PER_TOKEN * width * (2 * repeated + heads) + 8 * repeated)
 
 
 def _bytes_per_token(config: Config, arch: Architecture) -> tuple[float, float, float]:

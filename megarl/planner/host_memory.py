@@ -14,9 +14,15 @@ PINNED = 4 / 3  # torch rounds pinned blocks up to powers of two, and keeps them
 def host_gib(
     config: Config, arch: Architecture, of: Budget, ranks: int, ranks_per_node: int, format: Format
 ) -> dict[str, float]:
-    """Return the GiB of each use that grows with the model, on a node with a GPU like `of` for each of its ranks."""
+    """Return the GiB of each use that grows with the run, on a node with a GPU like `of` for each of its ranks."""
     offloaded = of.moments + of.weights * (config.learner.offload == "all") if config.lends_memory else 0.0
+    responses = config.schedule.prompts_per_step * config.schedule.samples_per_prompt
+    masks = 4 * responses * max(config.response_limits.values()) * config.rollout.top_k * config.rollout.sampling_mask
+    copies = (
+        1 + config.schedule.max_staleness + ranks_per_node / config.learner.data_parallel_size(ranks) if masks else 0
+    )
     return {
+        "sampling masks at their limit": masks * copies / GIB,
         "offloaded learner": PINNED * offloaded * ranks_per_node,
         "CPU optimizer": of.host_optimizer * ranks_per_node,
         "checkpoint": checkpoint_bytes(config, arch, format, ranks, ranks_per_node) / GIB,

@@ -133,9 +133,10 @@ def _stage_budgets(
     count, tp = parameters(arch), learner.tensor_model_parallel_size
     width, layers = 4 if config.model.precision == "fp32" else 2, stage_layers(config, arch)
     models = 2 if recipe.needs_critic else 1
-    trained = float(models)
+    trained, adapters = float(models), 0
     if lora := learner.lora:
-        trained *= adapter_parameters(arch, lora.rank, tuple(lora.targets)) / count.all
+        adapters = adapter_parameters(arch, lora.rank, tuple(lora.targets))
+        trained *= adapters / count.all
     reference = arch if config.has_local_reference and not lora else None
     if config.model.reference:
         reference = planned_architecture(config.model.reference)
@@ -147,6 +148,8 @@ def _stage_budgets(
     of_engine = count.all + encoder + head + engine_copies(arch, rollout.tensor_parallel_size)
     bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
+    served = _of_tp_rank(adapters, rollout.tensor_parallel_size) * config.wants_served_adapters * width / GIB
+
     def of_rank(of_ranks: Parameters) -> float:
         experts = of_ranks.experts / learner.expert_model_parallel_size / learner.expert_tp_size
         return ((of_ranks.all - of_ranks.experts) / tp + experts) / GIB
@@ -155,14 +158,15 @@ def _stage_budgets(
         own, share = of_stage(arch, layers, stage), layers[stage] / arch.num_layers
         frozen = of_rank(of_stage(reference, stage_layers(config, reference), stage)) if reference else 0.0
         shard = trained * own.all / (ranks // len(layers)) / GIB  # the optimizer is sharded over the stage's ranks
+        factors = models * share * _of_tp_rank(adapters, tp) / GIB
         cast = of_rank(replace(own, all=share * _in_layers(arch))) * (config.model.precision == "fp8")
         return Budget(
             total=total,
-            weights=width * (models * of_rank(own) + frozen),
-            gradients=4 * of_rank(own) * trained,
+            weights=width * (models * of_rank(own) + factors + frozen),
+            gradients=4 * (factors if lora else models * of_rank(own)),
             moments=shard * _optimizer_bytes(config) * (not learner.optimizer_cpu_offload),
             engine=config.engine_share * total,
-            engine_weights=of_engine * width / rollout.tensor_parallel_size / GIB,
+            engine_weights=of_engine * width / rollout.tensor_parallel_size / GIB + served,
             engines=math.ceil(rollout.engines * rollout.tensor_parallel_size / gpus),
             longest=cached_per_sequence(config, arch, config.max_sequence_tokens) / GIB,
             activations=activations(config, arch, tile, own_layers, stage) / GIB,
@@ -178,6 +182,11 @@ def _stage_budgets(
         )
 
     return [budget_of(stage) for stage in critical_stages(config, arch)]
+
+
+def _of_tp_rank(adapters: int, ranks: int) -> float:
+    """One of an adapter's two factors is sharded. The other, at most about half of it, is whole on every rank."""
+    return adapters * (1 + 1 / ranks) / 2
 
 
 def _optimizer_bytes(config: Config) -> int:

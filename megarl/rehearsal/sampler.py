@@ -10,11 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from megarl.config.sharing import assumed_branches
 from megarl.data.prompts import stable_hash
 from megarl.rollout.engines.messages import FIRST, Request, Sampling
 from megarl.rollout.journal import record_of
 from megarl.rollout.sampler import Sampler
-from megarl.types import Prompt, RewardStatus, SampleGroup
+from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 
 class WorstCaseSampler(Sampler):
@@ -56,11 +57,33 @@ class WorstCaseSampler(Sampler):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
             groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
+        if due != FIRST and (branches := assumed_branches(self.config)):
+            for group in groups:
+                group.samples[:] = [with_branches(one, longest, branches) for one in group.samples]
         for sample in (one for group in groups for one in group.samples) if self.config.recipe.kl_top_k else ():
             shape = len(sample.response_ids), self.config.recipe.kl_top_k or 0  # a teacher isn't asked either
             sample.teacher_ids = np.zeros(shape, np.int32)
             sample.teacher_logprobs = np.full((shape[0], 1 + shape[1]), -np.log(1 + shape[1]), np.float32)
         return groups
+
+
+def with_branches(sample: Sample, prompt: int, branches: list[int]) -> Sample:
+    """Add branches of these lengths. Each repeats the end of the response in its context, so its log-probs are true."""
+    length = len(sample.response_ids)
+    runs = [np.arange(max(length - tokens, 0), length) for tokens in (length, *branches)]
+    copied = np.concatenate(runs)
+    parents = np.arange(len(copied), dtype=np.int32)
+    parents[np.cumsum([0, *map(len, runs[:-1])])] = [run[0] for run in runs]
+    episode = replace(sample, parents=parents + prompt - 1, sampled=np.ones(len(copied), bool))
+    for name in ("response_ids", "rollout_logprobs", "weight_versions"):
+        setattr(episode, name, getattr(sample, name)[copied])
+    if sample.support_sizes is not None and sample.support_ids is not None:
+        firsts = sample.support_sizes.cumsum() - sample.support_sizes
+        episode.support_ids = np.concatenate([sample.support_ids[firsts[run[0]] :] for run in runs])
+        episode.support_sizes = sample.support_sizes[copied]
+    if sample.routes is not None:  # nothing reads a branch's last token, which has none
+        episode.routes = sample.routes.take(np.concatenate([np.arange(prompt), prompt + copied]), 0, mode="clip")
+    return episode
 
 
 def _lengthened(prompt: Prompt, length: int) -> Prompt:

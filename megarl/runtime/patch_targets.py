@@ -115,6 +115,23 @@ TARGETS = {
     "TransformerEngineBaseModule._fp8_workspaces": transformer_engine(
         "pytorch.module.base", uses=(("TransformerEngineBaseModule.__init__", "self._fp8_workspaces"),)
     ),
+    # Prefix trees in Transformer Engine's attention.
+    "TEDotProductAttention.forward": megatron(
+        "extensions.transformer_engine",
+        "self, query, key, value, attention_mask, attn_mask_type, attention_bias, packed_seq_params, num_splits",
+        (("TEDotProductAttention.forward", "attn_mask_type=attn_mask_type.name"),),
+    ),
+    **{
+        f"DotProductAttention.{name}": transformer_engine(
+            "pytorch.attention.dot_product_attention.dot_product_attention",
+            uses=(("DotProductAttention.forward", code),),
+        )
+        for name, code in {
+            "cp_group": "cp_group=self.cp_group",
+            "num_gqa_groups_per_partition": "num_gqa_groups == self.num_gqa_groups_per_partition",
+            "hidden_size_per_attention_head_v": "head_dim_v == self.hidden_size_per_attention_head_v",
+        }.items()
+    },
     # Megatron: MoE.
     "te_general_gemm": megatron(
         "transformer.moe.moe_utils",

@@ -43,7 +43,7 @@ def random_rules(rng, pairs):
         ranks=rng.randint(1, 16),
         micro_batch_tokens=ROOM,
         packing=packing,
-        share_prompts=packing and not pad_each and rng.choice(["auto", True, False]),
+        share_prompts=packing and rng.choice(["auto", True, False]),
         pairs=pairs,
         multiple=multiple,
         pad_each=pad_each,
@@ -80,7 +80,7 @@ def test_every_sequence_is_dealt_once_in_micro_batches_that_fit_and_as_many_on_e
                 )
         assert len(predicted) == len(set(predicted))
         assert set(batch.mask.nonzero().flatten().tolist()) <= set(predicted)
-        assert tokens <= plan.unshared_tokens
+        assert tokens == plan.tokens <= plan.unshared_tokens
         if not plan.share_prompts:
             assert tokens == plan.tokens == plan.unshared_tokens
 
@@ -209,3 +209,9 @@ def test_packing_is_first_fit_decreasing(seed):
         room.append(length)
     cuts = make_plan(batch, Rules(1, 100, multiple=8)).updates[0][0]
     assert [[lengths[i] for i in cut] for cut in cuts] == expected
+
+
+def test_auto_counts_the_prompt_in_every_part_of_a_split_group():
+    batch = group_of(41, 5, 5, 5, 5)
+    assert make_plan(batch, Rules(1, 50, share_prompts="auto")).tokens == 2 * 50
+    assert not make_plan(batch, Rules(1, 49, share_prompts="auto")).share_prompts

@@ -10,6 +10,7 @@ from megarl.data.packing import lay_out, segment_positions
 
 RULES = {
     "shared": {"share_prompts": True, "multiple": 8},
+    "shared, context parallel": {"share_prompts": True, "pad_each": True, "multiple": 4},
     "unrolled": {},
     "padded": {"packing": False, "multiple": 4},
     "context parallel": {"pad_each": True, "multiple": 4},
@@ -113,3 +114,11 @@ def test_single_turns_share_their_prompt_and_nothing_else_even_beside_a_rejected
     (micro,) = lay_out(deal.whole(), packing=True)
     assert micro.inputs.tolist() == [[1, 2, 3, 7, 3, 7, 1, 2, 4, 7, 4, 7, 4, 7]]
     assert micro.prefix.tolist() == [-1, 0, 0, -1, 3, 3, 3]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_plan_has_the_tokens_that_are_computed_and_shares_an_episode_that_fits_only_so(seed):
+    kept, rules = kept_of(random_groups(seed)), Rules(1, 64, share_prompts="auto", worth_sharing=0.0)
+    plan = make_plan(kept, rules)
+    assert plan.share_prompts == bool(make_plan(kept, Rules(1, 64)).oversized)
+    assert plan.tokens == sum(micro.inputs.numel() for micro, *_ in laid_out(kept, rules))

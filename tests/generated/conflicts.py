@@ -15,7 +15,7 @@ RULES = [  # each level of the first factor, with each of the second
     {"family": DENSE, "experts": ["aux_loss", "replayed_routes"]},
     {"family": HYBRID, "precision": ["fp32"]},
     {"family": HYBRID, "packing": ["shared_prompts"]},
-    {"layout": ["CP"], "packing": ["padded", "shared_prompts"]},
+    {"layout": ["CP"], "packing": ["padded"]},
     {"experts": ["replayed_routes"], "packing": ["padded"]},
     {"experts": ["replayed_routes"], "updates": ["one"]},
     {"recipe": ["distillation"], "teacher": ["none"]},

@@ -10,14 +10,15 @@ from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.ssm.gated_delta_net import GatedDeltaNet
 from megatron.core.transformer.attention import Attention
 
-from megarl.learner import learner, scatter
+from megarl.learner import learner, scatter, sharing
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net, vision_encoder
 from megarl.models.vision import encoder_shapes
 
 
 def without_weight_files():
-    """Build models from config.json alone."""
+    """Build models from config.json alone. Without values, the start-up check of tree attention has none to compare."""
+    sharing.tree_attention_fault = lambda *_: None
     learner.load_hf_weights = lambda *_: None
     vision_encoder.encoder_tensors = lambda folder: {
         name: SimpleNamespace(read=partial(torch.empty, shape)) for name, shape in encoder_shapes(folder).items()

@@ -45,6 +45,9 @@ WORDS = {
     ],
     "balance": ["learner.router_aux_loss=1.0", "learner.micro_batch_tokens=4096"],  # defined per micro-batch: one
     "branches": ["run.seed=1"],  # the batch is of episodes, generated with this seed
+    "calls": [],  # a prefix tree takes many calls of the attention kernel
+    "wrong_mask": [],  # on the last rank, the attention kernel aligns every causal mask to the top left
+    "no_kernel": [],  # cuDNN has no bottom-right mask
     "triton": [],  # megarl's kernels run in Triton's interpreter
     "apex": [],  # Apex is installed
 }
@@ -118,7 +121,15 @@ BF16_ONLY = [
     "gemma3_text 1 branches share_prompts=true recompute=full",
     "gpt_oss 2 tp=2 branches share_prompts=true",
     "deepseek_v3 1 branches share_prompts=true",
-    "qwen3 2 cp=2 branches",
+    "qwen3 2 cp=2 branches share_prompts=false",
+    "qwen3 2 cp=2 branches calls",
+    "qwen3 3 cp=3 branches",  # the heads don't divide
+    "qwen3 4 tp=2 cp=2 branches",
+    "qwen3 2 pp=2 branches calls",
+    "deepseek_v3 2 cp=2 branches calls recompute=full",
+    "gpt_oss 1 branches calls",
+    "qwen3 2 cp=2 branches wrong_mask",
+    "qwen3 1 branches no_kernel",
 ]
 FP8 = ("tensorwise", "blockwise")
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", *FP8)] + BF16_ONLY

@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -10,6 +11,7 @@ from dealing import learn, score
 from emulated_gpu import apex, nccl, triton_kernels
 from emulated_gpu.device import state
 from emulated_gpu.replay import first_fault
+from emulated_gpu.te import attention
 from float32_checks import check_float32
 from fp8_reference import EXPERT, median_error
 from lane_cases import BF16, OF_TRANSFORMERS, Case
@@ -18,6 +20,8 @@ from lane_gradients import make_learner, measure, the_batch
 from megarl.learner import passes
 from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.mesh import Mesh
+from megarl.learner.modules import packed
+from megarl.learner.scatter import scatter
 
 HANG_SECONDS = 900
 
@@ -30,7 +34,7 @@ def check_case(text, folder, scratch):
         apex.install()
     config = case.config(folder)
     mesh = Mesh(config.learner)
-    learner = make_learner(config, mesh)
+    learner = with_expected_sharing(case, config, mesh)
     for name, module in learner.policy.module.named_modules():
         if name.endswith(".unfused_attention"):
             module.register_forward_pre_hook(refuse_unfused_attention)
@@ -54,6 +58,29 @@ def check_case(text, folder, scratch):
     check_float32(case, learner)
     if traces := mesh.collect(list(nccl.trace)):
         assert not (fault := first_fault(traces)), f"collectives: {fault}"
+
+
+def with_expected_sharing(case, config, mesh):
+    """Return the learner, whose start-up check turns sharing off if and only if the case has a faulty kernel."""
+    scores, is_supported, expected = attention.Problem.scores, attention._is_supported, None
+    if "calls" in case.words:
+        packed.KEYS_PER_TOKEN = 1
+    if "wrong_mask" in case.words:
+        expected = f"on rank {mesh.world_size - 1}, tree attention's output differs"
+        if mesh.rank == mesh.world_size - 1:
+            attention.Problem.scores = lambda of, *given: scores(
+                replace(of, mask=of.mask.replace("BOTTOM", "")), *given
+            )
+    if "no_kernel" in case.words:
+        expected = "no fused kernel"
+        attention._is_supported = lambda *given: is_supported(*given) and "BOTTOM_RIGHT" not in given[2]
+    learner = make_learner(config, mesh)
+    reason = learner.why_unshared or ""
+    assert expected in reason if expected else "tree attention" not in reason, f"sharing: {reason}"
+    if "branches" in case.words:
+        shares = scatter(learner, the_batch(learner)).plan.share_prompts
+        assert shares == bool(config.learner.share_prompts and not expected), "sharing: not as by default"
+    return learner
 
 
 def refuse_unfused_attention(*_):

@@ -37,7 +37,7 @@ def close(gib):
 
 SERVER = """
 from full_size import *
-import full_size_table, work_table
+import full_size_table, full_size_trees, work_table
 answers = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)
 install()
@@ -180,3 +180,22 @@ def test_an_update_does_little_more_work_than_stock_megatrons(name, precision, e
     assert sides["megarl"]["syncs"] <= WORK[name][precision]["megarl"]["syncs"]
     for side, counts in sides.items():
         assert counts == pytest.approx(WORK[name][precision][side], rel=0.002)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize("layout", ["learner.context_parallel_size=1", "learner.context_parallel_size=2"])
+def test_fifty_branches_take_little_more_memory_than_none_and_what_is_planned(layout, evaluated):
+    plain, branched = evaluated(f"full_size_trees.episode_peaks({layout!r})")
+    with published_config("qwen3_4b", [layout]) as config:
+        arch, ranks = architecture(read_hf_config(config.model.path)), config.learner.world_size
+    of = budget(config, arch, ranks, ranks, TOTAL)
+    assert branched <= 1.1 * plain
+    assert of.learner + of.activations * 17024 / config.learner.micro_batch_tokens == close(branched)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_long_prompts_take_a_fraction_of_stock_megatrons_work_by_default(evaluated):
+    ratios = evaluated("full_size_trees.long_prompt_ratios()")
+    assert 0.15 < ratios["flop"] <= 0.35 and ratios["bytes"] <= 1, ratios

@@ -28,7 +28,7 @@ Launches, thousands | Collectives, TB | Host syncs: megarl / stock | Bytes again
 """
 
 
-def _counted(update):
+def counted(update, total=MICRO_BATCHES):
     """Return each count of update(n) by kernel or call site, extrapolated from one and two micro-batches."""
     from emulated_gpu.device import state
     from emulated_gpu.nccl import trace
@@ -46,7 +46,7 @@ def _counted(update):
         found.append(counts | {"syncs": state.syncs, "collective bytes": sent})
     _, one, two = found
     return {
-        kind: {name: (before := one[kind].get(name, 0)) + (MICRO_BATCHES - 1) * (n - before) for name, n in own.items()}
+        kind: {name: (before := one[kind].get(name, 0)) + (total - 1) * (n - before) for name, n in own.items()}
         for kind, own in two.items()
     }
 
@@ -70,17 +70,17 @@ def _megarl(config, rank):
         assert len(ends) == micro_batches
         return lambda: learner.update(share, 0)
 
-    return _counted(update), ends[0]
+    return counted(update), ends[0]
 
 
-def _stock(config, rank, ends, loss):
+def stock_work(config, rank, ends, loss, total=MICRO_BATCHES):
     from stock_megatron import Stock
 
     from megarl.learner.mesh import Mesh
 
     full_size.join_alone(rank, config.learner.world_size)
     stock = Stock(config, Mesh(config.learner), loss)
-    return _counted(lambda micro_batches: lambda: stock.update([ends] * micro_batches))
+    return counted(lambda micro_batches: lambda: stock.update([ends] * micro_batches), total)
 
 
 def by_kernel(case, te_loss=False):
@@ -90,10 +90,10 @@ def by_kernel(case, te_loss=False):
         ranks, stages = config.learner.world_size, config.learner.pipeline_model_parallel_size
         for rank in range(0, ranks, ranks // stages):
             ours, ends = full_size.forked(_megarl, config, rank)
-            sides = {"megarl": ours, "stock": full_size.forked(_stock, config, rank, ends, "native")}
+            sides = {"megarl": ours, "stock": full_size.forked(stock_work, config, rank, ends, "native")}
             if te_loss:
                 is_last = rank >= ranks - ranks // stages
-                sides[WITH_TE] = full_size.forked(_stock, config, rank, ends, "te") if is_last else sides["stock"]
+                sides[WITH_TE] = full_size.forked(stock_work, config, rank, ends, "te") if is_last else sides["stock"]
             for side, counts in sides.items():
                 for kind, own in counts.items():
                     found[side][kind].update(own)

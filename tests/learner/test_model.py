@@ -9,17 +9,14 @@ from megarl.models.family import layers_of_stages
 from megarl.ops import implementation
 
 
-@pytest.mark.parametrize(
-    ("precision", "flash_attn", "can"),
-    [("fp32", "2.8.3", True), ("bf16", "2.8.3", False), ("bf16", "2.8.3.post2", True)],
-)
-def test_prompts_are_shared_where_the_attention_at_hand_can(monkeypatch, precision, flash_attn, can):
+@pytest.mark.parametrize(("precision", "flash_attn"), [("fp32", "2.8.3"), ("bf16", "2.8.3"), ("bf16", "2.8.3.post2")])
+def test_prompts_are_shared_by_default_with_any_attention(monkeypatch, precision, flash_attn):
     """On a pretended A100 with Transformer Engine, which fp32 doesn't use; with a flash-attn that it knows, or not."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (8, 0))
     monkeypatch.setattr(implementation, "find_spec", lambda name: name)
     monkeypatch.setattr(implementation, "version", lambda name: flash_attn)
-    assert can_share_prompts(LearnerConfig(), precision) == can
+    assert can_share_prompts(LearnerConfig(), precision)
     assert can_share_prompts(LearnerConfig(share_prompts=True), precision)
 
 

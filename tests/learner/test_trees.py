@@ -57,8 +57,11 @@ def test_a_critic_and_replayed_routes_learn_the_same_in_every_layout(qwen3_moe, 
 @pytest.mark.parametrize(
     ("family", "layouts"),
     [
-        ("qwen3", [{"tokens": 64}, {"tp": 2}, {"pp": 2}, {"cp": 2, **UNROLLED}]),
-        ("gpt_oss", [{"ep": 2, "recompute": "full"}, {"tp": 2, "sequence_parallel": True}, {"cp": 2, **UNROLLED}]),
+        ("qwen3", [{"tokens": 64}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"cp": 2, **UNROLLED}]),
+        (
+            "gpt_oss",
+            [{"ep": 2, "recompute": "full"}, {"tp": 2, "sequence_parallel": True}, {"cp": 2}, {"cp": 2, **UNROLLED}],
+        ),
     ],
 )
 def test_also_under_every_kind_of_parallelism(request, run_ranks, family, layouts):

@@ -114,7 +114,7 @@ def test_adapters_alone_have_gradients_and_moments(qwen2_1_5b):
     billions = 28 * 32 * of_layer / GIB
     one = budget(config_of("ppo", learner={"lora": {"rank": 32}}, run={"track_kl": True}), qwen2_1_5b, 1, 1, 80)
     assert (one.gradients, one.moments) == pytest.approx((2 * 4 * billions, 2 * 12 * billions))
-    assert one.weights == pytest.approx(2 * 2 * 1_543_714_304 / GIB)  # policy and critic; the reference is free
+    assert one.weights == pytest.approx(2 * 2 * 1_543_714_304 / GIB + one.gradients / 2)  # the reference is free
 
 
 def test_adapters_for_experts_alone_would_train_nothing(qwen3_moe):
@@ -257,3 +257,29 @@ def test_demonstrations_are_learned_where_no_gpu_is_left_to_engines(monkeypatch)
     check_machine(config, generates=False)
     with pytest.raises(UserError, match="2 ranks leave 0 of this node's 2 GPUs to engines"):
         check_machine(config)
+
+
+def test_unshared_branches_count_with_their_contexts(qwen2_1_5b):
+    def gib(share, budget_tokens, micro_batch):
+        config = config_of(
+            data={"train": "arithmetic", "max_prompt_tokens": 1000},
+            rollout={"max_response_tokens": 4000},
+            environment={"name": "calculator", "max_tokens": budget_tokens},
+            learner={"share_prompts": share, "micro_batch_tokens": micro_batch},
+        )
+        return budget(config, qwen2_1_5b, 1, 1, 80).activations
+
+    assert gib("auto", 8000, 9000) == gib("auto", None, 9000)
+    assert gib(False, 8000, 9000) == gib(False, None, 5 * 5000)
+
+
+def test_adapters_and_sampling_masks_take_memory(qwen2_1_5b):
+    masked = config_of(rollout={"top_k": 512, "sampling_mask": True})
+    plain, masks = (budget(config, qwen2_1_5b, 1, 1, 80) for config in (config_of(), masked))
+    assert masks.activations > plain.activations
+    ids = masked.schedule.prompts_per_step * masked.schedule.samples_per_prompt * 1024 * 512
+    assert host_gib(masked, qwen2_1_5b, masks, 1, 1, "dp_reshardable")["sampling masks at their limit"] == 8 * ids / GIB
+    low, high = (budget(config_of(learner={"lora": {"rank": rank}}), qwen2_1_5b, 1, 1, 80) for rank in (64, 128))
+    more = 2 * 64 * 28 * (1536 + 2048 + 2 * 1536 + 1536 + 2 * 8960 + 8960 + 1536) / GIB
+    assert (high.weights - low.weights, high.engine_weights - low.engine_weights) == pytest.approx((more, more))
+    assert high.activations > low.activations

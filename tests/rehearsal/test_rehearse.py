@@ -52,6 +52,16 @@ def test_other_kinds_of_run_update_their_policy_at_full_length(settings, tmp_pat
 
 
 @pytest.mark.full
+def test_episodes_use_up_their_budget_in_branches_whose_log_probs_are_true(tmp_path):
+    settings = "environment.name=calculator environment.max_tokens=100 rollout.top_k=5 rollout.sampling_mask=true"
+    done = rehearse(tmp_path / "run", *settings.split(), "--keep")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"instead of {16 * 6 * (16 + 48 - 1):,}" in done.stdout, "a response and five branches, each a full context"
+    steps = rows_of(tmp_path / "run.rehearsal/run/metrics.jsonl")[1:]
+    assert [(row["response/length"], row["mismatch/mean"] < 1e-4) for row in steps] == [(100, True)] * 2
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("failpoint", "words"),
     [

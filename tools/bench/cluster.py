@@ -115,7 +115,7 @@ def scripted_trainer(gpus: Gpus) -> type[train.Trainer]:
         def begin(self, resume: bool) -> None:
             super().begin(resume)
             self.job.mesh.dp_size, self.job.mesh.scatter = gpus.ranks, gpus.scatter
-            self.learner.share_prompts, self.learner._computed = False, 0.0  # as with Transformer Engine
+            self.learner.share_prompts, self.learner._computed = False, 0.0
             gpus.mark()
 
         def rollout(self, step: int) -> Any:

@@ -6,6 +6,7 @@ import gc
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -73,6 +74,21 @@ def measure_on(
         report.timing(f"{what}: seconds of {name}", median(values), "s")
     if GPU:
         report.number(f"{what}: peak memory", max(mesh.gather(torch.cuda.max_memory_allocated())) / 2**30, "GiB")
+
+
+def measure_sharing(report: Report, size: str) -> None:
+    """Time backward passes over eight responses to one long prompt, shared and unshared in turns."""
+    prompt, response = (24, 4) if report.toy else (4000, 500)
+    model = random_model(size, report.folder)
+    learner = make_learner(make_config(model, "bf16", prompt, response, learner={"share_prompts": True}))
+    report.holds("tree attention passes its start-up check", not learner.why_unshared, learner.why_unshared or "")
+    batch = make_batch([prompt + response] * 8, prompt, learner.arch.vocab_size, group=8)
+    taken: dict[bool, list[float]] = {True: [], False: []}
+    for shares in [*taken] * (2 if report.toy else 6):
+        learner.share_prompts = shares
+        taken[shares].append(_seconds(mesh(), partial(learner.backward, only_update(learner, batch)))[0])
+    shared, unshared = (median(seconds[1:]) for seconds in taken.values())
+    report.timing(f"{size}: speed-up by a shared prompt", unshared / shared, "x")
 
 
 def _seconds(mesh: Mesh, function: Callable[[], Any]) -> tuple[float, Any]:

@@ -5,6 +5,8 @@ Plain torch, so it runs on a CPU and, where Transformer Engine is missing, on a 
 
 from __future__ import annotations
 
+import math
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,7 +24,10 @@ from torch import Tensor
 
 from megarl.learner.modules.packed import PackedSequences as PackedSequences
 from megarl.learner.modules.packed import Rectangle as Rectangle
+from megarl.ops.regather import Rows, SavedTensors
 from megarl.ops.transfer import upload
+
+KernelArguments = tuple[Tensor, Tensor, Tensor, Tensor | None]  # query, key, value, additive mask
 
 
 def layer_numbers(config: TransformerConfig, virtual_stage: int | None = None) -> range:
@@ -52,6 +57,12 @@ def _layer(config: TransformerConfig, experts: int | None) -> ModuleSpec:
     return layer
 
 
+def exchanged_heads(count: int, heads: int, ranks: int) -> list[int]:
+    """Return each context-parallel rank's share of `count` heads or groups, which are repeated as far as needed."""
+    repeated = heads if heads % ranks else math.lcm(count, ranks)
+    return [repeated // ranks + (rank < repeated % ranks) for rank in range(ranks)]
+
+
 class ContextExchange:
     """Exchange between context-parallel ranks (Ulysses, arXiv 2309.14509): a rank holds all heads of some tokens, but
     computes attention for some heads of all tokens. Without context parallelism both are the same."""
@@ -61,15 +72,16 @@ class ContextExchange:
         if self.ranks == 1:
             return
         self.group = get_context_parallel_group()
-        self.shares = [len(part) for part in torch.arange(heads).tensor_split(self.ranks)]
+        self.shares = exchanged_heads(heads, heads, self.ranks)
         self.mine = [self.shares[self.group.rank()]] * self.ranks
 
     def of_all_tokens(self, x: Tensor) -> Tensor:
-        """[S / ranks, heads or groups, D] -> [S, heads of this rank, D]"""
+        """[S / ranks, heads or groups, D] -> [S, heads or groups of this rank, D]"""
         if self.ranks == 1:
             return x
-        x = x.repeat_interleave(self.heads // x.size(1), dim=1).transpose(0, 1).contiguous()
-        x = all_to_all(self.group, x, self.mine, self.shares).unflatten(0, (self.ranks, -1))
+        shares = exchanged_heads(x.size(1), self.heads, self.ranks)
+        x = x.transpose(0, 1).repeat_interleave(sum(shares) // x.size(1), dim=0).contiguous()
+        x = all_to_all(self.group, x, [shares[self.group.rank()]] * self.ranks, shares).unflatten(0, (self.ranks, -1))
         return x.transpose(1, 2).flatten(0, 1)[self.packed.gathered]
 
     def of_own_heads(self, x: Tensor | None) -> Tensor | None:
@@ -123,43 +135,73 @@ class RotaryAttention(MegatronModule):
             positions = torch.arange(query.size(0), device=query.device)
             query, key = (_rotate(x, positions[:, None, None], self.inv_freq) for x in (query, key))
             query, key, value = (x.transpose(0, 1) for x in (query, key, value))
-            seen = self._seen(positions[None], positions[None])
-            return self._attend(query, key, value, seen, self.softmax_offset).transpose(0, 1).flatten(2)
+            arguments = self._arguments(query, key, value, None, self.softmax_offset)
+            return self._attend(arguments, query.size(1), query.size(-1)).transpose(0, 1).flatten(2)
         heads = ContextExchange(self.config, query.size(1), packed_seq_params)
         query, key, value = (heads.of_all_tokens(x) for x in (query, key, value))
         rotary = packed_seq_params.positions[:, None] if packed_seq_params.mrope is None else packed_seq_params.mrope
         query, key = (_rotate(x, rotary, self.inv_freq) for x in (query, key))
-        places, sinks = packed_seq_params.positions, heads.of_own_heads(self.softmax_offset)
-        outputs = []
-        for r in packed_seq_params.rectangles:
-            seen = self._seen(places[r.query], places[r.key], r.mask) if self.window else r.mask
-            padded = self._attend(_rows(query, r.query), _rows(key, r.key), _rows(value, r.key), seen, sinks)
-            outputs.append(_rows(padded.flatten(0, 1), r.places))
-        return heads.of_own_tokens(_rows(torch.cat(outputs), packed_seq_params.order)).flatten(1)
+        output = self.attend_locally(
+            query, key, value, packed_seq_params, sinks=heads.of_own_heads(self.softmax_offset)
+        )
+        return heads.of_own_tokens(output).flatten(1)
 
-    def _seen(self, query: Tensor, key: Tensor, mask: Tensor | None = None) -> Tensor | None:
-        """Return which keys the queries see: positions i64[B, S], i64[B, K] -> bool[B, 1, S, K]; None: causal."""
-        if self.window is None or key.size(1) <= self.window:
-            return mask
-        if mask is None:
-            mask = torch.ones(query.size(1), key.size(1), dtype=torch.bool, device=query.device).tril()
-        return mask & (query[:, None, :, None] - key[:, None, None, :] < self.window)
-
-    def _attend(
-        self, query: Tensor, key: Tensor, value: Tensor, seen: Tensor | None = None, sinks: Tensor | None = None
+    def attend_locally(
+        self, query: Tensor, key: Tensor, value: Tensor, packed: PackedSequences, *, sinks: Tensor | None
     ) -> Tensor:
-        """query [B, S, n, D], key and value [B, K, g, D], sinks [n] -> [B, S, n, D]"""
+        """Attend without other ranks: query [T, n, D], key and value [T, g, D], sinks [n] -> [T, n, D].
+
+        The backward pass gathers each rectangle and makes its mask again, so a layer saves every token once.
+        """
+        queries, keys, values = map(Rows, (query, key, value))
+
+        def gather(r: Rectangle) -> KernelArguments:
+            return self._arguments(queries[r.query], keys[r.key], values[r.key], r.own, sinks)
+
+        def attend(r: Rectangle) -> Tensor:
+            arguments = gather(r)
+            with (saved := SavedTensors()):
+                padded = self._attend(arguments, r.query.size(1), query.size(-1))
+                saved.discard(arguments, partial(gather, r))
+            return _rows(padded.flatten(0, 1), r.places)
+
+        return _rows(torch.cat([attend(r) for r in packed.rectangles]), packed.order)
+
+    def _seen(self, own: Tensor | None, keys: int, device: torch.device) -> Tensor | None:
+        """Return which keys the queries at the places i64[B, S] see: bool[B, 1, S, K]; None: causal."""
+        window = self.window if self.window and keys > self.window else None
+        if own is None and window is None:
+            return None
+        places = torch.arange(keys, device=device)
+        last = (places[None] if own is None else own)[:, None, :, None]
+        return (places <= last) & (places > last - window) if window else places <= last
+
+    def _arguments(
+        self, query: Tensor, key: Tensor, value: Tensor, own: Tensor | None, sinks: Tensor | None
+    ) -> KernelArguments:
+        """query [B, S, n, D], key and value [B, K, g, D], `own` as in Rectangle, sinks [n] -> what `_attend` takes"""
+        seen = self._seen(own, key.size(1), key.device)
         query, key, value = (x.transpose(1, 2) for x in (query, key, value))
-        tokens, size = query.shape[2:]
-        scale = self.softmax_scale or size**-0.5
         # On a GPU, grouped-query attention in float32 or with a mask keeps the whole matrix, so repeat the groups.
         if query.is_cuda and (seen is not None or query.dtype is torch.float32):
             key, value = (x.repeat_interleave(query.size(1) // x.size(1), dim=1) for x in (key, value))
         if sinks is not None:
-            query, key, value, seen = _with_sinks(query, key, value, seen, sinks / scale)
-        grouped = key.size(1) < query.size(1)
+            query, key, value, seen = _with_sinks(query, key, value, seen, sinks / self._scale(query.size(-1)))
+        if seen is None:
+            return query, key, value, None
+        # torch would save a copy of a boolean mask, and on a GPU of one whose rows aren't aligned.
+        *rows, keys = seen.shape
+        mask = query.new_full((*rows, keys + -keys % 16 * query.is_cuda), -torch.inf)[..., :keys]
+        return query, key, value, mask.masked_fill_(seen, 0.0)
+
+    def _scale(self, size: int) -> float:
+        return self.softmax_scale or size**-0.5
+
+    def _attend(self, arguments: KernelArguments, tokens: int, size: int) -> Tensor:
+        """Return [B, tokens, n, size]."""
+        query, key, _, mask = arguments
         output = F.scaled_dot_product_attention(
-            query, key, value, seen, is_causal=seen is None, scale=scale, enable_gqa=grouped
+            *arguments, is_causal=mask is None, scale=self._scale(size), enable_gqa=key.size(1) < query.size(1)
         )
         return output[..., -tokens:, :size].transpose(1, 2)
 

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 
 import torch
+import torch.nn.functional as F
 from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_group
 from torch import Tensor
 
 from megarl.data.packing import context_parts, segment_positions
-from megarl.data.prefix_tree import before, paths
+from megarl.data.prefix_tree import KEYS_PER_TOKEN, before, paths
 from megarl.ops.transfer import upload
+
+MASK_ROWS = 1024  # queries that megarl's own attention takes together behind a prefix; their mask is dense
 
 
 @dataclass
@@ -52,7 +56,8 @@ class PackedSequences(PackedSeqParams):
     @cached_property
     def dealt(self) -> Tensor:
         """i64[T]: the indices of each context-parallel rank's tokens, one rank after the other."""
-        return self._upload(context_parts(self.ends, get_context_parallel_group().size()).flatten())
+        ranks = get_context_parallel_group().size()
+        return self._upload(context_parts(self.ends, ranks, is_tree=self.prefix is not None).flatten())
 
     @cached_property
     def gathered(self) -> Tensor:
@@ -60,42 +65,55 @@ class PackedSequences(PackedSeqParams):
         return self.dealt.argsort()
 
     @cached_property
-    def _paths(self) -> tuple[Tensor, Tensor]:
-        """`keys` on the host."""
+    def calls(self) -> list[TreeCall]:
+        """A prefix tree in calls of a kernel for packed sequences. A segment that continues its neighbour joins it."""
         assert self.prefix is not None
         lengths = self.ends.diff()
-        ends = torch.nn.functional.pad((lengths + before(lengths, self.prefix)).cumsum(0), (1, 0))
-        return paths(self.ends, self.prefix, torch.arange(len(lengths))), ends
-
-    @cached_property
-    def keys(self) -> tuple[Tensor, Tensor]:
-        """In a prefix tree: i64[K], each segment's prefix and then its own tokens; i32[segments + 1], their ends."""
-        tokens, ends = self._paths
-        return self._upload(tokens), self._upload(ends.int())
+        lasts = F.pad(self.prefix[1:] != torch.arange(len(lengths) - 1), (0, 1), value=True).nonzero().flatten()
+        queries = F.pad(self.ends[lasts + 1], (1, 0))
+        keys = F.pad((lengths + before(lengths, self.prefix))[lasts].cumsum(0), (1, 0))
+        cuts, calls = [0], []
+        while cuts[-1] < len(lasts):
+            cuts.append(int(torch.searchsorted(keys, keys[cuts[-1]] + KEYS_PER_TOKEN * queries[-1], right=True)) - 1)
+        for first, end in pairwise(cuts):
+            of_queries, of_keys = ((x[first : end + 1] - x[first]).int() for x in (queries, keys))
+            sequences = PackedSeqParams(
+                qkv_format="thd",
+                cu_seqlens_q=self._upload(of_queries),
+                cu_seqlens_kv=self._upload(of_keys),
+                max_seqlen_q=int(of_queries.diff().max()),
+                max_seqlen_kv=int(of_keys.diff().max()),
+            )
+            tokens = self._upload(paths(self.ends, self.prefix, lasts[first:end]))
+            calls.append(TreeCall(int(of_queries[-1]), tokens, sequences))
+        return calls
 
     @cached_property
     def rectangles(self) -> list[Rectangle]:
         """All segments, in rectangles of similar length (and prefix length), each of them less than half padding."""
-        starts, lengths = self.ends[:-1], self.ends.diff()
-        prefix = torch.full_like(lengths, -1) if self.prefix is None else self.prefix
-        behind = before(lengths, prefix)
+        whole = self.ends.diff()
+        prefix = torch.full_like(whole, -1) if self.prefix is None else self.prefix
+        tokens, contexts = paths(self.ends, prefix, torch.arange(len(whole))), whole + before(whole, prefix)
+        most = torch.where(prefix < 0, whole, MASK_ROWS)
+        pieces = -(-whole // most.clamp(min=1))
+        segment = torch.repeat_interleave(pieces)
+        skipped = segment_positions(F.pad(pieces.cumsum(0), (1, 0)), None) * MASK_ROWS
+        starts, lengths = self.ends[segment] + skipped, (whole[segment] - skipped).minimum(most[segment])
+        behind, path = (contexts - whole)[segment] + skipped, (contexts.cumsum(0) - contexts)[segment]
         size_class = torch.stack([(x.clamp(min=1) + (x > 0)).log2().floor() for x in (lengths, behind)])
-        result = []
+        result, keys = [], behind + lengths
         for value in size_class.unique(dim=1).unbind(1):
-            rows = (size_class == value[:, None]).all(0).nonzero().squeeze(-1)
-            columns = torch.arange(int(lengths[rows].max()))
-            valid = columns < lengths[rows, None]
-            query = key = self._upload((starts[rows, None] + columns) * valid)
-            mask = None
-            if behind[rows].any():
-                ahead = torch.arange(int(behind[rows].max()))
-                seen = ahead < behind[rows, None]
-                tokens, ends = self._paths
-                key = torch.cat([self._upload(tokens[(ends[rows, None] + ahead) * seen]), query], 1)
-                causal = torch.ones(len(columns), len(columns), dtype=torch.bool, device=query.device).tril()
-                shape = (len(rows), len(columns), -1)
-                mask = torch.cat([self._upload(seen)[:, None].expand(shape), causal.expand(shape)], 2).unsqueeze(1)
-            result.append(Rectangle(query, self._upload(valid.flatten().nonzero().squeeze(-1)), key, mask))
+            alike = (size_class == value[:, None]).all(0).nonzero().squeeze(-1)
+            for rows in alike.split(int(KEYS_PER_TOKEN * self.ends[-1] // keys[alike].max())):
+                columns = torch.arange(int(lengths[rows].max()))
+                valid = columns < lengths[rows, None]
+                query = key = self._upload((starts[rows, None] + columns) * valid)
+                own = None
+                if behind[rows].any():
+                    ahead = torch.arange(int(keys[rows].max()))
+                    key = self._upload(tokens[(path[rows, None] + ahead) * (ahead < keys[rows, None])])
+                    own = self._upload((behind[rows, None] + columns) * valid)
+                result.append(Rectangle(query, self._upload(valid.flatten().nonzero().squeeze(-1)), key, own))
         return result
 
     @cached_property
@@ -111,4 +129,13 @@ class Rectangle:
     query: Tensor  # i64[B, S]
     places: Tensor  # i64[tokens], where the segments' tokens are among the B x S
     key: Tensor  # i64[B, K], the prefix, then the segment itself
-    mask: Tensor | None  # bool[B, 1, S, K], the keys that a query sees; None: causal
+    own: Tensor | None  # i64[B, S], each query's place among the keys; None: there is no prefix
+
+
+@dataclass(frozen=True)
+class TreeCall:
+    """Consecutive segments of a prefix tree, whose queries are the last of their keys."""
+
+    queries: int
+    keys: Tensor  # i64[K], the tokens of each sequence: its prefix, then its own
+    sequences: PackedSeqParams

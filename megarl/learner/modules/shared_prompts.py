@@ -1,7 +1,8 @@
 """Prefix trees and M-RoPE in Transformer Engine's attention.
 
 A shared prefix passes through all GEMMs once. Only its keys and values are repeated, in front of those of each segment
-that continues it, and the causal mask is aligned to the bottom right, so that the segment's queries see them.
+that continues it, and the causal mask is aligned to the bottom right, so that the segment's queries see them. The
+backward pass gathers them again, so a layer saves each token's key and value once.
 """
 
 from __future__ import annotations
@@ -9,23 +10,29 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import torch
 from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_world_size
+from torch import Tensor
 
 from megarl.data.packing import context_parts
+from megarl.learner.modules.layers import ContextExchange
 from megarl.learner.modules.packed import PackedSequences
+from megarl.ops.regather import Rows, SavedTensors
 from megarl.ops.transfer import upload
+from megarl.runtime.patches import patch, patched
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class _MaskType(Enum):
-    """Megatron's AttnMaskType lacks this one, and hands a member's name on to Transformer Engine."""
+    """Megatron's AttnMaskType lacks the first, and hands a member's name on to Transformer Engine."""
 
     padding_causal_bottom_right = 1
+    padding_causal = 2
 
 
 @dataclass
@@ -38,7 +45,8 @@ class _OneSequence(PackedSeqParams):
 def support_shared_prompts(layers: Iterable[Any]) -> None:
     for layer in layers:
         layer.self_attention.register_forward_pre_hook(_with_positions, with_kwargs=True)
-        layer.self_attention.core_attention.register_forward_pre_hook(_with_prompts, with_kwargs=True)
+        core = layer.self_attention.core_attention
+        patch(core, "TEDotProductAttention.forward", partial(_attend, core))
 
 
 def _with_positions(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
@@ -62,19 +70,41 @@ def _mrope_angles(table: torch.Tensor, packed: PackedSequences) -> torch.Tensor:
     return table.gather(0, positions.repeat(1, 2)[:, None, None])
 
 
-def _with_prompts(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+def _attend(core: Any, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     whole = kwargs["packed_seq_params"]
     packed = whole.packed if isinstance(whole, _OneSequence) else whole
     if packed is None or packed.prefix is None:
-        return None if packed is whole else (args, kwargs | {"packed_seq_params": packed})
-    query, key, value, *rest = args
-    tokens, ends = packed.keys
-    sequences = PackedSeqParams(
-        qkv_format="thd",
-        cu_seqlens_q=packed.cu_seqlens_q,
-        cu_seqlens_kv=ends,
-        max_seqlen_q=packed.max_seqlen_q,
-        max_seqlen_kv=packed.max_seqlen_kv,
-    )
-    changed = {"packed_seq_params": sequences, "attn_mask_type": _MaskType.padding_causal_bottom_right}
-    return (query, key[tokens], value[tokens], *rest), kwargs | changed
+        return type(core).forward(core, query, key, value, *args, **kwargs | {"packed_seq_params": packed})
+    heads = ContextExchange(core.config, query.size(1), packed)  # ring attention has no bottom-right mask
+    query, key, value = (heads.of_all_tokens(x) for x in (query, key, value))
+    output = attend_locally(core, query, key, value, packed)
+    return heads.of_own_tokens(output.unflatten(1, (query.size(1), -1))).flatten(1)
+
+
+def attend_locally(core: Any, query: Tensor, key: Tensor, value: Tensor, packed: PackedSequences) -> Tensor:
+    """Attend without other ranks, with any number of heads: query [T, n, D], key and value [T, g, D] -> [T, n D]."""
+    kernel = partial(type(core).forward, core, attention_mask=None)
+    with (
+        patched(core, "DotProductAttention.cp_group", None),
+        patched(core, "DotProductAttention.num_gqa_groups_per_partition", key.size(1)),
+    ):
+        if packed.prefix is None:
+            return kernel(query, key, value, attn_mask_type=_MaskType.padding_causal, packed_seq_params=packed)
+        kernel = partial(kernel, attn_mask_type=_MaskType.padding_causal_bottom_right)
+        sources, sizes, outputs = (Rows(key), Rows(value)), [call.queries for call in packed.calls], []
+        queries = query.split(sizes) if len(sizes) > 1 else [query]
+        with (saved := SavedTensors()):
+            for call, own in zip(packed.calls, queries, strict=True):
+                gather = partial(_gathered, sources, call.keys)
+                outputs.append(kernel(own.contiguous(), *(gathered := gather()), packed_seq_params=call.sequences))
+                saved.discard(gathered, gather)
+                del gathered
+            if len(outputs) == 1:
+                return outputs[0]
+            output = torch.cat(outputs)  # the next GEMM saves it, so the kernels needn't keep its parts
+            saved.discard(outputs, partial(output.detach().split, sizes))
+        return output
+
+
+def _gathered(sources: tuple[Rows, ...], index: Tensor) -> list[Tensor]:
+    return [rows[index] for rows in sources]

@@ -19,9 +19,8 @@ DUAL_STREAM = "VLLM_LORA_ENABLE_DUAL_STREAM"
 
 
 def serves_adapters(config: Config) -> bool:
-    lora, asked = config.learner.lora, config.rollout.lora
-    is_wanted = config.model.precision != "fp32" if asked == "auto" else asked == "adapters"
-    return bool(lora and is_wanted and lora.rank <= RANKS[-1])
+    lora = config.learner.lora
+    return bool(lora and config.wants_served_adapters and lora.rank <= RANKS[-1])
 
 
 def policy_manifest(config: Config, arch: Architecture) -> Manifest:
