@@ -31,11 +31,11 @@ def recipe_obstacle(learner: LearnerConfig, rejection: str) -> str | None:
     return None
 
 
-def assumed_branches(config: Config) -> list[int]:
+def assumed_branches(task: Config) -> list[int]:
     """Return the tokens of each branch that an episode has beside a response of full length, in plans and rehearsals.
 
     They use up environment.max_tokens. Each is a quarter of the response limit, and ends a context of full length.
     """
-    limit = config.rollout.max_response_tokens
-    left, each = max(config.response_limits.values()) - limit, -(-limit // BRANCHES_PER_RESPONSE)
+    limit = task.rollout.max_response_tokens
+    left, each = (task.environment.max_tokens or 0) - limit, -(-limit // BRANCHES_PER_RESPONSE)
     return [min(each, left - done) for done in range(0, left, each)]

@@ -23,7 +23,7 @@ from megarl.data.prefix_tree import PrefixTree
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]
 WORTH_SHARING = 0.95  # share prefixes if a pass then takes at most this part of the tokens
-WORTH_EXCHANGING = 0.8  # likewise where that replaces ring attention, which hides its communication, by all-to-alls
+WORTH_EXCHANGING = 0.8  # likewise under CP on GPUs, where a tree costs all-to-alls or a masked kernel
 
 
 @dataclass(frozen=True)
@@ -174,7 +174,8 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sizes.prompts))).tolist()
     run = [i for i in range(len(idle)) if not idle[i]]
     unshared = sum(sum(sizes.rows[i]) for i in run)
-    largest = max((sum(sizes.rows[i]) for i in run if len(sizes.rows[i]) > 1), default=0)
+    branched = [unit for unit in _units(run, sizes, rules) if any(len(sizes.rows[i]) > 1 for i in unit[1])]
+    largest = max((tokens for tokens, _ in branched), default=0)
     oversized = largest if largest > rules.micro_batch_tokens else 0
     members = _updates(sequences.prompt_index, rules)
     running = [[i for i in update if not idle[i]] for update in members]

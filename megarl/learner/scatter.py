@@ -18,7 +18,7 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
     plan = parts = None
     if mesh.rank == 0:
         assert sequences is not None
-        has_ring = mesh.cp_size > 1 and learner.policy.module.config.with_transformer_engine
+        is_costly = mesh.cp_size > 1 and mesh.device.type == "cuda"
         rules = Rules(
             mesh.dp_size,
             config.micro_batch_tokens,
@@ -33,7 +33,7 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
             and learner.reference is None
             and not learner.is_taught
             and not config.router_aux_loss,
-            worth_sharing=WORTH_EXCHANGING if has_ring else WORTH_SHARING,
+            worth_sharing=WORTH_EXCHANGING if is_costly else WORTH_SHARING,
         )
         plan = make_plan(sequences, rules)
         parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))

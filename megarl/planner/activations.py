@@ -11,7 +11,7 @@ from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.sharing import assumed_branches, layout_obstacle, recipe_obstacle
 from megarl.data.prefix_tree import KEYS_PER_TOKEN
-from megarl.models.family import Architecture, layers_of_stages
+from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
 from megarl.ops.tuning import TILES
 
 TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
@@ -44,8 +44,7 @@ def activations(
         transient = 0.0
     else:
         attention, mlp, transient = _bytes_per_token(config, arch)
-    obstacle = layout_obstacle(learner, arch, not local) or recipe_obstacle(learner, config.recipe.rejection)
-    if shares := learner.share_prompts and not obstacle:
+    if shares := _may_share(config, arch, own_layers):
         exchanged, gathered = _tree_bytes(config, arch, width, local)
         attention, transient = attention + exchanged, max(transient, gathered - mlp)  # the MLP's are freed by then
     if learner.lora:  # of a block's two adapters, the first keeps its product for the tokens of all TP ranks
@@ -57,8 +56,7 @@ def activations(
         "selective": (attention - residual * (not local and not arch.experts), mlp),  # a dense MLP has its norm fused
         "full": (residual, attention + mlp),
     }[learner.recompute]
-    contexts = 0 if shares or not (branches := assumed_branches(config)) else 1 + len(branches)
-    tokens = max(learner.micro_batch_tokens, contexts * config.max_sequence_tokens) / learner.context_parallel_size
+    tokens = max(learner.micro_batch_tokens, 0 if shares else _unrolled(config)) / learner.context_parallel_size
     own_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
     head = (tile * (4 + width) + tokens * arch.hidden_size * (width + 4)) * (behind == 0)
     head += MASK_BYTES * tokens * config.rollout.top_k * config.rollout.sampling_mask * (behind == 0)
@@ -82,6 +80,23 @@ def critical_stages(config: Config, arch: Architecture) -> list[int]:
 def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, int]:
     """Return what `Architecture.activation_numbers` does."""
     return arch.activation_numbers(local)
+
+
+def _may_share(config: Config, arch: Architecture, own_layers: bool) -> bool:
+    learner, teacher = config.learner, config.model.reference
+    models = [arch, architecture(read_hf_config(teacher, dequantized=True))] if teacher else [arch]
+    obstacles = [layout_obstacle(learner, one, not has_local_layers(config, one, own_layers)) for one in models]
+    return bool(learner.share_prompts) and not any([*obstacles, recipe_obstacle(learner, config.recipe.rejection)])
+
+
+def _unrolled(config: Config) -> int:
+    """Return the tokens of the largest branching episode, or DPO pair of them, if each branch has its own context."""
+    sizes = (
+        (1 + len(branches)) * (task.data.max_prompt_tokens + task.rollout.max_response_tokens)
+        for task in config.of_tasks.values()
+        if (branches := assumed_branches(task))
+    )
+    return max(sizes, default=0) * (2 if config.recipe.objective == "dpo" else 1)
 
 
 def _tree_bytes(config: Config, arch: Architecture, width: int, local: bool) -> tuple[float, float]:

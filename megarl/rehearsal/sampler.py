@@ -57,8 +57,9 @@ class WorstCaseSampler(Sampler):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
             groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
-        if due != FIRST and (branches := assumed_branches(self.config)):
-            for group in groups:
+        of_tasks = {name: assumed_branches(task) for name, task in self.config.of_tasks.items()}
+        for group in groups if due != FIRST else ():
+            if branches := of_tasks[group.prompt.task]:
                 group.samples[:] = [with_branches(one, longest, branches) for one in group.samples]
         for sample in (one for group in groups for one in group.samples) if self.config.recipe.kl_top_k else ():
             shape = len(sample.response_ids), self.config.recipe.kl_top_k or 0  # a teacher isn't asked either

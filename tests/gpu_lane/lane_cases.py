@@ -44,7 +44,7 @@ WORDS = {
         for name in ("bias_activation_fusion", "gradient_accumulation_fusion", "moe_permute_fusion", "moe_grouped_gemm")
     ],
     "balance": ["learner.router_aux_loss=1.0", "learner.micro_batch_tokens=4096"],  # defined per micro-batch: one
-    "branches": ["run.seed=1"],  # the batch is of episodes, generated with this seed
+    "branches": ["run.seed=1", "learner.share_prompts=auto"],  # the batch is of episodes, generated with this seed
     "calls": [],  # a prefix tree takes many calls of the attention kernel
     "wrong_mask": [],  # on the last rank, the attention kernel aligns every causal mask to the top left
     "no_kernel": [],  # cuDNN has no bottom-right mask
@@ -135,6 +135,7 @@ FP8 = ("tensorwise", "blockwise")
 FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", *FP8)] + BF16_ONLY
 FULL += [f"{layout} {recipe}".strip() for turn, layout in enumerate(IN_TURNS) for recipe in ("", FP8[turn % 2])]
 FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
+FULL += ["qwen3_moe 2 tp=2 blockwise share_prompts=true calls", "qwen3 2 cp=2 tensorwise share_prompts=true"]
 
 
 @dataclass(frozen=True)
@@ -183,5 +184,5 @@ recipe: reinforce
 optim: {lr: 0.5, eps: 1.0, weight_decay: 0.01, grad_clip: 0.5}
 critic: {lr: 0.5}
 schedule: {minibatch_prompts: 8}
-learner: {micro_batch_tokens: 256, offload: all}
+learner: {micro_batch_tokens: 256, offload: all, share_prompts: false}
 """

@@ -75,6 +75,7 @@ def with_expected_sharing(case, config, mesh):
         expected = "no fused kernel"
         attention._is_supported = lambda *given: is_supported(*given) and "BOTTOM_RIGHT" not in given[2]
     learner = make_learner(config, mesh)
+    del state.kernels["attention"]
     reason = learner.why_unshared or ""
     assert expected in reason if expected else "tree attention" not in reason, f"sharing: {reason}"
     if "branches" in case.words:

@@ -60,7 +60,7 @@ def not_reduced(learner: Learner, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(learner.policy.chunks[0], "finish_grad_sync", nothing)
 
 
-def cut_in_halves(cu_seqlens: torch.Tensor, ranks: int) -> torch.Tensor:
+def cut_in_halves(cu_seqlens: torch.Tensor, ranks: int, is_tree: bool = False) -> torch.Tensor:
     return torch.arange(int(cu_seqlens[-1])).view(ranks, -1)
 
 

@@ -151,7 +151,7 @@ class RotaryAttention(MegatronModule):
     ) -> Tensor:
         """Attend without other ranks: query [T, n, D], key and value [T, g, D], sinks [n] -> [T, n, D].
 
-        The backward pass gathers each rectangle and makes its mask again, so a layer saves every token once.
+        For a prefix tree, the backward pass makes each rectangle and its mask again, so every token is saved once.
         """
         queries, keys, values = map(Rows, (query, key, value))
 
@@ -162,7 +162,8 @@ class RotaryAttention(MegatronModule):
             arguments = gather(r)
             with (saved := SavedTensors()):
                 padded = self._attend(arguments, r.query.size(1), query.size(-1))
-                saved.discard(arguments, partial(gather, r))
+                if packed.prefix is not None:
+                    saved.discard(arguments, partial(gather, r))
             return _rows(padded.flatten(0, 1), r.places)
 
         return _rows(torch.cat([attend(r) for r in packed.rectangles]), packed.order)
