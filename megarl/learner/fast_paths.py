@@ -26,7 +26,7 @@ def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -
     return {
         "apply_rope_fusion": te_layers,
         "bias_activation_fusion": te_layers,  # SwiGLU
-        "gradient_accumulation_fusion": te_layers or (on_gpu and has_apex()),
+        "gradient_accumulation_fusion": te_layers or uses_apex(dtype),
         # Unfused, a token's expert outputs are summed by atomics: two passes over the same weights differ.
         "moe_permute_fusion": has_te and arch.experts is not None,
         "moe_grouped_gemm": te_layers and arch.experts is not None,
@@ -35,6 +35,14 @@ def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -
         "batch_p2p_sync": on_gpu,
         "deallocate_pipeline_outputs": on_gpu,
     }
+
+
+def uses_apex(dtype: torch.dtype) -> bool:
+    """Whether Apex may accumulate the weight gradients of Megatron's own linear layers.
+
+    Not in fp32: it asks for CUBLAS_GEMM_DEFAULT_TENSOR_OP, which lets cuBLAS round fp32 inputs for its tensor cores.
+    """
+    return torch.cuda.is_available() and has_apex() and dtype is not torch.float32
 
 
 def check_attention_backend(learner: LearnerConfig, dtype: torch.dtype) -> None:

@@ -15,11 +15,10 @@ from megarl.config import LearnerConfig, OptimConfig, Precision
 from megarl.config.attention import has_fused_layers, missing_here
 from megarl.config.sharing import layout_obstacle
 from megarl.learner.families import builder_of
-from megarl.learner.fast_paths import check_attention_backend, fast_paths
+from megarl.learner.fast_paths import check_attention_backend, fast_paths, uses_apex
 from megarl.learner.megatron_patches import (
     forget_routing,
     freeze_expert_bias,
-    has_apex,
     sum_balance_over_tokens,
     without_apex_check,
 )
@@ -62,7 +61,7 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
         if getattr(learner, option) and not uses_transformer_engine(config.params_dtype):
             raise UserError(f"learner.{option}=true needs a GPU, Transformer Engine, and bf16 or fp8; use false here")
     for fusion in ("moe_grouped_gemm", "apply_rope_fusion", "gradient_accumulation_fusion"):
-        by_apex = fusion == "gradient_accumulation_fusion" and torch.cuda.is_available() and has_apex()
+        by_apex = fusion == "gradient_accumulation_fusion" and uses_apex(config.params_dtype)
         if getattr(config, fusion) and not config.with_transformer_engine and not by_apex:
             raise UserError(f"learner.megatron.{fusion}=true needs Transformer Engine's layers; remove it here")
     ddp_config(learner, sharded=True)
