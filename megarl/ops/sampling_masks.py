@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,21 +20,32 @@ class Entries:
     are sorted into tiles on the CPU, so the host never waits for the device."""
 
     def __init__(self, entries: tuple[Tensor, Tensor], keep: Tensor | None, start: int, columns: int) -> None:
-        rows, ids = entries
-        is_own = (ids >= start) & (ids < start + columns)
-        if keep is not None:
-            is_own, rows = is_own & keep[rows], (keep.cumsum(0) - 1)[rows]
-        self._entries, self._columns = (rows[is_own], ids[is_own] - start, is_own.nonzero().flatten()), columns
+        self._rows, self._ids = (values.numpy() for values in entries)
+        self._keep = np.ones(self._rows.max(initial=0) + 1, bool) if keep is None else keep.numpy()
+        self._start, self._columns = start, columns
 
     def of_tiles(self, height: int, width: int, device: torch.device) -> Find:
-        (rows, columns, numbers), across = self._entries, -(-self._columns // width)
-        tiles, order = (rows // height * across + columns // width).sort()
-        places = upload(torch.stack([rows % height, columns % width, numbers])[:, order], device)
+        # There can be millions of entries. So the arithmetic is done once per row and id, and the tiles' numbers get
+        # the narrowest type, which numpy sorts in linear time. Entries of no tile get a number from `count` on.
+        across = max(-(-self._columns // width), 1)
+        count = -(-len(self._keep) // height) * across
+        narrow = np.min_scalar_type(2 * count)
+        ids = np.arange(-self._start, self._columns + 1, dtype=np.int32)  # the last one stands for all later ones
+        down, row_in_tile = np.divmod(self._keep.cumsum(dtype=np.int32) - 1, height)
+        right, column_in_tile = np.divmod(ids, width)
+        tiles = np.where(self._keep, down * across, count).astype(narrow).take(self._rows)
+        tiles += np.where((ids >= 0) & (ids < self._columns), right, count).astype(narrow).take(self._ids, mode="clip")
+        order = tiles.argsort(kind="stable")
+        bounds = tiles.searchsorted(np.arange(count + 1, dtype=narrow), sorter=order).tolist()
+        order = order[: bounds[-1]]
+        own = row_in_tile.take(self._rows.take(order)), column_in_tile.take(self._ids.take(order)), order
+        places = upload(torch.from_numpy(np.stack(own, dtype=np.int32)), device)
 
         def find(row: int, column: int) -> tuple[tuple[Tensor, ...], Tensor]:
             tile = row // height * across + column // width
-            first, last = torch.searchsorted(tiles, torch.tensor([tile, tile + 1])).tolist()
-            return tuple(places[:2, first:last]), places[2, first:last]
+            first, last = bounds[min(tile, count)], bounds[min(tile + 1, count)]
+            rows, columns, numbers = places[:, first:last].long()
+            return (rows, columns), numbers
 
         return find
 
