@@ -17,7 +17,7 @@ LEFT_OUT = ("_compat/", "learner/cpu.py", "runtime/patches.py")  # megarl's own 
 OTHERS_PRIVATE = """
     _C _Options _accelerator_setAllocatorSettings _cdata _devices _dump_snapshot _forward_pre_hooks _modules _parameters
     _is_mkldnn_bf16_supported _non_persistent_buffers_set _popen _record_memory_history _schema _stderr _stdout _to_copy
-    _get_default_store
+    _assert_async _get_default_store
     _asdict _exit _field_defaults _fields _make _replace _xoptions _IOBase _run_exitfuncs _shutdown
     _ends _reader
 """

@@ -159,6 +159,21 @@ def needs_advantage(recipe: Recipe) -> bool:
     )
 
 
+def is_per_token(recipe: Recipe) -> bool:
+    """Whether a token's loss depends on the policy only through that token's log-prob and entropy.
+
+    `policy_loss` may then be called on any parts of the tokens, which saves the learner a GEMM (docs/kernels.md).
+    """
+    return (
+        recipe.objective == "policy_gradient"
+        and not recipe.token_objective
+        and recipe.ratio in ("none", "token")
+        and recipe.off_policy_limit is None
+        and (recipe.proximal == "none" or recipe.proximal_level == "token")
+        and not recipe.kl_top_k
+    )
+
+
 def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     """Return the weighted sum over tokens of -objective + proximal + kl_coef * KL - entropy_coef * entropy."""
     if recipe.objective == "dpo":
@@ -174,7 +189,7 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
         advantages = torch.where((advantages < 0) & (drift > recipe.off_policy_limit), 0.0, advantages)
     weights = tokens.on_mask(tokens.weights)
     correction = None if tokens.correction is None else tokens.on_mask(tokens.correction)
-    own: Tensor | float = 0.0
+    own = None
     used = ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence)
     if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:  # under autograd; the epilogue adds the rest
         usual = torch.where(tokens.mask > 0, logprobs, -1.0)  # finite on prompt tokens too, though they don't count
@@ -194,7 +209,7 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
         entropy=tokens.on_mask(tokens.entropy),
         ref_logprobs=None if tokens.ref_logprobs is None else tokens.on_mask(tokens.ref_logprobs),
     ).sum()
-    total = total - own
+    total = total if own is None else total - own
     if recipe.proximal != "none":
         total = total + recipe.proximal_coef * _proximal(recipe, tokens, log_ratio)
     if recipe.kl_top_k:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import torch
 from torch import Tensor
 
@@ -16,33 +19,51 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.passes import Head, Loss, Outputs
 from megarl.ops.linear import listed_logprobs
+from megarl.ops.linear_loss import TileLoss, linear_loss
 from megarl.ops.transfer import upload
+
+TokenLoss = Callable[[Tensor, torch.device], TileLoss]  # i64[K], response tokens of the batch -> their loss, in parts
 
 
 def policy_head(
-    module: Stage, batch: Batch, mesh: Mesh, *, vocab_size: int, temperature: float, dtype: torch.dtype, top_k: int = 0
+    module: Stage,
+    batch: Batch,
+    mesh: Mesh,
+    *,
+    vocab_size: int,
+    temperature: float,
+    dtype: torch.dtype,
+    top_k: int = 0,
+    loss: TokenLoss | None = None,
 ) -> Head:
     """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere; with
-    `top_k`, also their KL to the teacher. `dtype` is that of the logits."""
+    `top_k`, also their KL to the teacher. `dtype` is that of the logits.
+
+    With `loss`, the head's last output is the loss, and it adds the output layer's gradient to main_grad at once.
+    """
+    scale = _loss_scale(module, mesh.device) if loss else None
 
     def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
         ids, teacher = _likeliest(batch, micro, top_k, vocab_size) if top_k else (None, None)
         allowed = batch.allowed(micro.token.flatten(), vocab_size)
         if allowed and ids is not None and teacher is not None:
             teacher = within_grammar(ids, teacher, *allowed)
-        logprobs, entropy, listed = listed_logprobs(
-            hidden.flatten(0, 1),
-            output_weight(module),
-            upload(micro.targets, hidden.device).flatten(),
-            keep=(micro.of_token(batch.mask) > 0).flatten(),
-            tp_group=mesh.tp_group,
-            vocab_size=vocab_size,
-            temperature=temperature,
-            logits_dtype=dtype,
-            support=batch.support(micro.token.flatten()),
-            listed=ids,
-            allowed=allowed,
-        )
+        keep = (micro.of_token(batch.mask) > 0).flatten()
+        given = hidden.flatten(0, 1), output_weight(module), upload(micro.targets, hidden.device).flatten()
+        options: dict[str, Any] = {
+            "keep": keep,
+            "tp_group": mesh.tp_group,
+            "vocab_size": vocab_size,
+            "temperature": temperature,
+            "logits_dtype": dtype,
+            "support": batch.support(micro.token.flatten()),
+            "allowed": allowed,
+        }
+        if loss:
+            of_tile = loss(micro.token.flatten()[keep], hidden.device)
+            logprobs, entropy, total = linear_loss(*given, of_tile, scale=scale, **options)
+            return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape), total
+        logprobs, entropy, listed = listed_logprobs(*given, listed=ids, **options)
         more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
         return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))
 
@@ -55,9 +76,7 @@ def value_head(output: Tensor, micro: MicroBatch) -> Outputs:
 
 def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
     """Return the recipe's loss on the micro-batches of an update, from the outputs of `policy_head`."""
-    assert share.weights is not None, "weights are those of an update"
-    batch, sequence, prompt = share.batch, share.batch.sequence_of_token, share.batch.prompt_of_token
-    weights = share.weights.float()[sequence] * batch.mask
+    inputs, sequence, prompt = _loss_inputs(recipe, share), share.batch.sequence_of_token, share.batch.prompt_of_token
 
     def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
         logprobs, entropy, *divergence = outputs
@@ -65,30 +84,66 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
         def of_token(values: Tensor) -> Tensor:
             return upload(micro.of_token(values), logprobs.device).flatten()
 
-        def given(values: Tensor | None) -> Tensor | None:
-            return None if values is None else of_token(values)
-
         def counted(index: Tensor) -> Tensor:  # renumbered from 0: no need to ask the device for the maximum
             return upload(micro.of_token(index).unique(return_inverse=True)[1], logprobs.device).flatten()
 
         tokens = Tokens(
             logprobs=logprobs.flatten(),
             entropy=entropy.flatten(),
-            advantages=of_token(batch.advantages),
-            weights=of_token(weights),
-            mask=of_token(batch.mask),
             sequence=counted(sequence),
             prompt=counted(prompt),
-            old_logprobs=given(None if share.scores or share.is_old_policy else batch.old_logprobs),
-            ref_logprobs=given(batch.ref_logprobs),
-            correction=given(batch.correction),
-            held=given(batch.held),
-            sampled_logprobs=given(batch.rollout_logprobs if recipe.off_policy_limit else None),
             top_k_kl=divergence[0].flatten() if divergence else None,
+            **{name: of_token(values) for name, values in inputs.items()},
         )
         return policy_loss(recipe, tokens)
 
     return loss
+
+
+def token_loss_of(recipe: Recipe, share: Share) -> TokenLoss:
+    """Return the loss of an update for `policy_head` to compute; the recipe must pass `is_per_token`."""
+    inputs = _loss_inputs(recipe, share)
+
+    def of_tokens(tokens: Tensor, device: torch.device) -> TileLoss:
+        table = upload(torch.stack([values[tokens].float() for values in inputs.values()]), device)
+
+        def loss(logprobs: Tensor, entropy: Tensor, rows: slice) -> Tensor:
+            given: dict[str, Any] = {"sequence": None, "prompt": None, **dict(zip(inputs, table[:, rows], strict=True))}
+            return policy_loss(recipe, _TileTokens(logprobs=logprobs, entropy=entropy, **given))
+
+        return loss
+
+    return of_tokens
+
+
+class _TileTokens(Tokens):
+    """Response tokens only. A tile cuts through sequences, so it has no `sequence`: a loss that reads it must fail."""
+
+    def on_mask(self, values: Tensor) -> Tensor:
+        return values
+
+
+def _loss_inputs(recipe: Recipe, share: Share) -> dict[str, Tensor]:
+    """Return the fields of `Tokens` that are known before an update, f[T] each."""
+    assert share.weights is not None, "weights are those of an update"
+    batch = share.batch
+    inputs = {
+        "advantages": batch.advantages,
+        "weights": share.weights.float()[batch.sequence_of_token] * batch.mask,
+        "mask": batch.mask,
+        "old_logprobs": None if share.scores or share.is_old_policy else batch.old_logprobs,
+        "ref_logprobs": batch.ref_logprobs,
+        "correction": batch.correction,
+        "held": batch.held,
+        "sampled_logprobs": batch.rollout_logprobs if recipe.off_policy_limit else None,
+    }
+    return {name: values for name, values in inputs.items() if values is not None}
+
+
+def _loss_scale(module: Stage, device: torch.device) -> Tensor:
+    """f32[]: the factor by which Megatron's schedule multiplies a loss before its backward pass."""
+    one, scaled = torch.ones((), device=device), module.config.grad_scale_func
+    return scaled(one).reshape(()) if scaled else one
 
 
 def value_loss_of(recipe: Recipe, share: Share) -> Loss:

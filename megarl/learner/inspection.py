@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_leaves
 from megarl.batch import Batch
 from megarl.data.batching import Share
 from megarl.data.packing import MicroBatch
+from megarl.learner.heads import TokenLoss
 from megarl.learner.learner import Learner
 from megarl.learner.model import Stage
 from megarl.learner.modules.routing import Routes
@@ -40,8 +41,10 @@ class InspectedLearner(Learner):
         self.token_gradients = torch.zeros(len(share.batch.tokens))
         return super().backward(share, routes)
 
-    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0) -> Head:
-        head = super()._policy_head(module, batch, arch, top_k)
+    def _policy_head(
+        self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0, loss: TokenLoss | None = None
+    ) -> Head:
+        head = super()._policy_head(module, batch, arch, top_k, loss)
 
         def note(tokens: Tensor, gradient: Tensor) -> None:
             self.token_gradients[tokens[tokens >= 0]] = gradient.float().square().sum(-1).cpu()[tokens >= 0]

@@ -16,7 +16,7 @@ from megatron.core.distributed import finalize_model_grads
 from torch import Tensor
 
 from megarl.algorithms.gae import gae, whiten
-from megarl.algorithms.loss import next_kl_coef, sequence_weights
+from megarl.algorithms.loss import is_per_token, next_kl_coef, sequence_weights
 from megarl.algorithms.mismatch import accepted, mismatch_weights
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import token_advantages
@@ -26,7 +26,7 @@ from megarl.config.rollout import used_temperature
 from megarl.data.batching import Deal, Share, Update
 from megarl.data.packing import lay_out
 from megarl.learner.fast_paths import free_fp8_weights
-from megarl.learner.heads import policy_head, policy_loss_of, value_head, value_loss_of
+from megarl.learner.heads import TokenLoss, policy_head, policy_loss_of, token_loss_of, value_head, value_loss_of
 from megarl.learner.live_shards import LiveShards
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
@@ -291,9 +291,10 @@ class Learner:
         """Compute the gradient of the mini-batch's loss into the policy's main_grad; return (log-probs, entropy, loss).
         `routes` records the chosen experts."""
         self.policy.zero_grad()
-        batch, loss = share.batch, policy_loss_of(self.recipe, share)
-        top_k = self.recipe.kl_top_k or 0
-        head = self._policy_head(self.policy.module, batch, self.arch, top_k)
+        batch, top_k = share.batch, self.recipe.kl_top_k or 0
+        in_head = token_loss_of(self.recipe, share) if is_per_token(self.recipe) else None
+        loss = "in head" if in_head else policy_loss_of(self.recipe, share)
+        head = self._policy_head(self.policy.module, batch, self.arch, top_k, in_head)
         (logprobs, entropy, *_), total = self._run(
             self.policy.chunks, share, head, 2 + bool(top_k), loss=loss, routes=routes
         )
@@ -359,10 +360,19 @@ class Learner:
             rejected[deal.plan.numbers(deal.rank)] = 1 - batch.of_sequences(accepted(recipe, *given)).clamp(max=1)
         return deal.without(mesh.sum(rejected) > 0)
 
-    def _policy_head(self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0) -> Head:
+    def _policy_head(
+        self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0, loss: TokenLoss | None = None
+    ) -> Head:
         dtype = torch.float32 if self.config.learner.fp32_logits else torch.bfloat16
         return policy_head(
-            module, batch, self.mesh, vocab_size=arch.vocab_size, temperature=self.temperature, dtype=dtype, top_k=top_k
+            module,
+            batch,
+            self.mesh,
+            vocab_size=arch.vocab_size,
+            temperature=self.temperature,
+            dtype=dtype,
+            top_k=top_k,
+            loss=loss,
         )
 
     def _run(

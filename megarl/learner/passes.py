@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from megatron.core.pipeline_parallel import get_forward_backward_func
@@ -31,7 +31,7 @@ def run_pass(
     batch: Batch,
     head: Head,
     width: int,
-    loss: Loss | None = None,
+    loss: Loss | Literal["in head"] | None = None,
     routes: Routes | None = None,
     images: PassImages | None = None,
 ) -> tuple[Tensor, float]:
@@ -40,6 +40,8 @@ def run_pass(
     The outputs are f32[width, T], 0 on ranks that don't hold the last stage. With `loss` the pass also runs backward,
     and leaves the gradient in the model's main_grad. `routes` records the chosen experts; routes in the batch are
     followed. Nothing here waits for the device between micro-batches.
+
+    With loss="in head", the head returns one more output: the loss of this context-parallel rank's tokens.
     """
     result = torch.zeros(width, len(batch.tokens), device=mesh.device)
     total = torch.zeros(1, dtype=torch.float64, device=mesh.device)
@@ -60,8 +62,9 @@ def run_pass(
             routes.keep(own, packed)
 
         def loss_function(output: Tensor) -> tuple[Tensor, Tensor, dict[str, Any]]:
-            outputs = tuple(rejoin(values) for values in head(output, own))
-            value = outputs[0].sum() * 0 if loss is None else loss(outputs, micro)
+            found = head(output, own)
+            outputs = tuple(rejoin(values) for values in found[:width])
+            value = loss(outputs, micro) if callable(loss) else found[width] if loss else outputs[0].sum() * 0
             real = (micro.token >= 0).flatten().nonzero().flatten()
             values = torch.stack(outputs).detach().float().flatten(1)[:, upload(real, mesh.device)]
             result.index_copy_(1, upload(micro.token.flatten()[real], mesh.device), values)
@@ -82,13 +85,14 @@ def run_pass(
             micro_batch_size=1,
             forward_only=loss is None,
         )
-    return result.cpu(), float(mesh.sum(total.cpu() * mesh.reports))
+    counts = mesh.tp_rank == 0 if loss == "in head" else mesh.reports
+    return result.cpu(), float(mesh.sum(total.cpu() * counts))
 
 
 def _context_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[Tensor], Tensor]]:
     """Return this context-parallel rank's part of a micro-batch, and what joins all ranks' values to [1, S].
 
-    Every rank then computes the whole loss, whose gradient goes back to its own part.
+    A loss of whole sequences is then computed by every rank, and its gradient goes back to its own part.
     """
     if mesh.cp_size == 1:
         return micro, lambda values: values

@@ -2,7 +2,7 @@
 
 Every rank of the tensor-parallel group reduces its slice of the vocabulary to four numbers per token (`logit_stats`);
 one all-gather and a merge in rank order make the result bitwise the same on all ranks. The backward pass computes the
-tiles again, so nothing of the logits' size is kept.
+tiles again, so nothing of the logits' size is kept. `linear_loss.py` saves that GEMM where the loss allows it.
 """
 
 from __future__ import annotations
@@ -113,11 +113,11 @@ class VocabularySlice:
 
     def merge(self, stats: Tensor, inv_temperature: float) -> Tensor:
         """f[T, 4]: the statistics of the whole vocabulary, from this rank's f[T, 4]; bitwise the same on all ranks."""
-        gathered = [stats]
+        gathered = stats[None]
         if self.size > 1:
-            gathered = [torch.empty_like(stats) for _ in range(self.size)]
-            dist.all_gather(gathered, stats.contiguous(), group=self.group)
-        return implementation(stats).merge_stats(torch.stack(gathered), inv_temperature)
+            gathered = stats.new_empty(self.size, *stats.shape)
+            dist.all_gather(list(gathered), stats.contiguous(), group=self.group)
+        return implementation(stats).merge_stats(gathered, inv_temperature)
 
     def sum(self, values: Tensor) -> Tensor:
         """Sum the values over the ranks, in place."""
@@ -138,13 +138,13 @@ class _LinearLogprob(torch.autograd.Function):
 
         ops = implementation(hidden)
         height, width = tile("forward", hidden.device)
-        columns = list(_cuts(slice_.valid, width)) or [slice(0, 0)]
+        columns = list(cuts(slice_.valid, width)) or [slice(0, 0)]
         stats = torch.empty(len(columns), len(chosen), 4, dtype=exact, device=hidden.device)
         space = _space(height, min(width, slice_.valid), logits_dtype, hidden.device)
         mask = masking(masks[0], masks[1], height, width, hidden.device)
         find = listed and listed.of_tiles(height, width, hidden.device)
         above = stats.new_zeros(len(hidden), count)
-        for cut in _cuts(len(chosen), height):
+        for cut in cuts(len(chosen), height):
             part, wanted, found = _padded(chosen[cut], height), _padded(ids[cut], height), []
             for column in columns:
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
@@ -157,13 +157,13 @@ class _LinearLogprob(torch.autograd.Function):
         logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
         if find:  # a log-prob is (logit - the largest) / temperature - log_s
             of_rows = (_at(slice_.sum(above), rows) - merged[:, :1]) * inv_temperature - (log_s + logprob)[:, None]
-            above = _spread(of_rows, rows, len(hidden))
+            above = spread(of_rows, rows, len(hidden))
 
         ctx.listed = listed
         ctx.save_for_backward(hidden, weight, ids, rows, merged[:, 0].clone(), log_s, entropy)
         ctx.slice, ctx.inv_temperature, ctx.logits_dtype, ctx.masks = slice_, inv_temperature, logits_dtype, masks
         ctx.set_materialize_grads(False)
-        return *(_spread(value, rows, len(hidden)) for value in (logprob, entropy)), above
+        return *(spread(value, rows, len(hidden)) for value in (logprob, entropy)), above
 
     @staticmethod
     def backward(ctx: Any, by_logprob, by_entropy, by_above):  # type: ignore[no-untyped-def]
@@ -186,8 +186,8 @@ class _LinearLogprob(torch.autograd.Function):
         if find:
             by_logits = (by_above * ctx.inv_temperature).flatten()
             by_target = -_at(by_above, rows).sum(1) * ctx.inv_temperature
-        for column in _cuts(slice_.valid, width):
-            for cut in _cuts(len(chosen), height):
+        for column in cuts(slice_.valid, width):
+            for cut in cuts(len(chosen), height):
                 part, of_tokens = chosen[cut], (x[cut] for x in (m, log_s, entropy, by_logprob))
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
                 grad = ops.logit_grad(
@@ -205,15 +205,15 @@ class _LinearLogprob(torch.autograd.Function):
                     place = ids[cut] - slice_.start - column.start
                     of_target = by_target[cut] * ((place >= 0) & (place < grad.size(1)))
                     grad.scatter_add_(1, place.clamp(0, grad.size(1) - 1)[:, None], of_target[:, None].to(grad.dtype))
-                _add_product(of_hidden[cut], grad, weight[column])
+                add_product(of_hidden[cut], grad, weight[column])
                 if of_weight is not None:
-                    _add_product(of_weight[column], grad.t(), part)
+                    add_product(of_weight[column], grad.t(), part)
         of_hidden = slice_.sum(of_hidden.to(hidden.dtype))
         returned = of_weight.to(weight.dtype) if main_grad is None and of_weight is not None else None
-        return _spread(of_hidden, rows, len(hidden)), returned, *[None] * 8
+        return spread(of_hidden, rows, len(hidden)), returned, *[None] * 8
 
 
-def _cuts(length: int, size: int) -> Iterator[slice]:
+def cuts(length: int, size: int) -> Iterator[slice]:
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
@@ -230,9 +230,9 @@ def _at(values: Tensor, rows: Tensor | None) -> Tensor:
     return values if rows is None else values[rows]
 
 
-def _spread(values: Tensor, rows: Tensor | None, length: int) -> Tensor:
+def spread(values: Tensor, rows: Tensor | None, length: int) -> Tensor:
     """Return a tensor with the values at these rows and 0 elsewhere."""
-    return values if rows is None else values.new_zeros(length, *values.shape[1:]).index_copy(0, rows, values)
+    return values if rows is None else values.new_zeros(length, *values.shape[1:]).index_copy_(0, rows, values)
 
 
 def linear_logits(hidden: Tensor, weight: Tensor, space: Tensor) -> Tensor:
@@ -245,7 +245,7 @@ def linear_logits(hidden: Tensor, weight: Tensor, space: Tensor) -> Tensor:
     return torch.mm(hidden.to(out.dtype), weight.t().to(out.dtype), out=out)
 
 
-def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
+def add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
     """Add left @ right to `total`, summed in the total's type."""
     if left.dtype == total.dtype:
         total.addmm_(left, right)

@@ -29,10 +29,9 @@ def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: fl
         return stats
     m = logits.amax(-1).to(exact)
     u = logits.to(exact) - torch.where(m.isfinite(), m, 0.0).unsqueeze(-1)
-    u.mul_(inv_temperature)
-    e = u.exp()
+    e = _scale(u, inv_temperature).exp()
     stats[:, 0], stats[:, 1] = m, e.sum(-1)
-    stats[:, 2] = e.mul_(u.masked_fill_(e == 0, 0.0)).sum(-1)
+    stats[:, 2] = e.mul_(u.clamp_(min=torch.finfo(exact).min)).sum(-1)  # 0 * -inf would be NaN
     local = targets - start
     z = logits.gather(-1, local.clamp(0, columns - 1).unsqueeze(-1)).squeeze(-1).to(exact)
     stats[:, 3] = torch.where((local >= 0) & (local < columns), z, -torch.inf)
@@ -45,7 +44,8 @@ def merge_stats(stats: Tensor, inv_temperature: float) -> Tensor:
     top = m.amax(0)
     shift = torch.where(m.isfinite(), m - top, 0.0) * inv_temperature
     factor = shift.exp()
-    return torch.stack([top, (factor * s).sum(0), (factor * (t + s * shift)).sum(0), z.amax(0)], dim=-1)
+    sums = ((factor * x).cumsum(0)[-1] for x in (s, t + s * shift))  # the order of `sum` depends on a token's place
+    return torch.stack([top, *sums, z.amax(0)], dim=-1)
 
 
 @also_keep
@@ -53,7 +53,7 @@ def normalise(stats: Tensor, inv_temperature: float) -> tuple[Tensor, Tensor, Te
     """Return (log-prob, entropy, log s), f[T] each, in nats, from the merged statistics."""
     m, s, t, z = stats.unbind(-1)
     log_s = s.log()
-    return (z - m) * inv_temperature - log_s, log_s - t / s, log_s
+    return _scale(z - m, inv_temperature) - log_s, torch.addcdiv(log_s, t, s, value=-1), log_s
 
 
 @also_keep
@@ -75,17 +75,22 @@ def logit_grad(
     """
     columns = logits.size(1)
     log_p = logits.to(log_s.dtype) - m.unsqueeze(-1)
-    log_p.mul_(inv_temperature).sub_(log_s.unsqueeze(-1))
-    p = log_p.exp()
+    _scale(log_p, inv_temperature).sub_(log_s.unsqueeze(-1))
     if by_entropy is None:
-        grad = p.mul_(-by_logprob.unsqueeze(-1))
+        grad = log_p.exp_().mul_(-by_logprob.unsqueeze(-1))
     else:
+        p = log_p.exp()
         spread = log_p.masked_fill_(p == 0, 0.0).add_(entropy.unsqueeze(-1)).mul_(by_entropy.unsqueeze(-1))
         grad = p.mul_(spread.add_(by_logprob.unsqueeze(-1)).neg_())
     local = targets - start
     here = (local >= 0) & (local < columns)
     grad.scatter_add_(-1, local.clamp(0, columns - 1).unsqueeze(-1), (by_logprob * here).unsqueeze(-1))
-    return out.copy_(grad.mul_(inv_temperature))
+    return torch.mul(grad, inv_temperature, out=out)
+
+
+def _scale(values: Tensor, factor: float) -> Tensor:
+    """Multiply in place; the usual temperature of 1 costs no pass over the values."""
+    return values if factor == 1 else values.mul_(factor)
 
 
 def policy_epilogue(

@@ -1,4 +1,4 @@
-"""Launch parameters of the kernels and tile sizes of `linear_logprob`, by device."""
+"""Launch parameters of the kernels and tile sizes of `linear_logprob` and `linear_loss`, by device."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ KERNELS: dict[str, dict[str, dict[str, int]]] = {
 }
 # (rows, columns) of the logits that exist at a time. Forward tiles always have this size, so that every product has the
 # same shape and a token's log-prob does not depend on its neighbours. A backward tile has as many rows as there are
-# tokens, up to this limit: more rows mean fewer passes over the gradient of the weight.
+# tokens, up to this limit: more rows mean fewer passes over the gradient of the weight. For that reason, a tile of
+# `linear_loss`, which has whole rows, is as high as the size of "loss" allows (docs/kernels.md counts the bytes).
 TILES: dict[str, dict[str, tuple[int, int]]] = {
-    "NVIDIA H100": {"forward": (2048, 32768), "backward": (8192, 8192)},
-    "cpu": {"forward": (256, 4096), "backward": (512, 4096)},
+    "NVIDIA H100": {"forward": (2048, 32768), "backward": (8192, 8192), "loss": (2048, 81920)},
+    "cpu": {"forward": (256, 4096), "backward": (512, 4096), "loss": (512, 32768)},
 }
 
 
@@ -31,8 +32,13 @@ def tuned(op: str) -> dict[str, int]:
 
 
 def tile(direction: str, device: torch.device) -> tuple[int, int]:
-    """(rows, columns) of `linear_logprob`'s tiles; direction: forward | backward."""
+    """(rows, columns) of the tiles of logits; direction: forward | backward | loss."""
     return TILES["cpu" if device.type == "cpu" else _device_name()][direction]
+
+
+def whole_rows(columns: int, height: int, room: tuple[int, int]) -> int:
+    """Return how many rows of so many columns fill a tile as large as `room`: a multiple of `height`, at least once."""
+    return height * max(1, room[0] * room[1] // (height * columns))
 
 
 @cache

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import math
 
+from megarl.algorithms.loss import is_per_token
 from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.sharing import assumed_branches, layout_obstacle, recipe_obstacle
 from megarl.data.prefix_tree import KEYS_PER_TOKEN
 from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
-from megarl.ops.tuning import TILES
+from megarl.ops.tuning import TILES, whole_rows
 
 TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
 FP8_BYTES = {"tensorwise": 1.0, "blockwise": 1 + 4 / 128}  # of an activation, with its share of a float32 scale
@@ -58,10 +59,20 @@ def activations(
     }[learner.recompute]
     tokens = max(learner.micro_batch_tokens, 0 if shares else _unrolled(config)) / learner.context_parallel_size
     own_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
-    head = (tile * (4 + width) + tokens * arch.hidden_size * (width + 4)) * (behind == 0)
+    head = _head_bytes(config, arch, tokens, width, tile) * (behind == 0)
     head += MASK_BYTES * tokens * config.rollout.top_k * config.rollout.sampling_mask * (behind == 0)
     in_a_layer = (recomputed + transient) * own_tokens
     return layers * kept * own_tokens + (in_a_layer + head if local else max(in_a_layer, head))
+
+
+def _head_bytes(config: Config, arch: Architecture, tokens: float, width: int, tile: int) -> float:
+    """Return the bytes of the output layer's logits, and of the hidden states' copy and gradient."""
+    if not is_per_token(config.recipe):
+        return tile * (4 + width) + tokens * arch.hidden_size * (width + 4)
+    tiles = TILES["cpu" if tile == math.prod(TILES["cpu"]["backward"]) else "NVIDIA H100"]
+    height, columns = tiles["forward"][0], math.ceil(arch.vocab_size / config.learner.tensor_model_parallel_size)
+    rows = min(whole_rows(columns, height, tiles["loss"]), height * math.ceil(tokens / height))
+    return 4 * rows * (columns + arch.hidden_size) + 2 * width * tokens * arch.hidden_size
 
 
 def stage_layers(config: Config, arch: Architecture) -> list[int]:

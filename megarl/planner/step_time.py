@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from megarl.algorithms.loss import is_per_token
 from megarl.config import Config
 from megarl.models.family import Architecture
 from megarl.planner.engine_rates import ALL_REDUCE as ALL_REDUCE
@@ -78,7 +79,8 @@ def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: 
     passes = 2 if config.learner.lora else 3  # frozen weights need no gradient
     of_mlps, again = passes + (recompute != "none"), recompute == "full"
     dense = (passes + again) * projections + (3 + again) * attention + of_mlps * mlps
-    return Flop(2 * (dense + (passes + 1) * logits), 2 * of_mlps * experts)  # logits are always recomputed
+    of_head = passes + (not is_per_token(config.recipe))  # other losses compute the logits again
+    return Flop(2 * (dense + of_head * logits), 2 * of_mlps * experts)
 
 
 def step_seconds(

@@ -37,7 +37,7 @@ def interpreted():
     """Run the kernels themselves, in tiles of few rows: the interpreter takes milliseconds for each."""
     from megarl.ops import tuning
 
-    tiles = {"forward": (32, 32), "backward": (64, 32)}
+    tiles = {"forward": (32, 32), "backward": (64, 32), "loss": (64, 64)}
     with patch.object(Kernel, "interpreted", True), patch.dict(tuning.TILES["NVIDIA H100"], tiles):
         yield
 

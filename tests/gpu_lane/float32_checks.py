@@ -21,6 +21,7 @@ MAY_ROUND = {
     "megarl.learner.modules.lora:Adapter.forward": "activations",
     "megarl.learner.modules.lora:Adapter.merged": "the weights that engines get",
     "megarl.ops.linear:_LinearLogprob.backward": "the hidden states' gradient, once it is summed",
+    "megarl.ops.linear_loss:_Tile.backward": "the hidden states' gradient, once it is summed",
 }
 
 

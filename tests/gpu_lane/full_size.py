@@ -19,6 +19,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
 import emulated_gpu
 import torch
@@ -120,7 +121,8 @@ def repeat_h100_run(size, precision):
         learner = make_learner(make_config(Path(folder), precision, 257, 1025, learner=unfused))
     share = only_update(learner, make_batch([1025] * 32, 256, learner.arch.vocab_size))
     state.reset()
-    learner.update(share, 0)
+    with patch("megarl.learner.learner.is_per_token", lambda recipe: False):  # that run's head was linear_logprob
+        learner.update(share, 0)
     return native.peak() / GIB
 
 

@@ -34,6 +34,7 @@ WORDS = {
     "tensorwise": ["model.precision=fp8"],
     "blockwise": ["model.precision=fp8", "learner.fp8_recipe=blockwise"],
     "critic": ["recipe=ppo"],
+    "gspo": ["recipe=gspo"],  # a loss of whole sequences, whose head computes the logits twice
     "per_rank": ["run.checkpoint_format=dp_reshardable"],
     "lora": ["learner.lora.rank=4"],
     "overlap": [f"learner.overlap_{x}=true" for x in ("grad_reduce", "param_gather")]
@@ -89,6 +90,7 @@ BF16_ONLY = [
     "qwen3 2 tp=2 packing=false",
     "qwen2 1 offload=none attention_backend=fused megatron.apply_rope_fusion=false",
     "qwen2 2 tp=2 share_prompts=true recompute=full",
+    "qwen3 2 tp=2 overlap gspo",
     "qwen3 3 overlap",  # buckets are padded
     "llama 4 pp=2 overlap",
     "qwen2 2 critic precision_aware_optimizer=true bf16_moments per_rank",
@@ -162,7 +164,7 @@ class Case:
     @property
     def reference(self) -> "Case":
         """The same training on one rank."""
-        kept = (word for word in self.words if word in ("critic", "lora", "balance", "branches"))
+        kept = (word for word in self.words if word in ("critic", "gspo", "lora", "balance", "branches"))
         return Case(" ".join([self.model, "1", *kept]))
 
     def config(self, folder: str, precision: str = "bf16") -> Config:

@@ -24,14 +24,14 @@ class Bug(NamedTuple):
 
 BUGS = {
     "a mask stays on the host": Bug(
-        "megarl.learner.heads:policy_loss_of",
-        "mask=of_token(batch.mask)",
-        "mask=micro.of_token(batch.mask).flatten()",
+        "megarl.learner.heads:token_loss_of",
+        "inputs.values()]), device)",
+        "inputs.values()]), tokens.device)",
         "qwen2 1",
         "expected all tensors on cuda:0",
     ),
     "the output layer's gradient is overwritten": Bug(
-        "megarl.ops.linear:_add_product",
+        "megarl.ops.linear:add_product",
         "torch.addmm(total, left, right, out_dtype=total.dtype, out=total)",
         "torch.mm(left, right, out_dtype=total.dtype, out=total)",
         "qwen2 1 tensorwise micro_batch_tokens=128",
@@ -93,9 +93,9 @@ BUGS = {
         "megarl.learner.fast_paths:free_fp8_weights", ".clear()", "", "qwen2 1 blockwise", "rest: "
     ),
     "the FP8 loss is 10% too large": Bug(
-        "megarl.learner.learner:Learner.backward",
-        "loss=loss,",
-        "loss=lambda *given: loss(*given) * (1.1 if self.policy.module.config.fp8 else 1),",
+        "megarl.learner.heads:policy_head",
+        "*given, of_tile,",
+        "*given, lambda *tile: of_tile(*tile) * (1.1 if module.config.fp8 else 1),",
         "qwen2 1 tensorwise",
         "norm: ",
     ),
@@ -107,11 +107,11 @@ BUGS = {
         "float32: .*linear_logits",
     ),
     "the output layer's gradient is summed from bf16": Bug(
-        "megarl.ops.linear:_add_product",
+        "megarl.ops.linear:add_product",
         "torch.addmm(total, left, right, out_dtype=total.dtype, out=total)",
         "total.add_(left @ right)",
         "qwen2 1 tensorwise",
-        "float32: .*_add_product",
+        "float32: .*add_product",
     ),
     "routes are read before their download has finished": Bug(
         "megarl.learner.modules.routing:Routes.keep",

@@ -13,6 +13,7 @@ from full_size import published_config
 from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, table
 from published_models import MODELS
 
+from megarl.algorithms.loss import is_per_token
 from megarl.models.family import architecture, read_hf_config
 from megarl.ops.tuning import TILES
 from megarl.planner.memory import budget, communicators
@@ -155,18 +156,21 @@ def test_without_fusions_the_emulated_peaks_are_those_of_a_real_h100(evaluated):
 
 WORK = json.loads(work_table.RECORD.read_text())
 MOST_WORK = {"flop": 1.05, "bytes": 1.0, "launches": 1.1, "collective bytes": 1.0}  # times stock Megatron's
+MOST_OF = {"qwen3_4b": MOST_WORK | {"launches": 1.16}}  # its micro-batches have ten tiles of logits
 
 
-def assert_adds_little(sides):
+def assert_adds_little(name, sides):
     ratios = {kind: work_table.ratio(sides, kind) for kind in MOST_WORK}
-    assert all(0.9 < ratios[kind] <= most for kind, most in MOST_WORK.items()), ratios
+    assert all(0.9 < ratios[kind] <= most for kind, most in MOST_OF.get(name, MOST_WORK).items()), ratios
 
 
 def test_the_page_shows_the_recorded_work_which_is_within_its_limits():
     assert work_table.table(WORK) in work_table.PAGE.read_text()
     for name in work_table.CONFIGS:
         for precision in PRECISIONS:
-            assert_adds_little(WORK[name][precision])
+            assert_adds_little(name, WORK[name][precision])
+            if is_per_token(planned(name, precision)[0].recipe):
+                assert work_table.ratio(WORK[name][precision], "flop") <= 1.005
 
 
 @pytest.mark.full
@@ -176,7 +180,7 @@ def test_the_page_shows_the_recorded_work_which_is_within_its_limits():
 def test_an_update_does_little_more_work_than_stock_megatrons(name, precision, evaluated):
     """After a change to the learner's kernels, record the counts again with work_table.py."""
     sides = evaluated(f"work_table.totals('{name} model.precision={precision}', te_loss=False)")
-    assert_adds_little(sides)
+    assert_adds_little(name, sides)
     assert sides["megarl"]["syncs"] <= WORK[name][precision]["megarl"]["syncs"]
     for side, counts in sides.items():
         assert counts == pytest.approx(WORK[name][precision][side], rel=0.002)

@@ -17,7 +17,7 @@ from megarl.models.family import read_hf_config
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/results/work.md"
 RECORD = PAGE.with_suffix(".json")
-CONFIGS, PRECISIONS = ("qwen2_5_math_7b", "qwen3_30b_a3b", "qwen3_5_4b"), ("bf16", "fp8")
+CONFIGS, PRECISIONS = ("qwen2_5_math_7b", "qwen3_4b", "qwen3_30b_a3b", "qwen3_5_4b"), ("bf16", "fp8")
 PROMPT = 256  # tokens; megarl computes no logits for them, so longer prompts would flatter it
 MICRO_BATCHES = 32  # of the update; from the second on, all do the same
 WITH_TE = "stock with TE's loss"

@@ -48,6 +48,12 @@ def sums_gradients(module: Any, learner: Learner, patch: pytest.MonkeyPatch) -> 
     patch.setattr(module, "gather_from_sequence_parallel_region", summing)
 
 
+def loss_sums_gradients(learner: Learner, patch: pytest.MonkeyPatch) -> None:
+    """Only a loss of whole sequences sends its gradient through the gather."""
+    patch.setattr("megarl.learner.learner.is_per_token", lambda recipe: False)
+    sums_gradients(passes, learner, patch)
+
+
 def replaced(where: Any, name: str, value: Any, learner: Learner, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(where, name, value)
 
@@ -73,7 +79,7 @@ FAULTS: dict[str, tuple[str, Any, Callable[[Learner, pytest.MonkeyPatch], None]]
         TWO["TP=2"],
         partial(replaced, VocabularySlice, "sum", lambda _, values: values),
     ),
-    "context parallelism scales by its size": ("qwen3", TWO["CP=2"], partial(sums_gradients, passes)),
+    "context parallelism scales by its size": ("qwen3", TWO["CP=2"], loss_sums_gradients),
     "sequences are cut otherwise than the attention thinks": (
         "qwen3",
         TWO["CP=2"],

@@ -10,10 +10,12 @@ import math
 import os
 import sys
 import zlib
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import torch
 from dealing import collected, dealt, only_update
@@ -29,6 +31,8 @@ from megarl.learner.scatter import scatter
 from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, global_name
 from megarl.models.family import read_hf_config
+from megarl.ops.tuning import TILES
+from megarl.types import GuardError
 
 
 class Layout(NamedTuple):
@@ -349,6 +353,37 @@ def run_empty(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     return {"tensors": mesh.gather(len(before)), "changed": mesh.gather(changed)}
 
 
+def run_head(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
+    """Two epochs with deferred old log-probs. The head that computes the loss itself has many tiles, a loss that
+    Megatron scales, and an abandoned update before each; the head under autograd has none of these."""
+    config, recipe = config_for(model, layout), Recipe.named("grpo", entropy_coef=0.01, kl_coef=0.1)
+    config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"epochs": 2})})
+
+    def refuse(_) -> None:  # noqa: ANN001
+        raise GuardError("abandoned")
+
+    def epochs(scale: float) -> list[dict]:
+        learner, found = Learner(config, recipe, read_hf_config(model), mesh, shard_optimizer=False), []
+        for share in learner.updates(learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)):
+            assert share.scores == (not found)
+            if scale != 1:
+                learner.policy.module.config.grad_scale_func = lambda loss: loss * torch.tensor([scale])
+                with suppress(GuardError):
+                    learner.update(share, 0, check=refuse)
+            logprobs, _, loss = learner.backward(share)
+            assert torch.equal(logprobs, learner.score(share)[0]), "an on-policy ratio wouldn't be 1"
+            for gradients in learner.policy.gradients:
+                gradients.div_(scale)
+            found.append({"loss": loss, "gradients": gradients_of(learner.policy, learner)})
+            learner.policy.step(0.1)
+        return found
+
+    with patch.dict(TILES["cpu"], forward=(16, 24), loss=(32, 32)):
+        one_pass = epochs(8)
+    with patch("megarl.learner.learner.is_per_token", lambda recipe: False):
+        return {"one pass": one_pass, "autograd": epochs(1)}
+
+
 def state_of(learner: Learner) -> dict[str, torch.Tensor]:
     """This rank's weights, and every tensor of its optimizers' states, copied."""
     state = {}
@@ -365,6 +400,7 @@ OTHERS = {  # that aren't a recipe's
     "update": run_update,
     "lora": partial(run_update, lora=True),
     "empty": run_empty,
+    "head": run_head,
     "replay": run_replay,
     "balance": run_balance,
 }

@@ -169,6 +169,19 @@ def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
     assert (actual["entropy"] - expected["entropy"]).abs().max() < 1e-5
 
 
+@parametrize(
+    [("qwen3", name, "head") for name in ("TP=2 SP CP=2", "PP=2 CP=2 recompute")],
+    {("qwen3", name, "head") for name in ("TP=2 SP padded", "PP=2", "CP=2")},
+)
+def test_a_head_that_writes_its_gradients_early_gives_those_of_autograd(results, model, layout, what):
+    epochs = results[model, "reference", what]["autograd"]
+    assert len(epochs) == 2
+    for expected, actual in zip(epochs, results[model, layout, what]["one pass"], strict=True):
+        assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6)
+        for name, reference in expected["gradients"].items():
+            assert relative(actual["gradients"][name], reference) <= TOLERANCE, name
+
+
 @steps("update", "lora")
 def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]

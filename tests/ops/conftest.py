@@ -9,7 +9,7 @@ import pytest
 import torch
 from difficulties import CASES, WIDTHS, implementations
 
-from megarl.ops import linear, tuning
+from megarl.ops import linear, linear_loss, tuning
 
 
 def pytest_collection_modifyitems(items):
@@ -17,6 +17,7 @@ def pytest_collection_modifyitems(items):
     for item in items:
         quick = {
             "test_linear.py": "triton" not in item.name,
+            "test_linear_loss.py": "triton" not in item.name,
             "test_logits.py": "triton" not in item.name or "plain" in item.name,
             "test_epilogue.py": "k3 entropy 0.01" in item.name,
         }
@@ -42,7 +43,8 @@ def _is_of_the_selection(item):
 def ops(request, monkeypatch):
     """One of the implementations, which the public ops then use too."""
     chosen = implementations()[request.param]
-    monkeypatch.setattr(linear, "implementation", lambda tensor: chosen)
+    for module in (linear, linear_loss):
+        monkeypatch.setattr(module, "implementation", lambda tensor: chosen)
     return chosen
 
 
@@ -74,5 +76,5 @@ def small_blocks(monkeypatch):
     table["logit_stats"]["BLOCK_V"] = table["logit_grad"]["BLOCK_V"] = 16
     table["merge_stats"]["BLOCK_T"] = table["policy_epilogue"]["BLOCK_T"] = 16
     monkeypatch.setattr(tuning, "KERNELS", {name: table for name in tuning.KERNELS})
-    tiles = {"forward": (16, 20), "backward": (24, 12)}
+    tiles = {"forward": (16, 20), "backward": (24, 12), "loss": (32, 53)}
     monkeypatch.setattr(tuning, "TILES", {name: tiles for name in tuning.TILES})

@@ -9,6 +9,7 @@ from torch.profiler import ProfilerActivity, profile
 
 from megarl.ops import tuning
 from megarl.ops.linear import linear_logprob, listed_logprobs
+from megarl.ops.linear_loss import linear_loss
 
 ROWS, WIDTH, VOCABULARY = 40, 18, 53  # several tiles and blocks each way, none of them whole
 CASES = {
@@ -80,6 +81,20 @@ def check(case, vocabulary=VOCABULARY, group=None):
         expected = gradient(lambda w: exact(hidden, w), weight.double(), of)
         assert (by_weight - expected[mine]).abs().max() <= 1e-4
         assert expected.abs().max() > 0.1 or case == "all masked"
+
+    keep = arguments.get("keep", torch.ones(ROWS, dtype=torch.bool))
+    factors = [values[keep] for values in upstream(ROWS)]
+
+    def loss(logprobs, entropy, rows):
+        return (logprobs * factors[0][rows] + entropy * factors[1][rows]).sum().float()
+
+    x, w = hidden.clone().requires_grad_(), weight[mine].clone().requires_grad_()
+    *in_one_pass, total = linear_loss(x, w, targets, loss, tp_group=group, **arguments)
+    total.backward()
+    assert all(map(torch.equal, in_one_pass, found)), "an on-policy ratio wouldn't be 1"
+    assert abs(total - loss(found[0][keep], found[1][keep], slice(None))) <= 1e-4
+    assert (x.grad - gradient(lambda x: exact(x, weight), hidden.double())).abs().max() <= 1e-4
+    assert (w.grad - expected[mine]).abs().max() <= 1e-4
     return found
 
 
@@ -93,6 +108,7 @@ def check_on_a_rank():
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.set_num_threads(1)
+    tuning.TILES["cpu"] |= {"forward": (16, 20), "loss": (32, 7)}  # ranks must agree on the number of tiles
     groups = {size: dist.new_group(list(range(size))) for size in (1, 2, 4, 8)}
     for size, group in groups.items():
         for case in CASES if rank < size else ():
@@ -245,7 +261,7 @@ def test_the_logits_are_never_in_memory(on_cpu, monkeypatch, capsys):
         entropy = -(log_p.exp() * log_p).sum(-1)
         (log_p.gather(-1, targets[:, None]).sum() + entropy.sum()).backward()
 
-    tiles = [rows * columns * 4 for rows, columns in tuning.TILES["cpu"].values()]
+    tiles = [rows * columns * 4 for rows, columns in map(tuning.TILES["cpu"].get, ("forward", "backward"))]
     bound = 4 * max(tiles) + 2 * hidden.numel() * 4  # logits, two arrays in between, the boolean one; dh twice
     peaks = peak_bytes(ours), peak_bytes(naive)
     with capsys.disabled():

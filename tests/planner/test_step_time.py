@@ -60,7 +60,9 @@ def test_recomputation_repeats_the_forward_pass_of_what_it_names(tmp_path):
         config, arch = loaded("qwen3_32b", tmp_path, f"learner.recompute={recompute}")
         flop[recompute] = executed_flop(config, arch, lengths, update=True).dense
     forward, head = executed_flop(config, arch, lengths, update=False).dense, 2 * 151936 * 5120
-    assert flop["none"] == pytest.approx(3 * forward + head)
+    assert flop["none"] == pytest.approx(3 * forward)
+    config, arch = loaded("qwen3_32b", tmp_path, "recipe=gspo")  # which computes the logits twice
+    assert executed_flop(config, arch, lengths, update=True).dense == pytest.approx(3 * forward + head)
     assert flop["selective"] - flop["none"] == pytest.approx(2 * 64 * 3 * 5120 * 25600, rel=1e-3)
     assert flop["full"] - flop["none"] == pytest.approx(forward - head)
 

@@ -30,11 +30,12 @@ def test_a_small_run_writes_table_numbers_and_small_errors(tmp_path):
 
     rows = {(row["family"], row["name"]): row for row in written["rows"]}
     assert all(0 < row["p10"] <= row["p50"] <= row["p90"] and row["peak_bytes"] >= 0 for row in rows.values())
-    for family, name in (("logits", "logit_stats"), ("hidden", "linear_logprob")):
+    for family, name in (("logits", "logit_stats"), ("hidden", "linear_logprob"), ("hidden", "linear_loss")):
         error = rows[family, name]["errors"]
         assert error["logprob"] <= 2e-5 and error["entropy"] <= 1e-5 and rows[family, name]["over_floor"] > 0
     assert rows["logits", "logit_grad"]["errors"]["by_logits/rounding"] <= 1.1
     assert rows["hidden", "linear_logprob"]["errors"]["by_weight/rounding"] <= 4
+    assert rows["hidden", "linear_loss"]["errors"]["by_weight/rounding"] <= 4
     assert rows["hidden", "torch"]["errors"]["logprob"] > 1e-3  # bf16 logits: the errors are not 0 by construction
     assert rows.keys() >= {("logits", "torch"), ("epilogue", "policy_epilogue"), ("logits", "logit_grad, in place")}
     assert "needs a GPU" in written["absent"]["hidden: cut cross-entropy"]

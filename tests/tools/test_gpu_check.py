@@ -63,6 +63,7 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     # What each part is for was measured, and only what truly needs the card was not.
     for name in (
         "kernels: linear_logprob V=1000 bfloat16: gradient by weight",
+        "kernels: linear_loss V=1000 bfloat16: gradient by weight",
         "kernels: linear_logprob: log-prob error",
         "learner: bf16 padded: gradient, median of 4 recipes",
         "te: toy bf16: MFU",

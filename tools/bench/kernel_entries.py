@@ -172,6 +172,26 @@ def ours_from_hidden(dtype: torch.dtype) -> Callable[[Inputs], Run]:
     return from_hidden(function)
 
 
+def in_one_pass(dtype: torch.dtype) -> Callable[[Inputs], Run]:
+    """Entry of linear_loss, with the loss whose gradients the other entries are given."""
+
+    def make(x: Inputs) -> Run:
+        from megarl.ops.linear_loss import linear_loss
+
+        def loss(logprobs: Tensor, entropy: Tensor, rows: slice) -> Tensor:
+            return (logprobs * x.by_logprob[rows] + entropy * x.by_entropy[rows]).sum()
+
+        def run() -> Result:
+            hidden, weight = x.hidden.detach().requires_grad_(), x.weight.detach().requires_grad_()
+            logprobs, entropy, total = linear_loss(hidden, weight, x.targets, loss, logits_dtype=dtype)
+            total.backward()
+            return _result((logprobs, entropy), by_hidden=hidden.grad, by_weight=weight.grad)
+
+        return run
+
+    return make
+
+
 def plain(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     log_p = logits.float().log_softmax(-1)
     return log_p.gather(-1, targets.unsqueeze(-1)).squeeze(-1), -(log_p.exp() * log_p).sum(-1)
@@ -293,6 +313,8 @@ ENTRIES = [
     Entry(PRODUCT_ALONE, "hidden", product_alone, PRODUCTS[:1]),
     Entry("linear_logprob", "hidden", ours_from_hidden(torch.float32), PRODUCTS),
     Entry("linear_logprob, bf16 logits", "hidden", ours_from_hidden(torch.bfloat16), PRODUCTS),
+    Entry("linear_loss", "hidden", in_one_pass(torch.float32), PRODUCTS[1:]),
+    Entry("linear_loss, bf16 logits", "hidden", in_one_pass(torch.bfloat16), PRODUCTS[1:]),
     Entry("torch", "hidden", from_hidden(plain_linear), PRODUCTS),
     Entry("torch.compile", "hidden", compiled(from_hidden, plain_linear), PRODUCTS),
     Entry("verl, chunked torch", "hidden", verl_chunked, PRODUCTS, "verl"),

@@ -222,13 +222,14 @@ def bars(rows: list[dict], tokens: int, width: int, tile_bytes: int) -> list[tup
         ("logit_grad: time over the floor", get("logits", "logit_grad", "over_floor"), 1 / 0.85),
         ("logit_grad, in place: time over the floor", get("logits", "logit_grad, in place", "over_floor"), 1 / 0.85),
         ("linear_logprob: time over its four products", get("hidden", linear, "over_floor"), 1.2),
+        ("linear_loss: time over its three products", get("hidden", "linear_loss", "over_floor"), 1.2),
         ("logit_stats: bytes", get("logits", "logit_stats", "peak_bytes"), stats),
         ("logit_grad, in place: bytes", get("logits", "logit_grad, in place", "peak_bytes"), 0),
         ("linear_logprob: bytes beyond the gradient of the weight", None, tile_bytes + 4 * tokens * width),
     ]
     if (peak := get("hidden", linear, "peak_bytes")) is not None:
         found[-1] = (found[-1][0], peak - by["hidden", linear]["weight_gradient_bytes"], found[-1][2])
-    for family, name in (("logits", "logit_stats"), ("hidden", linear)):
+    for family, name in (("logits", "logit_stats"), ("hidden", linear), ("hidden", "linear_loss")):
         for of, called, limit in (("logprob", "log-prob", 2e-5), ("entropy", "entropy", 1e-5)):
             of_product = get(family, PRODUCT_ALONE, "errors", of) or 0.0
             found.append((f"{name}: {called} error", get(family, name, "errors", of), limit + 1.5 * of_product))

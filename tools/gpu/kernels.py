@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -15,7 +16,9 @@ from megarl.algorithms.loss import token_rule
 from megarl.algorithms.recipes import RECIPES
 from megarl.ops import reference
 from megarl.ops.implementation import implementation
-from megarl.ops.linear import _add_product, linear_logits, linear_logprob
+from megarl.ops.linear import add_product, linear_logits, linear_logprob
+from megarl.ops.linear_loss import linear_loss
+from megarl.ops.tuning import tile
 
 BENCHMARK = Path(__file__).resolve().parents[1] / "bench/kernels.py"
 GPU = torch.cuda.is_available()
@@ -32,7 +35,7 @@ def shapes(report: Report) -> tuple[tuple[int, ...], int, int]:
 def run(report: Report) -> None:
     torch.manual_seed(0)
     with torch.device("cuda" if GPU else "cpu"):
-        for check in (products, logits_ops, hidden_ops, epilogues):
+        for check in (products, logits_ops, hidden_ops, one_pass, epilogues, apex):
             with report.attempt(check.__name__):
                 check(report)
     with report.attempt("benchmark"):
@@ -49,7 +52,7 @@ def products(report: Report) -> None:
     untouched = space[200:].isnan().all() and space[:200, 999:].isnan().all()
     report.holds("what lies beside it is untouched", bool(untouched))
     total = torch.ones(200, 999)
-    _add_product(total, hidden, weight.t())
+    add_product(total, hidden, weight.t())
     report.at_most("bf16 product added to float32", _relative(total, exact + 1), 1e-5)
     # with TF32 the error would be 3e-4
     report.at_most("float32 product", _relative(linear_logits(hidden.float(), weight.float(), space), exact), 1e-5)
@@ -116,6 +119,52 @@ def hidden_ops(report: Report) -> None:
         report.at_most(f"{what}: tokens whose bits depend on their micro-batch", moved, 0)
         again = int((linear_logprob(hidden, weight, ids)[0] != before).sum())
         report.at_most(f"{what}: tokens that differ when run again", again, 0)
+
+
+def one_pass(report: Report) -> None:
+    """Compare linear_loss with linear_logprob, which `hidden_ops` has checked; at real shapes, over several tiles."""
+    vocabularies, tokens, width = shapes(report)
+    tokens += 0 if report.toy else tile("loss", torch.get_default_device())[0]
+    upstream = torch.randn(2, tokens)
+
+    def loss(logprobs: Tensor, entropy: Tensor, rows: slice) -> Tensor:
+        return _weighted((logprobs, entropy), upstream[:, rows])
+
+    for vocabulary, dtype in itertools.product(vocabularies, (torch.float32, torch.bfloat16)):
+        hidden, ids = torch.randn(tokens, width).to(dtype).requires_grad_(), torch.randint(0, vocabulary, (tokens,))
+        weight = (torch.randn(vocabulary, width) * 3 / width**0.5).to(dtype).requires_grad_()
+        by_weight = weight.main_grad = torch.zeros(weight.shape)
+        expected = linear_logprob(hidden, weight, ids)
+        _weighted(expected, upstream).backward()
+        by_hidden, hidden.grad, weight.main_grad = hidden.grad, None, torch.zeros(weight.shape)
+        logprobs, entropy, total = linear_loss(hidden, weight, ids, loss)
+        total.backward()
+        what = f"linear_loss V={vocabulary} {str(dtype).removeprefix('torch.')}"
+        moved = int(((logprobs != expected[0]) | (entropy != expected[1])).sum())
+        report.at_most(f"{what}: tokens whose bits differ from linear_logprob's", moved, 0)
+        limit = 1e-5 if dtype == torch.float32 else 1e-2
+        report.at_most(f"{what}: gradient by hidden", _relative(hidden.grad, by_hidden), limit)
+        report.at_most(f"{what}: gradient by weight", _relative(weight.main_grad, by_weight), limit)
+
+
+def apex(report: Report) -> None:
+    """Compare Apex's gradient accumulation with float64. megarl uses it in bf16 only, so fp32 is just reported."""
+    what = "Apex's gradient accumulation"
+    try:
+        from fused_weight_gradient_mlp_cuda import wgrad_gemm_accum_fp32
+    except ImportError as error:
+        return report.skipped(what, str(error))
+    if not GPU:
+        return report.skipped(what, "it needs a GPU")
+    _, tokens, width = shapes(report)
+
+    def error_in(dtype: torch.dtype) -> float:
+        x, grad = torch.randn(tokens, width).to(dtype), torch.randn(tokens, 2 * width).to(dtype)
+        wgrad_gemm_accum_fp32(x, grad, total := torch.ones(2 * width, width))
+        return _relative(total, 1 + grad.double().T @ x.double())
+
+    report.at_most(f"{what}, bfloat16", error_in(torch.bfloat16), 1e-5)
+    report.number(f"{what}, float32, which megarl doesn't use", error_in(torch.float32), "(TF32 would give 3e-4)")
 
 
 def epilogues(report: Report) -> None:

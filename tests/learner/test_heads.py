@@ -1,0 +1,43 @@
+"""Which recipes the head may compute in one pass, and that it then gives autograd's gradients."""
+
+import pytest
+import torch
+from layout_ranks import TESTED, Layout, make_learner, run_recipe
+
+from megarl.algorithms.loss import is_per_token
+from megarl.algorithms.recipe import Recipe
+from megarl.learner import fast_paths
+from megarl.ops.tuning import TILES
+
+
+def test_the_settings_decide_on_one_pass_and_not_the_name():
+    for name in ("raft", "raft_pp", "reinforce", "reinforce_rej", "grpo", "ppo"):
+        assert is_per_token(Recipe.named(name)) and is_per_token(Recipe.named(name, "minimal_rl"))
+    assert is_per_token(Recipe.named("gspo", ratio="token"))
+    assert not is_per_token(Recipe.named("grpo", ratio="sequence"))
+    assert not is_per_token(TESTED["own objective"])
+
+
+@pytest.mark.full
+@pytest.mark.slow
+def test_every_recipe_with_one_pass_has_the_gradients_of_autograd(mesh, qwen3, monkeypatch):
+    learner, scored = make_learner(str(qwen3), Layout(tokens=1000), mesh), {}
+    critic = learner.critic
+    monkeypatch.setitem(TILES, "cpu", TILES["cpu"] | {"forward": (128, 32), "loss": (128, 32)})
+    for recipe in filter(is_per_token, TESTED.values()):
+        with monkeypatch.context() as patch:
+            patch.delattr("megarl.learner.learner.policy_loss_of")
+            found = run_recipe(learner, recipe, critic, scored)
+        with monkeypatch.context() as patch:
+            patch.setattr("megarl.learner.learner.is_per_token", lambda recipe: False)
+            expected = run_recipe(learner, recipe, critic, scored)
+        assert torch.equal(found["logprobs"], expected["logprobs"]), recipe.name
+        assert found["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6), recipe.name
+        for name, gradient in expected["gradients"].items():
+            assert (found["gradients"][name] - gradient).norm() < 1e-5 * gradient.norm(), (recipe.name, name)
+
+
+def test_apex_accumulates_no_float32_gradients(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(fast_paths, "has_apex", lambda: True)
+    assert fast_paths.uses_apex(torch.bfloat16) and not fast_paths.uses_apex(torch.float32)
