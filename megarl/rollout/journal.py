@@ -67,6 +67,7 @@ class KeptResponses:
         self._files: dict[int, IO[bytes]] = {}  # training step -> its open file
         self._found: dict[int, dict[int, Response]] = {}  # step -> seed -> response, of an earlier process
         self._were_complete: set[int] = set()  # open steps that an earlier process has learned from
+        self._unwritable: set[int] = set()  # steps that are given up after a failed write
 
     def is_open(self, step: int) -> bool:
         """Whether `of` would answer for this step from memory; else it first reads and tidies the folder."""
@@ -103,6 +104,8 @@ class KeptResponses:
             get_on()
         except OSError as error:
             del self._files[request.due]
+            self._unwritable.add(request.due)
+            self._found[request.due] = {}
             self._say(f"{file.name}: {error.strerror}; the step's responses aren't kept")
 
     def complete(self, step: int, verdicts: Sequence[Any] = ()) -> None:
@@ -137,7 +140,7 @@ class KeptResponses:
         self._forget()
 
     def _open(self, step: int) -> dict[int, Response]:
-        if step not in self._files:
+        if step not in self._files and step not in self._unwritable:
             fence()
             if not self._found:
                 self._forget_unchecked(step)

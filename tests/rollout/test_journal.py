@@ -288,3 +288,20 @@ def test_a_failed_group_that_is_asked_for_alone_is_played_again_only_if_most_of_
     for i, request in enumerate(REQUESTS):
         kept.keep(request, replace(response(i), failure="no sandbox" if i < failed else None))
     assert sorted(KeptResponses(tmp_path, print).of(REQUESTS[:GROUP], GROUP, by_prompt=True)) == reused
+
+
+def test_a_full_disk_is_reported_once_for_a_step_that_asks_group_by_group(tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(28, "No space left on device")
+
+    kept = KeptResponses(tmp_path, (said := []).append)
+    with monkeypatch.context() as patched:
+        patched.setattr(journal, "record_of", full)
+        for request in REQUESTS:
+            assert kept.of([request], 1, by_prompt=True) == {}
+            kept.keep(request, response(0))
+    kept.complete(4)
+    assert len(said) == 1 and "No space" in said[0] and not [*tmp_path.glob("rollouts/whole_*")]
+    kept.of([later := replace(REQUESTS[0], due=5)], 1)
+    kept.keep(later, response(0))
+    assert (tmp_path / "rollouts/step_000006").stat().st_size
