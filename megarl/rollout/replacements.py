@@ -9,7 +9,7 @@ from functools import partial
 from megarl.algorithms.credit import is_filtered
 from megarl.config import Config
 from megarl.data.prompts import PromptSet
-from megarl.rewards.unscored import score_unscored
+from megarl.rewards.unscored import FINISHED, score_unscored
 from megarl.types import Prompt, RewardStatus, SampleGroup
 
 Draw = Callable[..., Awaitable[list[SampleGroup]]]  # (prompts, `first`: index of each one's first sample) -> groups
@@ -76,10 +76,11 @@ class Replacements:
 
     def _is_lost(self, group: SampleGroup) -> bool:
         """Whether the recipe filters the group, whatever the step's other groups score. Their lowest score may become
-        that of its truncated and empty responses, so it is judged beside one that is lower than any."""
+        that of its truncated and empty responses, so beside a finished response they count as lower than any."""
         if self._is_per_slot:
             group, worst = SampleGroup(group.prompt, [*map(copy, group.samples)]), copy(group.samples[0])
-            worst.status, worst.score = RewardStatus.WRONG, -(2.0**100)
+            has_finished = any(sample.status in FINISHED for sample in group.samples)
+            worst.status, worst.score = RewardStatus.WRONG, -(2.0**100) if has_finished else 0.0
             truncated = self._config.of_tasks[group.prompt.task].reward.truncated_score
             score_unscored([group, SampleGroup(group.prompt, [worst])], truncated)
         return is_filtered(self._config.recipe, group)

@@ -70,6 +70,14 @@ def letters(samples):
     return "".join(of_status[sample.status] for sample in samples)
 
 
+@pytest.mark.parametrize(("truncated", "replaced"), [(None, 6), (0.0, 6), (-1.0, 0)])
+def test_a_group_of_truncated_and_unanswered_responses_is_replaced_if_they_score_alike(truncated, replaced):
+    recipe = {"name": "grpo", "backfill": "resample", "backfill_rounds": 2, "group_filter": "zero_variance"}
+    steps = Steps(recipe, lambda prompt, index: "tn"[index % 2])
+    steps.config = parse_config(yaml.safe_load(dump_config(steps.config)) | {"reward": {"truncated_score": truncated}})
+    assert len(steps.sample(0).replaced) == replaced
+
+
 def contents(rollout):
     """All that a rollout holds, to compare."""
 
