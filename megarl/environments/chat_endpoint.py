@@ -11,7 +11,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -30,6 +30,9 @@ MODEL = {"id": "policy", "object": "model", "created": 0, "owned_by": "megarl"}
 ROUTES: dict[str, Api] = {"chat/completions": "chat", "responses": "responses"}
 ROUTES |= {"messages": "messages", "v1/messages": "messages"}
 RETRIED = "x-stainless-retry-count"  # header in which OpenAI's and Anthropic's clients count their attempts
+READ_TIMEOUT = "x-stainless-read-timeout"  # and that in which they tell it, in seconds
+HTTPX_SECONDS = 5.0  # httpx's default read timeout
+PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"
 MAX_BYTES = 2**30  # of a conversation
 TOO_LONG = "maximum context length exceeded: rollout.max_response_tokens or environment.max_tokens is used up"
 LIMIT_CODE = "context_length_exceeded"  # as in OpenAI's API
@@ -96,7 +99,7 @@ class _Chat:
         if request.headers.get(RETRIED, "0") == "0" or hash(body) not in self._requests:
             self._tasks.append(asyncio.create_task(self._reply(api, body)))
             self._requests[hash(body)] = self._tasks[-1]
-        if isinstance(reply := await asyncio.shield(self._requests[hash(body)]), BadRequest):
+        if isinstance(reply := await _kept_alive(request, self._requests[hash(body)]), BadRequest):
             return _error(reply.reason, 400, reply.code)
         return web.Response(
             text=reply.body, content_type="text/event-stream" if reply.is_stream else "application/json"
@@ -151,6 +154,20 @@ class _Chat:
         if request.text is None and api == "chat":
             request = replace(request, tools=checked_tools(asked.get("tools") or ()))
         return replace(request, messages=[*map(images.restored, request.messages)])
+
+
+async def _kept_alive(request: Any, reply: asyncio.Task[Reply | BadRequest]) -> Reply | BadRequest:
+    """Wait for a reply, which outlives the request. Interim responses restart the client's read timeout, which would
+    otherwise mask the episodes whose turns are long or wait for the KV cache. Only clients that are known to skip
+    them get any: `http.client` would take one for the answer."""
+    timeout = HTTPX_SECONDS if request.headers.get("user-agent", "").startswith("python-httpx") else 0.0
+    with suppress(KeyError, ValueError):
+        timeout = float(request.headers[READ_TIMEOUT])
+    while timeout > 0 and request.transport and not reply.done():
+        await asyncio.wait([reply], timeout=timeout / 4)
+        if request.transport and not reply.done():
+            request.transport.write(PROCESSING)
+    return await asyncio.shield(reply)
 
 
 def _choice(request: ChatRequest, said: Said) -> Json:

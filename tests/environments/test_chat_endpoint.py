@@ -220,6 +220,18 @@ def test_a_refused_request_changes_nothing_and_a_score_without_a_turn_does_not_c
     assert not model.requests and response.score is None and "share a client" in response.failure
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("client", [AsyncOpenAI, anthropic.AsyncAnthropic])
+def test_a_turn_may_outlast_the_clients_timeout(model, client, monkeypatch):
+    async def agent(opened):
+        route = opened.chat.completions if client is AsyncOpenAI else opened.messages
+        await route.create(model="m", messages=ASKED, max_tokens=100, timeout=3)
+        return 1.0
+
+    monkeypatch.setattr(model, "seconds", 4)
+    assert run(model, agent, client=client).score == 1 and len(model.requests) == 1
+
+
 def test_a_retry_of_the_client_gets_the_same_answer_and_a_bad_call_is_counted(model):
     async def agent(client):
         create = partial(ask, client, ASKED, tools=TOOLS, parallel_tool_calls=False)

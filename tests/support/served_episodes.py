@@ -64,6 +64,7 @@ class Served:
         )
         self.tokenizer, self.reader = tokenizer, Reader(self.config, tokenizer)
         self.parser, self.says, self.requests = Parser(self.config, self.reader), "", []
+        self.seconds = 0  # that a turn takes
 
     @property
     def contexts(self):
@@ -88,6 +89,8 @@ class Served:
 
     async def _generate(self, requests, sampling):
         self.requests += requests
+        if self.seconds:
+            await asyncio.sleep(self.seconds)
         whole = self.encoded(self.says) if isinstance(self.says, str) else self.says
         ids = np.array(whole[: sampling.max_tokens], np.int32)
         reason = "stop" if len(ids) == len(whole) else "length"
