@@ -37,13 +37,13 @@ RECIPES = {
 }
 
 
-def simulation(workload, recipe="grpo", engines=1, cache=6400, **more):
+def simulation(workload, recipe="grpo", engines=1, cache=6400, limit=SAMPLING.max_tokens, **more):
     values = {
         "model": {"path": "unused"},
         "data": {"train": "arithmetic"},
         "recipe": recipe,
         "schedule": {"prompts_per_step": 12, "samples_per_prompt": 4},
-        "rollout": {"engines": engines, "max_response_tokens": SAMPLING.max_tokens},
+        "rollout": {"engines": engines, "max_response_tokens": limit},
         "environment": {"name": "calculator"} if workload.turns > 1 else {},
     }
     return Simulation(parse_config(values), replace(RATES, cache_tokens=cache), workload, **more)
@@ -128,6 +128,16 @@ def test_episodes_keep_their_histories_in_a_cache_that_holds_a_sixth_of_them():
 def test_slow_tools_leave_no_engine_idle(seconds):
     slow = replace(EPISODES, tool_seconds=seconds)
     assert figures(slow)["seconds"] < 1.05 * figures(slow, policy="edf48da")["seconds"]
+
+
+def test_short_episodes_under_a_large_limit_start_at_once():
+    case = {"workload": replace(EPISODES, turns=3, median=100), "cache": 100_000, "limit": 15_000}
+    assert figures(**case)["seconds"] < 1.02 * figures(**case, policy="edf48da")["seconds"]
+
+
+def test_episodes_that_barely_outgrow_the_cache_wait_for_their_tools_in_one_wave():
+    case = {"workload": replace(EPISODES, turns=6, median=100, tool_seconds=4), "cache": 28_000}
+    assert figures(**case)["seconds"] < 1.02 * figures(**case, policy="edf48da")["seconds"]
 
 
 def test_episodes_that_wait_for_each_other_all_start():

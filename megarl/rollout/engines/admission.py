@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from megarl.rollout.engines.messages import Request
 
@@ -31,6 +31,11 @@ class RunningMean:
         self.value += (value - self.value) / self.count
 
 
+def typical_tokens(length: RunningMean) -> int:
+    """A running response or episode is halfway, on average."""
+    return int(length.value / 2) + 1
+
+
 @dataclass(eq=False)
 class Affinity:
     """The engine that has a prefix in its cache. Requests that share this object go there, as long as it serves."""
@@ -51,10 +56,12 @@ class Reservation(Affinity):
 class EpisodeReservation(Reservation):
     """It lasts over all turns, and is held while a tool runs: vLLM would evict the history that is needed next."""
 
+    length: RunningMean = field(kw_only=True)  # of the episodes of its kind that have ended
     turns: int = 0  # that are requested and not answered
     context: int = 0  # tokens that its latest turn has read
     longest: int = 0  # tokens beyond the prefix, after any turn
     expiry: asyncio.TimerHandle | None = None  # set while it is held for a tool
+    answered: float = 0.0  # when its environment last took over
     is_over: bool = False
 
 
@@ -85,6 +92,7 @@ class CacheLedger:
     def __init__(self) -> None:
         self.held: dict[Reservation, None] = {}
         self.load = 0  # typical tokens of all that is assigned to the engine, also of episodes that aren't held
+        self.is_crowded = False  # whether anything has lacked room since the engine was last without load
         self._chunks = Counter[int]()
         self._tokens = self._expected = 0
 
@@ -108,6 +116,12 @@ class CacheLedger:
         one.tokens = tokens
         self._count(one, is_held)
 
+    def estimate(self, one: EpisodeReservation) -> None:
+        """Size a paused episode by the lengths that have become known since it began."""
+        if one not in self.held:
+            self.load += typical_tokens(one.length) - one.typical
+            one.typical = typical_tokens(one.length)
+
     def fits(self, one: Reservation, capacity: float) -> bool:
         """An empty cache takes anything, so nothing waits for ever."""
         room = capacity * (ADMIT_SHARE if isinstance(one, EpisodeReservation) else 1)
@@ -117,6 +131,7 @@ class CacheLedger:
     def shed(self, capacity: float) -> None:
         """Release the shortest episodes, which are the cheapest to prefill again, until the rest fit."""
         while CHUNK * len(self._chunks) + self._tokens > capacity:
+            self.is_crowded = True
             episodes = [one for one in reversed(self.held) if isinstance(one, EpisodeReservation)]
             if len(episodes) < 2:
                 return
@@ -133,12 +148,18 @@ class EpisodePace:
     def __init__(self) -> None:
         self.growth = RunningMean(0.0, 256)  # tokens from one turn's prompt to the next
         self.turn_seconds = RunningMean(0.0, 256)
+        self.tool_seconds = RunningMean(0.0, 256)
         self.expired = RunningMean(0.0, 256, count=16)  # share of the tool calls that outlast `patience`
 
     @property
     def patience(self) -> float:
         """The seconds for which an episode's cache is held while it waits for its environment."""
         return min(LEAST_HOLD_SECONDS + HOLD_TURNS * self.turn_seconds.value, HOLD_SECONDS)
+
+    @property
+    def overcommit(self) -> float:
+        """How many caches' worth of episodes finish sooner together than in two waves, which each wait for tools."""
+        return 1 + self.tool_seconds.value / HOLD_SECONDS
 
     @property
     def has_slow_tools(self) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 
 from megarl.rollout.engines.admission import (
     CHUNK,
+    HOLD_SECONDS,
     Affinity,
     CacheLedger,
     EpisodePace,
@@ -22,12 +23,14 @@ from megarl.rollout.engines.admission import (
     Reservation,
     RunningMean,
     prefix_of,
+    typical_tokens,
 )
 from megarl.rollout.engines.messages import Request, Response, Sampling
 from megarl.rollout.engines.replica import EngineReplica, PendingRequest
 
 SPREAD_RATIO = 12  # a group is spread over engines if responses are so many times as long as its prompt
-PAUSE_SECONDS = 240.0  # the longest that a turn is held back: an agent's HTTP client would time out
+FIRST_EPISODE_TOKENS = 2048  # a guess with which a GPU's cache admits enough episodes for full batches
+PAUSE_SECONDS = 240.0  # the longest that a turn is held back: an agent may have a deadline
 SETUP_SECONDS = 0.5  # for which room is held before an episode's first turn, at least
 Assigned = dict[int, list[PendingRequest]]  # serving engine -> the requests that it is about to get
 
@@ -48,7 +51,7 @@ class Entry:
         """Size the reservations by what is known now. They must be on no engine."""
         if self.length:
             for one in self.reservations:
-                one.typical = int(self.length.value / 2) + 1  # a running one is halfway, on average
+                one.typical = typical_tokens(self.length)
                 one.tokens = 0 if self.admitted else one.typical
 
     @property
@@ -117,7 +120,7 @@ class RequestQueue:
     async def episode(self, request: Request, sampling: Sampling, siblings: Affinity) -> AsyncIterator[Affinity]:
         """Wait until an engine has room for an episode; yield the affinity for its turns."""
         length, admitted = self._length(sampling, of_episodes=True), asyncio.get_running_loop().create_future()
-        episode = EpisodeReservation(None, prefix_of(request))
+        episode = EpisodeReservation(None, prefix_of(request), length=length)
         near = Affinity() if _is_worth_spreading(request, length) else siblings
         heapq.heappush(self._waiting, Entry((request.due, next(self._arrivals)), [], [episode], near, admitted, length))
         self._wake()
@@ -168,6 +171,8 @@ class RequestQueue:
             if fits := self._fits(entry, index) or not entry.awaited:
                 self._start(heapq.heappop(self._waiting), index, assigned)
                 loads[index] = self.ledgers[index].load
+            else:
+                self.ledgers[index].is_crowded = True
             if not (fits and is_open(index)):
                 del loads[index]
 
@@ -186,16 +191,21 @@ class RequestQueue:
 
     def _fits(self, entry: Entry, index: int) -> bool:
         ledger, first = self.ledgers[index], entry.reservations[0]
+        if isinstance(first, EpisodeReservation) and first.engine == index:
+            ledger.estimate(first)
         return first in ledger.held or ledger.fits(first, self._capacity(index))
 
     def _capacity(self, index: int) -> float:
-        return math.inf if self._pace.has_slow_tools else self._replicas[index].cache_tokens or math.inf
+        """A cache is overcommitted only as long as that lets all of its episodes run."""
+        factor = 1 if self.ledgers[index].is_crowded else self._pace.overcommit
+        return math.inf if self._pace.has_slow_tools else factor * self._replicas[index].cache_tokens or math.inf
 
     def _length(self, sampling: Sampling, of_episodes: bool = False) -> RunningMean:
-        """Until some have ended, episodes are taken to reach their limit, and responses a quarter of it."""
+        """Until some have ended, responses are taken to reach a quarter of their limit. Episodes are taken to be
+        short: pausing those that outgrow the cache costs less than holding back those that don't."""
         limit = sampling.max_tokens
-        guess = RunningMean(limit, window=4096) if of_episodes else RunningMean(limit / 4, window=4096, count=64)
-        return self._lengths.setdefault((of_episodes, sampling.max_tokens), guess)
+        guess, weight = (min(limit, FIRST_EPISODE_TOKENS), 1) if of_episodes else (limit / 4, 64)
+        return self._lengths.setdefault((of_episodes, limit), RunningMean(guess, window=4096, count=weight))
 
     def _bind(self, one: Reservation, index: int) -> None:
         if isinstance(one, EpisodeReservation) and one.is_over:  # a turn that its environment hasn't waited for
@@ -210,6 +220,7 @@ class RequestQueue:
         if one.engine is not None:
             self.ledgers[one.engine].release(one)
             self.ledgers[one.engine].load -= one.typical + CHUNK * len(one.prefix)
+            self.ledgers[one.engine].is_crowded &= self.ledgers[one.engine].load > 0
             one.engine = None
 
     def _end_response(self, number: int, length: RunningMean, response: asyncio.Future[Response]) -> None:
@@ -229,6 +240,8 @@ class RequestQueue:
             episode.expiry.cancel()
             if episode.context:
                 self._pace.expired.add(0)
+        if episode.context and not episode.turns:
+            self._pace.tool_seconds.add(min(turn.response.get_loop().time() - episode.answered, HOLD_SECONDS))
         if not episode.context:  # an agent may bring a prompt of its own
             was_held = episode in ledger.held
             self._unbind(episode)
@@ -243,6 +256,8 @@ class RequestQueue:
         self._of_requests[turn.number] = episode
         turn.response.add_done_callback(partial(self._end_turn, turn.number, episode))
         ledger.resize(episode, max(len(tokens) - CHUNK * len(episode.prefix), 0) + int(self._pace.growth.value))
+        if not ledger.is_crowded:
+            ledger.hold(episode)
         ledger.shed(self._capacity(index))
         if episode in ledger.held:
             return self._pinned.append(entry)
@@ -264,6 +279,7 @@ class RequestQueue:
         del self._of_requests[number]
         episode.turns -= 1
         if not (episode.turns or episode.is_over):
+            episode.answered = response.get_loop().time()
             self._await_environment(episode)
 
     def _await_environment(self, episode: EpisodeReservation) -> None:
