@@ -36,6 +36,7 @@ learner:
 rollout:
   engines: 8
   tensor_parallel_size: 16 # at 8, the weights leave no room for a sync, and hardly any for the KV cache
+  decode_context_parallel_size: auto # 4: the GPUs that share a key-value head each cache a quarter of its tokens
   nodes_per_engine: 2
   max_response_tokens: 8192
   gpu_memory_utilization: 0.8

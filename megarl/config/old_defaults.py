@@ -16,6 +16,7 @@ CONFIG_VALUES: dict[str, dict[str, Any]] = {
     "qwen2_5_math_7b": {"run.steps": 400, "rollout.max_sequences": 256},
     "qwen3_4b": {"rollout.engines": 8, "rollout.tensor_parallel_size": 1, "rollout.max_sequences": 256},
     "qwen3_30b_a3b": {"rollout.engines": 8, "rollout.tensor_parallel_size": 2, "rollout.max_sequences": 256},
+    "qwen3_235b_a22b": {"rollout.decode_context_parallel_size": 1},
     "study_paper": {
         "data.train": "data/numina_paper.jsonl",
         "reward.name": "math",

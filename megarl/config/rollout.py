@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from megarl.config.section import Changeable, Runtime, Section, TrainingOnly
 from megarl.config.vllm_arguments import VllmArguments, check_not_owned
@@ -35,6 +35,11 @@ class RolloutConfig(Section):
     tensor_parallel_size: Changeable[int] = Field(1, ge=1, description="GPUs per engine")
     expert_parallel: Changeable[bool] = Field(
         False, description="MoE: give each GPU of an engine whole experts, not a shard of every expert (GPU only)"
+    )
+    decode_context_parallel_size: Changeable[int | Literal["auto"]] = Field(
+        1,
+        description="GPUs that shard a key-value head's cache by tokens, where tensor_parallel_size exceeds those "
+        "heads; auto: as many as the model and the other settings allow (GPU only)",
     )
     nodes_per_engine: Runtime[int] = Field(1, ge=1, description="nodes that an engine's GPUs are spread over")
     load_balancing: Runtime[Literal["auto", "queue", "round_robin"]] = Field(
@@ -125,6 +130,13 @@ class RolloutConfig(Section):
     vllm: Runtime[VllmArguments] = Field(
         {}, description="further arguments of vllm.LLM, such as max_num_batched_tokens"
     )
+
+    @field_validator("decode_context_parallel_size", mode="before")
+    @classmethod
+    def _is_size_or_auto(cls, size: object) -> object:
+        if size != "auto" and not (type(size) is int and size >= 1):
+            raise UserError(f"rollout.decode_context_parallel_size={size!r}: should be a positive integer, or auto")
+        return size
 
     @model_validator(mode="after")
     def _engines_fit(self) -> RolloutConfig:

@@ -24,6 +24,7 @@ OF_PIXELS = ("mm_processor_kwargs", "mm_device_do_normalize")  # owned with imag
 OWNED = {
     "use rollout.tensor_parallel_size": "tensor_parallel_size",
     "use rollout.expert_parallel": "enable_expert_parallel",
+    "use rollout.decode_context_parallel_size": "decode_context_parallel_size",
     "use rollout.nodes_per_engine": "nnodes node_rank master_addr master_port",
     "use rollout.engines": "data_parallel_*",
     "use rollout.placement": "distributed_executor_backend device_ids",

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from megarl.config import Config
+from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
 from megarl.planner.flops import Gpu
-from megarl.planner.memory import ENGINE_GIB, Budget, cached_per_token, parameters
+from megarl.planner.memory import ENGINE_GIB, NODE, Budget, cached_per_token, parameters
 from megarl.runtime.memory import GIB
 
 MATH, MEMORY = 0.4, 0.6  # shares reached: of a GPU's bf16 peak in large GEMMs, of its bandwidth in decoding
 LAYER = 100e-6  # seconds of a layer's small kernels in a decoding step
-ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between an engine's GPUs
+ALL_REDUCE = 10e-6  # seconds to all-reduce a few tokens between the GPUs of a node
+NETWORK_HOP = 20e-6  # further seconds of it for each doubling of the nodes
+NETWORK = 50e9  # bytes per second and GPU, between nodes
+# Further seconds of a layer under DCP. vLLM all-gathers the queries and the log-sum-exps and reduce-scatters the
+# outputs; small kernels rescale them, attend to the step's own tokens and merge both.
+DCP_LAYER = 3 * ALL_REDUCE + LAYER / 4
 
 
 @dataclass(frozen=True)
@@ -27,6 +34,7 @@ class EngineRates:
     computed_token: float  # of the GEMMs, once they are compute-bound
     cached_token: float  # to read its keys and values
     attended_pair: float  # of a query and a key, in prefill
+    exchanged_token: float = 0.0  # to pass its activations between the engine's GPUs
 
     def reading(self, tokens: float) -> float:
         """Return the time to read the weights that so many tokens need."""
@@ -34,26 +42,37 @@ class EngineRates:
 
     def step(self, tokens: float, cached: float) -> float:
         """Return the time of a step that computes `tokens` and reads `cached` ones, without prefill's attention."""
-        return self.launches + max(self.reading(tokens), tokens * self.computed_token) + cached * self.cached_token
+        weights = max(self.reading(tokens), tokens * self.computed_token)
+        return self.launches + weights + tokens * self.exchanged_token + cached * self.cached_token
 
     def attention(self, start: float, end: float) -> float:
         """Return the time of attention in the prefill of a sequence's tokens from `start` to `end`."""
         return self.attended_pair * (end * end - start * start) / 2
 
 
+def all_reduce(gpus: int, gpu: Gpu) -> tuple[float, float]:
+    """Return the latency of an all-reduce and its seconds per byte. A node's GPUs share the traffic between nodes."""
+    near, nodes = min(gpus, NODE), max(gpus / NODE, 1)
+    per_byte = 2 * (1 - 1 / near) / gpu.link + 2 * (1 - 1 / nodes) / (NODE * NETWORK)
+    return ALL_REDUCE * (gpus > 1) + NETWORK_HOP * math.log2(nodes), per_byte
+
+
 def engine_rates(config: Config, arch: Architecture, of: Budget, gpu: Gpu) -> EngineRates:
     size, count = config.rollout.tensor_parallel_size, parameters(arch)
     bandwidth, flops = gpu.memory * MEMORY, size * gpu.flops * MATH
-    parameter = (4 if config.model.precision == "fp32" else 2) / size / bandwidth
+    width, shards = 4 if config.model.precision == "fp32" else 2, decode_context_size(config, arch)
+    parameter, (latency, per_byte) = width / size / bandwidth, all_reduce(size, gpu)
+    queries = (shards - 1) * arch.num_attention_heads / size * arch.head_dim  # that a GPU gets from the others
     routed = arch.experts.per_token / arch.experts.count if arch.experts else 0.0
     token = max(cached_per_token(config, arch), 1)
     return EngineRates(
         cache_tokens=int(max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB / token),
-        launches=arch.num_layers * (LAYER + 2 * ALL_REDUCE * (size > 1)),
+        launches=arch.num_layers * (LAYER + 2 * latency + DCP_LAYER * (shards > 1)),
         dense=(count.active - count.experts * routed) * parameter,
         experts=count.experts * parameter,
         routed=routed,
         computed_token=2 * count.active / flops,
         cached_token=token / bandwidth,
         attended_pair=2 * arch.global_layers * arch.pair_products / flops,
+        exchanged_token=2 * arch.num_layers * width * (arch.hidden_size * per_byte + queries / gpu.link),
     )

@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any
 
 from megarl.config import Config
+from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
 from megarl.runtime.memory import GIB
 
@@ -18,9 +19,10 @@ OWN_GRAPHS = ("compilation_config", "optimization_level")
 
 
 def engine_communicators(config: Config, arch: Architecture) -> int:
-    """Count a worker's NCCL communicators: for TP and, in any MoE, for EP. vLLM creates them before it measures the
+    """Count a worker's NCCL communicators: for TP, DCP and, in any MoE, EP. vLLM creates them before it measures the
     GPU, so they lie outside of rollout.gpu_memory_utilization, and it keeps them while it sleeps."""
-    return (config.rollout.tensor_parallel_size > 1) * (2 if arch.experts else 1)
+    groups = 1 + bool(arch.experts) + (decode_context_size(config, arch) > 1)
+    return groups * (config.rollout.tensor_parallel_size > 1)
 
 
 @cache

@@ -12,6 +12,7 @@ from functools import cache
 
 from megarl.config import Config
 from megarl.models.adapters import adapted_rows
+from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.mtp import head_parameters
 from megarl.models.vision import encoder_parameters
@@ -235,7 +236,8 @@ def cached_per_token(config: Config, arch: Architecture) -> float:
     width = 4 if config.model.precision == "fp32" else 2
     width = 1 if config.rollout.kv_cache_dtype == "fp8" else width
     with_head = 1 + 1 / arch.global_layers if config.rollout.speculative_tokens else 1  # the MTP head is one more
-    return arch.cached_numbers(config.rollout.tensor_parallel_size) * with_head * width
+    numbers = arch.cached_numbers(config.rollout.tensor_parallel_size) / decode_context_size(config, arch)
+    return numbers * with_head * width
 
 
 def cached_per_sequence(config: Config, arch: Architecture, tokens: float) -> float:

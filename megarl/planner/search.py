@@ -26,6 +26,7 @@ from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
 from megarl.config.learner import LoraConfig
+from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
 from megarl.models.storage.quantization import refuse_quantized
 from megarl.planner.engine_advice import engine_advice
@@ -113,6 +114,7 @@ class Layout:
         found["learner.expert_tensor_parallel_size"] = learner.expert_tp_size
         found |= {f"learner.{name}": getattr(learner, name) for name in ("micro_batch_tokens", "recompute", "offload")}
         names = ["engines", "tensor_parallel_size", "nodes_per_engine", "gpu_memory_utilization"]
+        names += rollout.model_fields_set & {"decode_context_parallel_size"}
         return found | {f"rollout.{name}": getattr(rollout, name) for name in names}
 
 
@@ -279,6 +281,8 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengt
         if size > NODE and not crowded:
             break
         engines = {"tensor_parallel_size": size, "engines": gpus // size, "nodes_per_engine": -(-size // NODE)}
+        if config.rollout.decode_context_parallel_size not in (1, "auto"):  # it may not fit engines of this size
+            engines["decode_context_parallel_size"] = decode_context_size(_changed(config, rollout=engines), arch)
         for offload in KEPT if config.engines_sleep else ["none"]:
             spread = _changed(config, learner={"offload": offload}, rollout=engines)
             of = budget(spread, arch, gpus, gpus, gpu.gib, gpu.own_layers or bool(missing))

@@ -14,6 +14,7 @@ from megarl.planner.engine_rates import ALL_REDUCE as ALL_REDUCE
 from megarl.planner.engine_rates import LAYER as LAYER
 from megarl.planner.engine_rates import MATH as MATH
 from megarl.planner.engine_rates import MEMORY as MEMORY
+from megarl.planner.engine_rates import NETWORK as NETWORK
 from megarl.planner.engine_rates import engine_rates
 from megarl.planner.flops import Gpu
 from megarl.planner.memory import (
@@ -29,7 +30,6 @@ from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
 EXPERT_MATH = 0.2  # of the peak in experts' GEMMs, which are small and wait for the rank with the most tokens
-NETWORK = 50e9  # bytes per second and GPU, between nodes
 EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
 FILTERED = 0.4  # share of the groups that a round leaves in need of another
 SPREAD = 0.8  # variance over squared mean, of lengths far below their limit
@@ -174,8 +174,9 @@ def _generation_seconds(config: Config, arch: Architecture, of: Budget, gpus: in
     reading = cached_per_sequence(config, arch, _running_tokens(config, lengths)) / (gpu.memory * MEMORY)
     decoded = max(responses / at_once, 1) * own * (rates.step(at_once, 0) + at_once * reading)
     tail = max(rollout.max_response_tokens - lengths.response, 0) * rounds * (rates.step(1, 0) + reading)
-    prompts = config.schedule.prompts_per_step * rounds / engines * lengths.prompt * rates.computed_token
-    said = responses * lengths.tool * (rates.computed_token + rates.attended_pair * _running_tokens(config, lengths))
+    prefilled = rates.computed_token + rates.exchanged_token
+    prompts = config.schedule.prompts_per_step * rounds / engines * lengths.prompt * prefilled
+    said = responses * lengths.tool * (prefilled + rates.attended_pair * _running_tokens(config, lengths))
     return decoded + tail + prompts + said
 
 

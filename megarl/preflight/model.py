@@ -14,6 +14,7 @@ from megarl.config.attention import missing_here
 from megarl.data.image_processor import image_processor
 from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
 from megarl.models.adapters import FUSED, adapted_rows, module_of
+from megarl.models.decode_context import check_decode_context
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
 from megarl.models.mtp import check_head
 from megarl.models.storage.hub import pinned_name
@@ -49,6 +50,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
         arch.check_generation(config, on_gpu := usable_gpus() > 0 or config.rollout.placement == "ray")
         if command == "train":
             check_adapters(config, arch, on_gpu)
+        check_decode_context(config, arch, on_gpu)
         check_shapes(config.rollout, arch)
         if config.rollout.speculative_tokens:
             check_head(path, weights)

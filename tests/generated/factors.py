@@ -444,6 +444,7 @@ FACTORS = {
             rollout(quantization="fp8_per_tensor"),
             rollout(routing_replay=True),
             rollout(expert_parallel=True),
+            rollout(decode_context_parallel_size=2),
             rollout(gpu_memory_utilization=0.5),
         ],
     },

@@ -74,6 +74,9 @@ FULL = {
     ),
     "qwen2 fp8": Job("qwen2 wide", 1, f"{FP8}block rollout.kv_cache_dtype=fp8"),
     "qwen3_moe": Job("qwen3_moe", 2, f"{NO_DYNAMO} {EP} {FP8}tensor {REPLAY} learner.expert_model_parallel_size=2"),
+    "qwen3_moe DCP": Job(
+        "qwen3_moe one_head all_experts", 2, f"{NO_DYNAMO} {TP} {FEW} rollout.decode_context_parallel_size=2"
+    ),
     "qwen3_moe fp8": Job("qwen3_moe wide_experts", 1, f"{NO_DYNAMO} {FP8}block {REPLAY}"),
     "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
     "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),

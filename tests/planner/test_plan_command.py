@@ -179,3 +179,11 @@ def test_the_plan_takes_mean_lengths_and_advises_on_engines(tmp_path, capsys):
     assert "3,326 responses a step of 6,000 tokens" in said and "s with 2" in said and "An FP8 cache" in said
     with pytest.raises(UserError, match="--tool-tokens 101: expected a mean from 0 to 100"):
         plan(argparse.Namespace(**flags, response_tokens=100, tool_tokens=101), config)
+
+
+def test_without_mean_lengths_the_plan_also_gives_the_range_for_shorter_ones(tmp_path, capsys):
+    arguments = ["qwen2_5_math_7b", f"model.path={model('qwen2_5_math_7b', tmp_path)}", "--gpus", "8"]
+    main(["plan", *arguments])
+    said = re.search(r"(\d+)-(\d+) s at a quarter", " ".join(capsys.readouterr().out.split()))
+    given = planned(capsys, *arguments, "--prompt-tokens", 256, "--response-tokens", 768)[0]
+    assert [*map(int, said.groups())] == pytest.approx(given["step_seconds_range"], rel=0.1)

@@ -13,12 +13,14 @@ import itertools
 import json
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 sys.path += [str(Path(__file__).resolve().parents[2] / "tests" / folder) for folder in ("support", "planner")]
 
+from simulation.alternatives import LockstepModel, MovingSimulation, data_parallel_rates  # noqa: E402
 from simulation.clock import run_virtually  # noqa: E402
 from simulation.engine_model import EngineModel  # noqa: E402
 from simulation.steps import Simulation  # noqa: E402
@@ -31,48 +33,62 @@ from megarl.planner.engine_rates import engine_rates  # noqa: E402
 from megarl.planner.step_time import Lengths, compute_seconds  # noqa: E402
 
 POLICIES = ("edf48da", "verl", "megarl", "retuned")  # all but the last have the configs of release edf48da
+ALTERNATIVES = ("moving", "dp_attention")  # designs that megarl lacks, with the retuned configs
 
 
 def simulate(workload: Workload, policy: str, options: argparse.Namespace) -> dict[str, float]:
     """Return means over seeds and steps. The learner's part of `over_plan` is the planner's own."""
-    old = {} if policy == "retuned" else CONFIG_VALUES.get(workload.config, {})
+    old = {} if policy in ("retuned", *ALTERNATIVES) else CONFIG_VALUES.get(workload.config, {})
     settings = [f"{key}={value}" for key, value in old.items()]
     config, arch, of = shipped(workload.config, *settings, *workload.settings, *options.overrides)
     rates, model = engine_rates(config, arch, of, H100), VllmModel if options.vllm else EngineModel
+    if policy == "dp_attention":
+        rates, ranks = data_parallel_rates(config, arch, of, H100)
+        model = partial(LockstepModel, ranks)
+    kind = MovingSimulation if policy == "moving" else Simulation
 
     async def steps(seed: int) -> list[dict[str, float]]:
-        simulation = Simulation(config, rates, workload, seed, policy, model)
+        simulation = kind(config, rates, workload, seed, policy, model)
         return [(await simulation.step(step))[1] for step in range(options.steps)]
 
     rows = [row for seed in options.seeds for row in run_virtually(steps(seed))]
     means = {name: mean(row[name] for row in rows) for name in rows[0]}
+    means["first_step"] = mean(row["seconds"] for row in rows[:: options.steps])
+    if policy in ALTERNATIVES:
+        return {"seconds": means["seconds"]}
     if policy in ("edf48da", "verl"):
-        return {name: means[name] for name in ("seconds", "hits")}
+        return {name: means[name] for name in ("seconds", "first_step", "hits")}
     lengths = Lengths(workload.prompt, means["length"], means["tool_tokens"], workload.filtered)
     plan = compute_seconds(config, arch, of, config.learner.world_size, H100, lengths)
-    return means | {"over_plan": 1 + (means["seconds"] - plan["generation"]) / sum(plan.values())}
+    step = sum(plan.values()) - plan["generation"] + means["seconds"]
+    guessed = compute_seconds(config, arch, of, config.learner.world_size, H100)
+    return means | {"step": step, "over_plan": step / sum(plan.values()), "over_default": step / sum(guessed.values())}
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    known: dict[str, Any] = {"workloads": WORKLOADS, "lengths": LENGTHS, "policies": POLICIES}
+    known: dict[str, Any] = {"workloads": WORKLOADS, "lengths": LENGTHS, "policies": POLICIES + ALTERNATIVES}
     for name, choices in known.items():
-        default = [*choices][: 1 if name == "lengths" else None]
+        default = {"lengths": LENGTHS[:1], "policies": POLICIES}.get(name, choices)
         parser.add_argument(f"--{name}", type=lambda text: text.split(","), default=default, help=",".join(choices))
     parser.add_argument("--seeds", type=lambda text: [*map(int, text.split(","))], default=[1, 2])
     parser.add_argument("--steps", type=int, default=2, help="of each seed; the first knows no lengths")
     parser.add_argument("--tool-seconds", type=float, default=Workload.tool_seconds)
+    parser.add_argument("--turns", type=int, default=WORKLOADS["agents"].turns, help="of the agents' episodes")
     parser.add_argument("--vllm", action="store_true", help="use vLLM's own scheduler, which is far slower")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value")
     options = parser.parse_args(arguments)
     for name, choices in known.items():
         if set(getattr(options, name)).difference(choices):
             parser.error(f"--{name} takes {', '.join(choices)}")
-    if options.steps < 1:
-        parser.error("--steps must be positive")
+    if options.steps < 1 or options.turns < 2:
+        parser.error("--steps must be positive, and --turns at least 2")
+    if options.vllm and set(options.policies) & set(ALTERNATIVES):
+        parser.error(f"--vllm doesn't model {' or '.join(ALTERNATIVES)}")
+    workloads = WORKLOADS | {"agents": replace(WORKLOADS["agents"], turns=options.turns)}
     gc.freeze()
     for name, lengths, policy in itertools.product(options.workloads, options.lengths, options.policies):
-        found = simulate(replace(WORKLOADS[name], lengths=lengths, tool_seconds=options.tool_seconds), policy, options)
+        found = simulate(replace(workloads[name], lengths=lengths, tool_seconds=options.tool_seconds), policy, options)
         case = {"workload": name, "lengths": lengths, "policy": policy}
         print(json.dumps(case | {key: round(value, 2) for key, value in found.items()}), flush=True)
 

@@ -1,4 +1,4 @@
-"""Engines with FP8, expert parallelism and route capture, against the learner before and after an update.
+"""Engines with FP8, expert or decode context parallelism and route capture, against the learner around an update.
 
 Each sync follows a sleep, as in a run: it finds nothing of the engine's earlier weights.
 """
@@ -19,6 +19,8 @@ from megarl.learner.agreement import LIMITS
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes
 from megarl.learner.scatter import scatter
+from megarl.models.decode_context import check_decode_context
+from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import check_engine_options
@@ -31,19 +33,23 @@ CASES: dict[str, dict[str, Any]] = {
     "FP8 weights, TP=2": {"quantization": "fp8_per_tensor", "tensor_parallel_size": 2},  # scales are all-reduced
     "FP8 KV cache": {"kv_cache_dtype": "fp8"},
     "EP=2": {"expert_parallel": True, "tensor_parallel_size": 2},
+    "DCP=2": {"decode_context_parallel_size": 2, "tensor_parallel_size": 2},
 }
+MODELS = {"DCP=2": "toy, one key-value head"}
 PROMPTS, GROUP, PROMPT, RESPONSE = 4, 4, 40, 8  # a prompt fills blocks of the prefix cache, which its group then shares
 
 
 def run(report: Report) -> None:
-    precision, model = "bf16" if GPU else "fp32", random_model("toy, experts", report.folder)
+    precision = "bf16" if GPU else "fp32"
     for name, settings in CASES.items():
+        model = random_model(MODELS.get(name, "toy, experts"), report.folder)
         rollout = {"enforce_eager": True, "max_sequences": PROMPTS * GROUP} | settings
         sections = {"rollout": rollout, "recipe": {"name": "grpo", "mismatch": "token_tis"}, "optim": {"lr": 3e-2}}
         own = "bf16" if "quantization" in settings else precision
         config = make_config(model, own, PROMPT, RESPONSE, **sections)
         try:
             check_engine_options(config, GPU)
+            check_decode_context(config, architecture(read_hf_config(model)), GPU)
         except UserError as refusal:
             report.skipped(name, str(refusal))
             continue

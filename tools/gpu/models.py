@@ -61,6 +61,7 @@ SIZES: dict[str, dict[str, Any]] = {
     "0.5B": dict(hidden_size=896, intermediate_size=4864, num_hidden_layers=24, num_attention_heads=14, **_QWEN),
     "1.5B": dict(hidden_size=1536, intermediate_size=8960, num_hidden_layers=28, num_attention_heads=12, **_QWEN),
 }
+SIZES["toy, one key-value head"] = SIZES["toy"] | {"num_key_value_heads": 1}
 
 
 def random_model(size: str, folder: Path) -> Path:

@@ -11,6 +11,7 @@ import torch
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import OF_PIXELS, check_known
+from megarl.models.decode_context import decode_context_size
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
@@ -74,6 +75,9 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["mm_device_do_normalize"] = False  # it would normalise the pixels a second time
     if rollout.expert_parallel:
         options["enable_expert_parallel"] = True
+    if rollout.decode_context_parallel_size != 1:
+        arch = architecture(read_hf_config(model))
+        options["decode_context_parallel_size"] = decode_context_size(config, arch, on_gpu)
     if rollout.kv_cache_dtype != "auto":
         options["kv_cache_dtype"] = rollout.kv_cache_dtype
     if rollout.routing_replay:

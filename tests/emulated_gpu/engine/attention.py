@@ -35,8 +35,8 @@ def _paged(cache, blocks, length):
     return found.view(cache.dtype).float()
 
 
-@kernel("out")
-def attend(out, q, k, v, q_v, starts, k_starts, lengths, table, descales, scale, causal, window, sinks):
+@kernel("out", "lse")
+def attend(out, lse, q, k, v, q_v, starts, k_starts, lengths, table, descales, scale, causal, window, sinks):
     """One sequence at a time. `q_v`: MLA's queries for the latent, which is both values and a part of the keys."""
     assert all(x is None or (x == 1).all() for x in descales), "FP8 scales other than 1 have no stand-in"
     for i, (first, last) in enumerate(itertools.pairwise(starts.tolist())):
@@ -53,8 +53,21 @@ def attend(out, q, k, v, q_v, starts, k_starts, lengths, table, descales, scale,
         behind = torch.arange(first - last, 0)[:, None] + len(keys) - torch.arange(len(keys))
         scores = (scores * scale).masked_fill((behind < 0) & causal | (behind > window) & (window >= 0), -torch.inf)
         sink = torch.full((len(scores),), -torch.inf) if sinks is None else sinks.float()
-        weights = torch.cat([scores, sink[:, None, None].expand(-1, last - first, 1)], -1).softmax(-1)[..., :-1]
-        out[first:last] = torch.einsum("hqk,khd->qhd", weights, values)
+        scores = torch.cat([scores, sink[:, None, None].expand(-1, last - first, 1)], -1)
+        out[first:last] = torch.einsum("hqk,khd->qhd", scores.softmax(-1)[..., :-1], values)
+        lse[:, first:last] = scores.logsumexp(-1)
+
+
+def _new_lse(q):
+    return q.new_empty(q.size(1), q.size(0), dtype=torch.float32)
+
+
+@kernel("out")
+def merge_attn_states(out, out_lse, first, first_lse, second, second_lse, with_context, scale):
+    """Join the attention to two sets of keys, either of which may be empty."""
+    assert out_lse is None and with_context is None and scale is None, "these have no stand-in"
+    shares = torch.stack([first_lse, second_lse]).softmax(0).mT[..., None]
+    out.copy_((torch.stack([first, second]) * shares).sum(0))
 
 
 FLASH_PARAMETERS = """q k v k_new v_new q_v out starts k_starts new_starts q_lengths lengths longest_q longest_k table
@@ -67,8 +80,21 @@ def flash_attention_3(*args):
     assert not of.softcap and of.cp_size == 1, "soft caps and context parallelism have no stand-in"
     out = of.q.new_empty(*of.q.shape[:2], of.v.size(-1)) if of.out is None else of.out
     sequences, descales = (of.starts, of.k_starts, of.lengths, of.table), [of.q_descale, of.k_descale, of.v_descale]
-    attend(out, of.q, of.k, of.v, of.q_v, *sequences, descales, of.scale, of.causal, of.window, of.sinks)
-    return out, None, None, None
+    attend(
+        out,
+        lse := _new_lse(of.q),
+        of.q,
+        of.k,
+        of.v,
+        of.q_v,
+        *sequences,
+        descales,
+        of.scale,
+        of.causal,
+        of.window,
+        of.sinks,
+    )
+    return out, lse, None, None
 
 
 def apply_rotary_emb(x, cos, sin, interleaved):
@@ -82,7 +108,7 @@ def triton_attention(q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax
     """What vLLM uses in fp32; Triton's interpreter would take a second for each token."""
     assert not rest["softcap"] and rest["alibi_slopes"] is None and k.dtype == q.dtype, "these have no stand-in"
     sequences = (cu_seqlens_q, None, seqused_k, block_table)
-    attend(out, q, k, v, None, *sequences, [], softmax_scale, causal, window_size[0], rest["sinks"])
+    attend(out, _new_lse(q), q, k, v, None, *sequences, [], softmax_scale, causal, window_size[0], rest["sinks"])
 
 
 @kernel("out", "states")
@@ -111,6 +137,7 @@ def install():
     ops = torch.ops
     ops._C_cache_ops.reshape_and_cache_flash = reshape_and_cache_flash
     ops._C_cache_ops.concat_and_cache_mla = concat_and_cache_mla
+    ops._C.merge_attn_states = merge_attn_states
     ops._vllm_fa3_C.fwd = flash_attention_3
     ops._vllm_fa3_C.get_scheduler_metadata = lambda *_: torch.zeros(1, dtype=torch.int32, device="cuda")
     module("flashinfer.gdn_prefill", chunk_gated_delta_rule=chunk_gated_delta_rule)

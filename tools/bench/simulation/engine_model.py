@@ -72,8 +72,11 @@ class EngineModel:
         return 1 if self.prefill else max(min(self._ends[0][0] - self._step, self._room // len(self.running)), 1)
 
     def seconds(self, steps: int) -> float:
-        count = len(self.running)
-        return steps * self.rates.step(count + self.prefill, self._read + count * (steps - 1) / 2) + self._attention
+        return steps * self.rates.step(len(self.running) + self.prefill, self.mean_read(steps)) + self._attention
+
+    def mean_read(self, steps: int) -> float:
+        """Return the cached tokens that one of these steps reads."""
+        return self._read + len(self.running) * (steps - 1) / 2
 
     def advance(self, steps: int) -> list[Job]:
         """Return the jobs that these steps finish."""
@@ -83,7 +86,7 @@ class EngineModel:
         while self._ends and self._ends[0][0] <= self._step:
             job = self.running.get(heapq.heappop(self._ends)[1])
             if job and self.tokens_of(job) == job.end:
-                self._stop(job)
+                self.stop(job)
                 finished.append(job)
         self.usage.is_full &= self._used >= FULL_CACHE * self.rates.cache_tokens
         return finished
@@ -109,7 +112,7 @@ class EngineModel:
         heapq.heappush(self._ends, (self._step + job.end - job.context, job.number))
         self._evict()
 
-    def _stop(self, job: Job) -> None:
+    def stop(self, job: Job) -> None:
         job.context = self.tokens_of(job)
         del self.running[job.number]
         self._users[job.prompt] -= 1
@@ -121,7 +124,7 @@ class EngineModel:
             self._free[key] = tokens
 
     def _preempt(self) -> None:
-        self._stop(job := next(reversed(self.running.values())))
+        self.stop(job := next(reversed(self.running.values())))
         self._waiting.appendleft(job)
 
     def _evict(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,20 +36,26 @@ ZEROS = np.zeros(LONGEST, np.int32)
 class SimulatedEngine:
     """An engine's process. A request's seed is LONGEST times the number of its sample, plus its length."""
 
-    def __init__(self, model: Any, prompt: int) -> None:
+    def __init__(self, model: Any, prompt: int, between_steps: Callable[[SimulatedEngine], None]) -> None:
         self.model, self._prompt, self._loop = model, prompt, asyncio.get_running_loop()
-        self._said, self._lengths = asyncio.Queue[Any](), dict[int, int]()
+        self._said, self.lengths = asyncio.Queue[Any](), dict[int, int]()
         self._timer: asyncio.Handle | None = None
         self._began, self._steps, self._reported = 0.0, 0, 0.0
-        self._was_full = False
+        self._was_full, self._between_steps = False, between_steps
 
     def send(self, message: Any) -> None:
         if not isinstance(message, Submit):  # an aborted request runs on, and its response is ignored
             return
         for number, request in message.requests:
             (owner, length), tokens = divmod(request.seed, LONGEST), request.prompt_ids
-            self.model.add(Job(number, tokens[0], owner, self._prompt, len(tokens), len(tokens) + length))
-            self._lengths[number] = length
+            self.add(Job(number, tokens[0], owner, self._prompt, len(tokens), len(tokens) + length), length)
+        self.wake()
+
+    def add(self, job: Job, length: int) -> None:
+        self.model.add(job)
+        self.lengths[job.number] = length
+
+    def wake(self) -> None:
         if self._timer is None:
             self._timer = self._loop.call_soon(self._schedule)
         else:
@@ -77,13 +83,14 @@ class SimulatedEngine:
             self._timer = self._loop.call_at(self._began + self.model.seconds(self._steps), self._advance)
 
     def _advance(self) -> None:
-        ended = [(job.number, ZEROS[: self._lengths.pop(job.number)]) for job in self.model.advance(self._steps)]
+        ended = [(job.number, ZEROS[: self.lengths.pop(job.number)]) for job in self.model.advance(self._steps)]
         usage, now, self._timer, self._steps = self.model.usage, self._loop.time(), None, 0
         usage.seconds += now - self._began
         if ended or (usage.is_full != self._was_full and now >= self._reported + PROGRESS_SECONDS):
             responses = [(number, Response(zeros, zeros, "stop", zeros)) for number, zeros in ended]
             self._said.put_nowait(Finished(responses, 0.0, usage) if ended else Progress(0, 0.0, usage))
             self.model.usage, self._was_full, self._reported = usage.continued(), usage.is_full, now
+        self._between_steps(self)
         if self.model:
             self._schedule()
 
@@ -160,6 +167,9 @@ class Simulation:
         ]
         return [SampleGroup(prompt, samples[i * n : (i + 1) * n]) for i, prompt in enumerate(prompts)]
 
+    def between_steps(self, source: SimulatedEngine) -> None:
+        """Called when an engine's batch may be changed."""
+
     async def _play(
         self, opening: Request, sampling: Sampling, turns: list[tuple[int, float]], siblings: Affinity, place: int
     ) -> Response:
@@ -175,7 +185,8 @@ class Simulation:
     async def _supervise(self, replica: EngineReplica) -> None:
         while True:
             model = self._model(self.rates, self.config.rollout.max_sequences)
-            replica.engine, replica.state = SimulatedEngine(model, self.workload.prompt), State.HEALTHY
+            replica.engine = SimulatedEngine(model, self.workload.prompt, self.between_steps)
+            replica.state = State.HEALTHY
             self.router.enqueue([])
             self.router.retry((await replica.listen(self.router.dispatch))[1])
             await asyncio.sleep(1)
@@ -219,4 +230,5 @@ class LowerBound:
         reading = steps * rates.reading(1) + (decoded - steps) * slope
         weights = max(reading, (decoded + self._prefilled) * rates.computed_token)
         work = steps * rates.launches + weights + self._read * rates.cached_token + self._attention
+        work += (decoded + self._prefilled) * rates.exchanged_token
         return max(work / self._rollout.engines, *self._chains.values())

@@ -1,0 +1,58 @@
+"""Decode context parallelism (DCP): the vLLM workers that share a key-value head each cache a part of its tokens.
+
+The weights are sharded as without it, and vLLM reports the capacity of the whole cache.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from megarl.types import UserError
+
+if TYPE_CHECKING:
+    from megarl.config import Config
+    from megarl.models.architecture import Architecture
+
+
+def decode_context_size(config: Config, arch: Architecture, on_gpu: bool = True) -> int:
+    """Return the number of workers that a sequence's KV cache is sharded over; 1 where `check_decode_context` fails."""
+    given, sizes = config.rollout.decode_context_parallel_size, _sizes(config, arch)
+    if given == 1 or _obstacle(config, arch, on_gpu):
+        return 1
+    return sizes[-1] if given == "auto" else given if given in sizes else 1
+
+
+def check_decode_context(config: Config, arch: Architecture, on_gpu: bool) -> None:
+    """Raises UserError if the engines can't have the size that the config gives."""
+    rollout = config.rollout
+    if rollout.decode_context_parallel_size in ("auto", decode_context_size(config, arch, on_gpu)):
+        return
+    setting = f"rollout.decode_context_parallel_size={rollout.decode_context_parallel_size}"
+    if obstacle := _obstacle(config, arch, on_gpu):
+        raise UserError(f"{setting} is not supported with {obstacle}; use 1")
+    raise UserError(
+        f"{setting} must divide the GPUs of a node that share a key-value head, and this model has "
+        f"{arch.num_query_groups} heads for rollout.tensor_parallel_size={rollout.tensor_parallel_size}; "
+        f"use {_sizes(config, arch)[-1]}"
+    )
+
+
+def _sizes(config: Config, arch: Architecture) -> list[int]:
+    """Groups are neighbouring workers. vLLM also accepts sizes whose groups straddle two heads."""
+    copies = max(config.rollout.tensor_parallel_size // arch.num_query_groups, 1)
+    return [size for size in range(1, copies + 1) if copies % size == config.rollout.gpus_per_node % size == 0]
+
+
+def _obstacle(config: Config, arch: Architecture, on_gpu: bool) -> str | None:
+    rollout = config.rollout
+    obstacles = {
+        "engines on CPUs": not on_gpu,
+        "sliding windows or linear attention": arch.global_layers < arch.num_layers,
+        "latent attention (MLA)": "latent features" in arch.sharded_sizes(),
+        "model.precision=fp32": config.model.precision == "fp32",  # vLLM's Triton attention lacks DCP
+        "rollout.routing_replay=true": rollout.routing_replay,  # vLLM refuses it
+        # FlashAttention would get FP8 queries beside the bf16 keys of a step's own tokens.
+        "rollout.kv_cache_dtype=fp8": rollout.kv_cache_dtype == "fp8",
+        "speculative decoding": rollout.speculative_tokens or rollout.vllm.get("speculative_config"),
+    }
+    return next((name for name, applies in obstacles.items() if applies), None)
