@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from megarl.config import Config
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
+from megarl.models.decode_context import check_decode_context
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import RESERVE
@@ -145,6 +146,7 @@ def _plan_with(config: Config, changes: Changes, arch: Architecture, hardware: H
         )
         arch.check_training(config)
         arch.check_engine_layout(rollout.tensor_parallel_size, rollout.expert_parallel)
+        check_decode_context(config, arch, on_gpu=True)
         return PhasePlan(config, arch, hardware)
     except (ValidationError, UserError):
         return None
