@@ -12,7 +12,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env programs trl libraries quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains bench docs clean
+.PHONY: help env programs trl libraries quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -32,6 +32,7 @@ help:
 	@echo "make lock         generate the lock files from pyproject.toml; UPGRADE='a b' or UPGRADE=all takes newer versions"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
+	@echo "make study-confirmation  test the paper's central claim on new seeds and problems, likewise (CPU, two hours)"
 	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
@@ -149,6 +150,10 @@ study: study-base
 study-chains: env
 	@$(VENV)/bin/python examples/chains/task.py problems data/chains
 	@$(VENV)/bin/megarl study examples/chains/study.yaml $(ARGS)
+
+study-confirmation: env
+	@$(VENV)/bin/python examples/chains/task.py problems data/chains
+	@$(VENV)/bin/megarl study examples/chains/confirmation.yaml $(ARGS)
 
 bench: env trl
 	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m,long_prompts,episodes \

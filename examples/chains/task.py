@@ -1,6 +1,6 @@
 r"""The task of the small study: apply a chain of operations to a digit, modulo 10, and write every running value.
 
-    python examples/chains/task.py problems FOLDER   # train.jsonl, validation.jsonl and test.jsonl
+    python examples/chains/task.py problems FOLDER   # train, validation, test and confirmation.jsonl
     python examples/chains/task.py model FOLDER      # demonstrations.jsonl and a random model, the inputs of sft.yaml
 
 `4;x3+7;x2+5~~~~~~~~=` has the answer `\boxed{93}`: 4 x 3 + 7 = 19, and 9 x 2 + 5 = 23. The whole trace is graded, so
@@ -25,7 +25,7 @@ from megarl.config.shipped import BUILT_IN_MODEL
 from megarl.data import arithmetic
 
 SHORTEST, LONGEST = 2, 10  # operations
-SIZES = {"train": 12_288, "validation": 512, "test": 1024}
+SIZES = {"train": 12_288, "validation": 512, "test": 1024, "confirmation": 4096}
 DEMONSTRATIONS = 64_000
 # (factor, summand), commonest first
 OPERATIONS = sorted(
@@ -49,6 +49,9 @@ def problems(split: str, count: int, slips: bool = False) -> list[tuple[str, str
     """Return (question, answer) pairs of a split, all different and even over lengths. `slips`: as demonstrated."""
     rng = random.Random(f"{split} {slips}")
     found: dict[str, str] = {}
+    used: dict[str, str] = {}
+    if split == "confirmation":  # further test problems, which the exploratory study has not seen
+        split, used = "test", dict(problems("test", SIZES["test"]))
     while len(found) < count:
         length = SHORTEST + len(found) % (LONGEST - SHORTEST + 1)
         start, chain = rng.randrange(10), rng.choices(OPERATIONS, FREQUENCIES, k=length)
@@ -57,6 +60,8 @@ def problems(split: str, count: int, slips: bool = False) -> list[tuple[str, str
             forgets = slips and rng.random() < SLIPS[factor, summand]
             values.append((values[-1] * factor + (0 if forgets else summand)) % 10)
         question = f"{start}{''.join(map(token, chain))}{'~' * (LONGEST - length)}="
+        if question in used:
+            continue
         if values[1] and split_of(question) == split:  # the verifier would accept an answer without its leading 0
             found[question] = "".join(map(str, values[1:]))
     pairs = list(found.items())

@@ -40,6 +40,19 @@ def test_a_chains_answer_has_every_running_value_and_splits_share_no_question():
     assert {task.split_of(question) for question, _ in task.problems("train", 200, slips=True)} == {"train"}
 
 
+def test_the_confirmation_trains_as_the_study_did_with_new_seeds_and_problems(monkeypatch, tmp_path):
+    monkeypatch.chdir(ROOT)
+    task, folder = script("chains/task.py"), [f"study.dir={tmp_path}"]
+    old, new = (load_study(f"examples/chains/{name}.yaml", overrides=folder).rows for name in ("study", "confirmation"))
+    assert len(new) == 32 and not {row.seed for row in old} & {row.seed for row in new}
+    for row in new:
+        stored = json.loads(Path(f"examples/chains/runs/{row.recipe}/seed_0.json").read_text())["config"]
+        earlier = next(one.config for one in old if one.recipe == row.recipe)
+        assert row.config.optim.lr == stored["optim"]["lr"] and not row.config.run.track_kl
+        assert all(getattr(row.config, name) == getattr(earlier, name) for name in ("recipe", "schedule", "rollout"))
+    assert not set(task.problems("test", 1024)) & set(task.problems("confirmation", 4096))
+
+
 def test_the_stored_runs_of_the_study_are_of_its_config_and_model(monkeypatch, tmp_path):
     monkeypatch.chdir(ROOT)
     study = load_study("examples/chains/study.yaml", overrides=[f"study.dir={tmp_path}"])  # refuses another config
