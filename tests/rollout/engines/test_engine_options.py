@@ -240,10 +240,11 @@ def metrics_of(pool, requests, tokens):
 
 @pytest.mark.full
 @pytest.mark.processes
-def test_an_episodes_next_turn_finds_its_prefix_in_the_cache_and_the_next_step_does_not(pool):
+def test_an_episodes_next_turn_finds_its_prefix_in_the_cache_and_the_next_step_does_not(pool, qwen2):
     prompt = np.random.default_rng(0).integers(2, 50, 200).tolist()
-    turns = [(prompt[:150], 0), (prompt, 0), (prompt, 1)]
-    found = [metrics_of(pool, [Request(ids, 0, due)], 2)[1] for ids, due in turns]
+    found = [metrics_of(pool, [Request(ids, 0, 0)], 2)[1] for ids in (prompt[:150], prompt)]
+    pool.update_weights(HuggingFaceFiles(str(qwen2)).tensors(architecture(read_hf_config(str(qwen2)))), 1)
+    found.append(metrics_of(pool, [Request(prompt, 0, 1)], 2)[1])
     assert [metrics["engines/prefix_cache_hit_rate"] for metrics in found] == [0, 128 / 200, 0]
     assert all(m["engines/kv_cache_max"] == 0.5 and m["engines/preemptions"] == 0 for m in found)
 
