@@ -8,7 +8,7 @@ with branches is one sequence too: `parents` says which of the earlier tokens ar
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import NamedTuple
 
 import numpy as np
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from megarl.grammar_masks import merged, table_of
-from megarl.types import IMAGE_FILES, Image, Prompt, Sample, SampleGroup
+from megarl.types import IMAGE_FILES, Image, Metrics, Prompt, Sample, SampleGroup
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,9 @@ class Credit:
     keep: Tensor  # bool[S], whether the sample is in the loss and its denominator
     advantages: Tensor  # f64[S], 0 where not kept
     rewards: Tensor | None = None  # f64[S], what the advantages were computed from, penalties included
+    # For each sample f64[own tokens], if its tokens have their own advantages; `advantages` are then their means.
+    token_advantages: list[Tensor] | None = None
+    metrics: Metrics = field(default_factory=dict)  # that the user's functions have returned
 
 
 class Contexts(NamedTuple):
@@ -175,6 +178,12 @@ class Kept:
         samples = [(i, group.prompt, sample) for i, group in enumerate(groups) for sample in group.samples]
         self._kept = [samples[i] for i in credit.keep.nonzero().flatten().tolist()]
         self._advantages = credit.advantages[credit.keep].float()
+        self._token_advantages, self.metrics = None, credit.metrics
+        self._teaches = self._advantages != 0
+        if credit.token_advantages is not None:
+            rows = zip(credit.token_advantages, credit.keep.tolist(), strict=True)
+            self._token_advantages = [values.float().numpy() for values, keep in rows if keep]
+            self._teaches = torch.tensor([bool(values.any()) for values in self._token_advantages], dtype=torch.bool)
         self.prompt_index = torch.tensor([i for i, _, _ in self._kept], dtype=torch.int64)
         prompts = [_prompt_ids(prompt, sample) for _, prompt, sample in self._kept]
         self.prompt_lengths = torch.tensor([len(ids) for ids in prompts], dtype=torch.int64)
@@ -184,7 +193,7 @@ class Kept:
 
     @property
     def teaches(self) -> Tensor:  # bool[S], whether the sequence has a nonzero advantage
-        return self._advantages != 0
+        return self._teaches
 
     @property
     def branches(self) -> Tensor:  # bool[S], whether the sequence may be more than one context
@@ -231,7 +240,11 @@ class Kept:
         if any(sample.turn_rewards is not None for _, _, sample in kept):
             turn_rewards = _joined([_turn_rewards(sample) for _, _, sample in kept], np.float32)
         images = [_images(prompt, sample) for _, prompt, sample in kept]
+        token_advantages = None
+        if self._token_advantages is not None:
+            token_advantages = _joined([self._token_advantages[i] for i in sequences.tolist()], np.float32)
         return Samples(
+            token_advantages=token_advantages,
             images=images if any(images) else None,
             turn_rewards=turn_rewards,
             parents=parents,
@@ -274,6 +287,7 @@ class Samples:
     turn_rewards: np.ndarray | None = None  # f32[sum of responses]
     images: list[tuple[Image, ...]] | None = None
     grammar: tuple[np.ndarray, list[str]] | None = None  # Sample.grammar_index and grammar_masks, merged
+    token_advantages: np.ndarray | None = None  # f32[sum of own tokens]
 
     def batch(self) -> Batch:
         batch = _flat(self.tokens, self.lengths, self.advantages, self.prompt_index)
@@ -308,6 +322,8 @@ class Samples:
             )
         if self.sampled is not None:
             batch.mask.masked_scatter_(response, torch.from_numpy(self.sampled).float())
+        if self.token_advantages is not None:
+            batch.advantages.masked_scatter_(batch.mask > 0, torch.from_numpy(self.token_advantages))
         return batch
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
+from functools import partial
 from typing import Self
 
-from megarl.algorithms.credit import credit_groups
+from megarl.algorithms.custom import own_functions
 from megarl.batch import Kept
 from megarl.config import Config
 from megarl.data.batching import Update
@@ -14,6 +16,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
+from megarl.loop.callbacks import CallbackRunner
 from megarl.loop.evidence import Evidence, unusual
 from megarl.loop.guard import EngineGuard, Suspicion
 from megarl.loop.job import Job, checked, resolved
@@ -21,11 +24,13 @@ from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
 from megarl.monitoring.logger import RunLog, summary
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
+from megarl.monitoring.objective import objective_metrics
 from megarl.monitoring.token_trace import record_tokens
 from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.journal import KeptResponses
 from megarl.rollout.sampler import Sampler
+from megarl.rollout.selection import credit_step
 from megarl.rollout.source import RolloutSource
 from megarl.types import Metrics, Rollout
 
@@ -41,8 +46,10 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
     with checked(config, "train", given, resume) as found:
         job = Job(config, resume)
         state = TrainState.read(job.checkpoint)
-        if job.start == job.config.run.steps and state.unevaluated is None:
-            return _export_again(job)
+        if state.stopped:
+            job.last_step = job.start
+        if job.start == job.last_step and state.unevaluated is None:
+            return _export_again(job, state)
         with job, Trainer(job, state, found) as trainer:
             run_steps(job, trainer, resume)
 
@@ -60,6 +67,7 @@ def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
             trainer.guard.resolve(suspicion, trainer.learner, rollout)
             continue
         job.done = step + 1
+        metrics |= trainer.callbacks.after_step(metrics, rollout, trainer.source)
         if not job.stop.now():
             trainer.sync_weights()
         metrics |= trainer.evaluate_if_due(metrics)
@@ -80,6 +88,9 @@ class Trainer:
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         tensors = policy_manifest(self.config, architecture(self._hf_config))
+        if job.mesh.rank == 0:  # import them before two threads can do so at once
+            own_functions(self.config.recipe)
+        self.callbacks = CallbackRunner(job, state)
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
         self.evidence = Evidence(job, self.source)
         self.guard = EngineGuard(job, self.source, self.evidence)
@@ -125,7 +136,7 @@ class Trainer:
     def advantages(self, rollout: Rollout | None) -> Kept | None:
         if not rollout:
             return None
-        return Kept(rollout.groups, credit_groups(self.config.recipe, rollout.groups, self.config.response_limits))
+        return Kept(rollout.groups, credit_step(self.config, rollout, self.job.done))
 
     def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
         """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps.
@@ -148,19 +159,27 @@ class Trainer:
                 probe.add_scored(scattered, annotated)
             with self.log.phase("update"):
                 shares = learner.updates(annotated)
-                updates = [learner.update(share, step, alarms.max_norm, probe.complete) for share in shares]
+                check = partial(self._check, probe)
+                updates = [learner.update(share, step, alarms.max_norm, check) for share in shares]
                 probe.complete()
             if step == self.job.start and scattered.plan.tokens:
                 self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
             metrics |= probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
             metrics |= step_agreement(config, mesh, step, scattered, annotated, updates, check=False)
+            metrics |= objective_metrics(learner.recipe, updates, mesh)
             if rollout and batch is not None:
+                metrics |= batch.metrics
                 metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
             metrics |= alarms.look(metrics, updates, bool(learner.arch.experts), step + 1)
         if what := unusual(metrics, updates):
             self.log.say(f"alarm: step {step + 1} had {what}{self.evidence.keep(rollout, what, metrics)}")
         record_tokens(learner, self._tokenizer, batch, updates)
         return metrics, updates
+
+    def _check(self, probe: Probe, update: Update) -> None:
+        probe.complete(update)
+        if (name := self.config.recipe.token_objective) and not math.isfinite(update.loss):
+            self.log.say(f"alarm: the loss with recipe.token_objective={name} is {update.loss}")
 
     def sync_weights(self) -> None:
         self.source.after_update(self.learner, self.job.done)
@@ -193,7 +212,9 @@ class Trainer:
         if self.job.mesh.rank == 0:
             before, after = self.state.evaluations["before"], self.state.evaluations["after"]
             samples, seconds = self.log.total("samples/generated"), time.time() - self._started
-            self.log.show(summary(self.config, before, after, samples, seconds, self.job.start))
+            self.log.show(
+                summary(self.config.with_steps(self.job.done), before, after, samples, seconds, self.job.start)
+            )
 
     def evaluate(self) -> Metrics:
         while not self.job.stop.reason:
@@ -209,16 +230,20 @@ class Trainer:
                 continue
             score_evaluation(groups or [], self.config.truncated_scores)
             self.log.samples(f"eval_{self.job.done:06d}", groups or [])
-            return (evaluation_metrics(groups, self.config.eval_sets) if groups else {}) | probed
+            metrics = (evaluation_metrics(groups, self.config.eval_sets) if groups else {}) | probed
+            return metrics | self.callbacks.after_evaluation(metrics)
         return {}
 
 
-def _export_again(job: Job) -> None:
+def _export_again(job: Job, state: TrainState) -> None:
     """Repeat the export of a run that has all of its steps, as it may have ended before its export was complete."""
     config = job.config
     with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as job.log:
         log = job.log
-        log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
+        if state.stopped:
+            log.say(f"a callback has ended {log.folder} after step {job.done}; to continue, name it in run.init_from")
+        else:
+            log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
         if job.mesh.rank == 0:
             KeptResponses(log.folder, log.say).close()  # deletes the journal of saved steps, which a kill has left
         if config.run.export or job.lacks_export():

@@ -215,6 +215,8 @@ class SampleGroup:
     unused: list[Sample] = field(default_factory=list)  # drawn by adaptive sampling beyond the group's size
     greedy: Sample | None = None  # the response at temperature 0, if the recipe uses its reward as the baseline
     has_correctness: bool = True  # false with reward.correct_at=null
+    passed: list[bool] | None = None  # which of `samples` recipe.filter keeps; None: it hasn't been asked
+    filter_metrics: Metrics = field(default_factory=dict)
 
     @property
     def drawn(self) -> list[Sample]:

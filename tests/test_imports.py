@@ -52,6 +52,7 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     ],
     "rollout": [
         "algorithms.credit",
+        "algorithms.custom",
         "algorithms.recipe",
         "data.chat",
         "data.image_processor",

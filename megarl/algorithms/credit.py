@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TypeVar
 
 import torch
@@ -11,7 +12,8 @@ from torch import Tensor
 from megarl.algorithms.custom import own_advantages
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Credit
-from megarl.types import Sample, SampleGroup
+from megarl.plugins.calls import Offered
+from megarl.types import Metrics, Sample, SampleGroup
 
 ROUNDING = 1e-9  # largest standard deviation of advantages that differ by rounding only
 EQUAL = 1e-12  # largest relative difference of a reward and its baseline that is rounding only
@@ -32,6 +34,8 @@ def credit(
     pool_rewards: Tensor | None = None,
     greedy_rewards: Tensor | None = None,
     max_response_tokens: int | Tensor | None = None,
+    passed: Tensor | None = None,
+    offered: Offered | None = None,
 ) -> Credit:
     """Select samples and assign advantages from verified answers.
 
@@ -49,6 +53,8 @@ def credit(
         pool_rewards: [S], mean reward of all samples drawn for the prompt. Default: the mean of its group.
         greedy_rewards: [S], reward of the prompt's greedy response; needed by baseline=greedy.
         max_response_tokens: the response limit, or i64[S], that of each sample; needed by overlong=soft.
+        passed: bool[S], which samples the function `recipe.filter` keeps; needed if there is one.
+        offered: further arguments for the function `recipe.advantage`, about the valid samples.
 
     With baseline=critic the advantages are the rewards, which `gae` spreads over the tokens. They are also the rewards
     if a KL is subtracted before batch_token_std, which `token_advantages` then applies. With objective=dpo they are 1
@@ -87,6 +93,8 @@ def credit(
     dropped = filtered_groups(recipe, groups, correct, scores)
     if recipe.sample_filter == "positive":
         dropped = dropped | ~correct
+    if recipe.filter:
+        dropped = dropped | ~_given(passed, "passed")
     learned = valid & ~masked & ~dropped
     tokens = None if lengths is None else lengths.double()
 
@@ -106,9 +114,18 @@ def credit(
         baseline = torch.zeros(())
     advantages = reward - baseline
     advantages[advantages.abs() <= EQUAL * reward.abs()] = 0  # a mean of equal scores is rounded, and so is their std
+    keep = learned if recipe.dropped == "remove" else valid & ~masked
+    metrics = Metrics()
     if recipe.advantage and valid.any():
-        given = (None if x is None else x[valid].clone() for x in (reward, prompt_ids, correct, lengths))
-        advantages = torch.zeros_like(reward).masked_scatter(valid, own_advantages(recipe.advantage, *given))
+        given = {"rewards": reward, "prompts": prompt_ids, "correct": correct, "lengths": lengths, "kept": learned}
+        of_valid = {name: partial(_among, values, valid) for name, values in given.items()}
+        own, metrics = own_advantages(recipe, {**(offered or {}), **of_valid})
+        if isinstance(own, list):
+            rows = [reward.new_zeros(0)] * len(reward)
+            for i, values in zip(valid.nonzero().flatten().tolist(), own, strict=True):
+                rows[i] = _weighted(recipe, values) * learned[i]
+            return Credit(keep, torch.stack([row.sum() / max(len(row), 1) for row in rows]), reward, rows, metrics)
+        advantages = torch.zeros_like(reward).masked_scatter(valid, own)
 
     if recipe.scale == "group_std":
         advantages = advantages / (groups.std(reward, recipe.std_ddof) + recipe.scale_eps)
@@ -120,15 +137,26 @@ def credit(
         if std > ROUNDING:  # else all advantages agree
             advantages = advantages / (std + recipe.scale_eps)
 
+    advantages = _weighted(recipe, advantages)
+    return Credit(keep=keep, advantages=torch.where(learned, advantages, 0.0), rewards=reward, metrics=metrics)
+
+
+def _weighted(recipe: Recipe, advantages: Tensor) -> Tensor:
     advantages = recipe.reward_coef * advantages
     if recipe.advantage_clip:
         advantages = advantages.clamp(-recipe.advantage_clip, recipe.advantage_clip)
-    keep = learned if recipe.dropped == "remove" else valid & ~masked
-    return Credit(keep=keep, advantages=torch.where(learned, advantages, 0.0), rewards=reward)
+    return advantages
+
+
+def _among(values: Tensor | None, chosen: Tensor) -> Tensor | None:
+    return None if values is None else values[chosen]
 
 
 def credit_groups(
-    recipe: Recipe, groups: list[SampleGroup], max_response_tokens: int | Mapping[str, int] | None = None
+    recipe: Recipe,
+    groups: list[SampleGroup],
+    max_response_tokens: int | Mapping[str, int] | None = None,
+    offered: Offered | None = None,
 ) -> Credit:
     """Apply `credit` to the sample groups of a step; the result has all samples in the order of the groups.
 
@@ -143,13 +171,14 @@ def credit_groups(
         )
 
     limits = max_response_tokens
+    passed = [one for group in groups for one in group.passed or ()]
     return credit(
         recipe,
         prompt_ids=torch.tensor([i for i, group in enumerate(groups) for _ in group.samples], dtype=torch.int64),
         rewards=torch.tensor([sample.reward for sample in samples], dtype=torch.float64),
         correct=torch.tensor([sample.correct for sample in samples], dtype=torch.bool),
         valid=torch.tensor(
-            [sample.status.is_verdict and _has_baseline(recipe, group) for group in groups for sample in group.samples],
+            [is_valid(recipe, group, sample) for group in groups for sample in group.samples],
             dtype=torch.bool,
         ),
         masked=torch.tensor([is_masked(recipe, sample) for sample in samples], dtype=torch.bool),
@@ -160,7 +189,14 @@ def credit_groups(
         max_response_tokens=of_groups([limits[group.prompt.task] for group in groups]).long()
         if isinstance(limits, Mapping)
         else limits,
+        passed=torch.tensor(passed, dtype=torch.bool) if len(passed) == len(samples) else None,
+        offered=offered,
     )
+
+
+def is_valid(recipe: Recipe, group: SampleGroup, sample: Sample) -> bool:
+    """Whether the sample takes part in its step's statistics."""
+    return sample.status.is_verdict and _has_baseline(recipe, group)
 
 
 def is_masked(recipe: Recipe, sample: Sample) -> bool:

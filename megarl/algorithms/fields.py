@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
 from megarl.algorithms.clips import CLIP_RULES
 from megarl.plugins.loader import FUNCTION
@@ -77,6 +77,9 @@ class RecipeFields(BaseModel):
     sample_filter: Literal["none", "positive"] = Field(
         "none", description="positive: rejection sampling, only correct samples"
     )
+    filter: str | None = Field(
+        None, pattern=f"^{FUNCTION}$", description="custom module:function that keeps a group, or some of its samples"
+    )
     dropped: Literal["remove", "zero"] = Field(
         "remove", description="whether dropped samples leave the denominator, or count with zero advantage"
     )
@@ -85,7 +88,7 @@ class RecipeFields(BaseModel):
     advantage: str | None = Field(
         None,
         pattern=f"^{FUNCTION}$",
-        description="custom module:function(rewards, prompts, correct, lengths); replaces baseline and scale",
+        description="custom module:function, per sample or per token; replaces baseline and scale",
     )
     baseline: Literal[
         "none", "mean", "leave_one_out", "length_mean", "pool_mean", "batch_token_mean", "greedy", "critic"
@@ -123,7 +126,7 @@ class RecipeFields(BaseModel):
     token_objective: str | None = Field(
         None,
         pattern=f"^{FUNCTION}$",
-        description="custom module:function(logprobs, log_ratio, advantages) to maximize; replaces ratio and clip",
+        description="custom module:function of one response, to maximize; replaces ratio and clip",
     )
     ratio: Literal["none", "token", "sequence", "sequence_token"] = Field(
         "none",
@@ -224,10 +227,17 @@ class RecipeFields(BaseModel):
     dpo_beta: float = Field(0.1, gt=0, description="dpo: beta")
     label_smoothing: float = Field(0.1, ge=0, lt=0.5, description="dpo: probability of a flipped pair")
 
+    arguments: dict[str, JsonValue] | None = Field(None, description="settings of the custom functions, by parameter")
+
     @classmethod
     def default(cls, field: str, others: Mapping[str, Any] | None = None) -> Any:
         """Return the default of a field; for some fields it depends on the values of `others`."""
         return cls.model_fields[field].get_default(call_default_factory=True, validated_data=dict(others or {}))
+
+    @property
+    def functions(self) -> dict[str, str]:
+        """Field -> module:function, for the parts that are the user's own."""
+        return {field: name for field in ("filter", "advantage", "token_objective") if (name := getattr(self, field))}
 
     @property
     def group_fields(self) -> list[str]:

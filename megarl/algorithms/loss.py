@@ -194,7 +194,7 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:  # under autograd; the epilogue adds the rest
         usual = torch.where(tokens.mask > 0, logprobs, -1.0)  # finite on prompt tokens too, though they don't count
         if recipe.token_objective:
-            objective = own_objective(recipe.token_objective, usual, log_ratio, advantages)
+            objective = own_objective(recipe, tokens, log_ratio, advantages)
         else:
             objective = surrogate(recipe, usual, used, advantages).value * advantages
         own = (tokens.on_mask(objective) * weights * (1 if correction is None else correction)).sum()

@@ -36,6 +36,7 @@ class Tokens:
     held: Tensor | None = None  # 1 on tokens with a proximal term, if it is per token; None: on all
     sampled_logprobs: Tensor | None = None  # by the engine, for off_policy_limit; None: old_logprobs
     top_k_kl: Tensor | None = None  # of `distillation.top_k_kl`, differentiable; needed by kl_top_k
+    responses: list[Tensor] | None = None  # of `custom.response_places`; None: found from mask and sequence
 
     @cached_property
     def _counts(self) -> Tensor:

@@ -22,8 +22,9 @@ ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
         field: ("objective=policy_gradient", lambda r: r.objective == "policy_gradient")
         for field in ("wrong_reward", "group_filter", "backfill", "sample_filter", "dropped", "mismatch", "rejection")
         + ("aggregation", "proximal", "kl_coef", "entropy_coef", "length_penalty", "advantage_clip", "reward_coef")
-        + ("entropy_share", "covariance_clip", "advantage", "token_objective")
+        + ("entropy_share", "covariance_clip", "filter", "advantage", "token_objective")
     },
+    "arguments": ("a custom filter, advantage or token_objective", lambda r: bool(r.functions)),
     **{
         field: (
             "objective=policy_gradient, and no custom advantage",
@@ -156,13 +157,13 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
         yield "recipe.reward_coef=0 leaves nothing to learn; use it with kl_coef > 0 and kl_in=advantage or reward"
     if r.length_penalty and r.scale == "group_mean":
         yield "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another"
-    if r.whitens and r.dropped == "zero" and (r.group_filter, r.sample_filter) != ("none", "none"):
+    if r.whitens and r.dropped == "zero" and (r.group_filter, r.sample_filter, r.filter) != ("none", "none", None):
         yield f"recipe.{r.token_fields[0]} gives dropped samples advantages, too; use dropped=remove with its filter"
     if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef and r.token_objective is None:
         yield "recipe.kl_estimator=k3_ratio is weighted by the ratio, but recipe.ratio=none; use ratio=token, or k3"
     if r.baseline == "pool_mean" and not r.samples_on:
         yield "recipe.baseline=pool_mean is the mean over adaptive rounds; use backfill=adaptive, or baseline=mean"
-    if r.backfill == "resample" and r.group_filter == "none":
+    if r.backfill == "resample" and r.group_filter == "none" and not r.filter:
         yield "recipe.backfill=resample replaces dropped prompts, but recipe.group_filter=none drops none; use both"
     if r.backfill == "resample" and r.dropped == "zero":
         yield "recipe.backfill=resample replaces dropped prompts, but dropped=zero keeps them; use dropped=remove"

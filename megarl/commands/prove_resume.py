@@ -99,7 +99,7 @@ def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
     """
     exact = config.is_reproducible and not usable_gpus()
     found = {}
-    results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at is not None
+    results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at or config.run.callbacks
     if exact or not results_choose_prompts:
         found["prompts"] = _first(*(_samples(run, ["prompt_id", "sample"]) for run in (whole, other)))
     if exact:

@@ -85,8 +85,16 @@ class Sections(Section):
 
     @property
     def reads_rows(self) -> bool:
-        """Whether a reward or an environment can read the whole row of a problem."""
+        """Whether a reward, an environment or another function of the user's can read the whole row of a problem."""
+        if self.recipe.filter or self.recipe.advantage or self.run.callbacks:
+            return True
         return any(task.environment.has_episodes or needs_rows(task.reward.name) for task in self.of_tasks.values())
+
+    @property
+    def training_functions(self) -> list[tuple[str, str]]:
+        """The key and module:function of the recipe's own functions and of the callbacks."""
+        of_recipe = [(f"recipe.{field}", name) for field, name in self.recipe.functions.items()]
+        return of_recipe + [("run.callbacks", name) for name in self.run.callbacks]
 
     @property
     def has_local_reference(self) -> bool:

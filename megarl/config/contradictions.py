@@ -65,8 +65,8 @@ def contradictions(config: Sections) -> Iterator[str]:
         yield "learner.share_prompts=true needs sequence packing, but learner.packing=false; use true"
     if config.critic.head_start_steps and not recipe.needs_critic:
         yield (
-            f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; use "
-            "recipe.baseline=critic, or leave it at 0"
+            f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; "
+            f"{'' if recipe.advantage else 'use recipe.baseline=critic, or '}leave it at 0"
         )
     if config.run.epochs is None:
         yield from length_contradictions(config)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
+from megarl.plugins.loader import FUNCTION
 from megarl.types import UserError
 
 
@@ -61,6 +62,10 @@ class RunConfig(Section):
     wandb_project: Runtime[str | None] = Field(
         None, description="also log to this Weights & Biases PROJECT or TEAM/PROJECT"
     )
+    callbacks: TrainingOnly[list[Annotated[str, Field(pattern=f"^{FUNCTION}$")]]] = Field(
+        [], description="module:function of each callback, called on rank 0 after every step or evaluation"
+    )
+    callback_arguments: TrainingOnly[dict[str, JsonValue]] = Field({}, description="their settings, by parameter")
 
     @field_validator("profile_steps")
     @classmethod

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from megarl.algorithms.custom import response_places
 from megarl.algorithms.distillation import top_k_kl, within_grammar
 from megarl.algorithms.gae import value_loss
 from megarl.algorithms.loss import Tokens, policy_loss
@@ -93,6 +94,9 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
             sequence=counted(sequence),
             prompt=counted(prompt),
             top_k_kl=divergence[0].flatten() if divergence else None,
+            responses=response_places(micro.of_token(share.batch.mask), micro.of_token(sequence), micro.token)
+            if recipe.token_objective
+            else None,
             **{name: of_token(values) for name, values in inputs.items()},
         )
         return policy_loss(recipe, tokens)

@@ -20,6 +20,7 @@ from megarl.monitoring.alarms import Spike
 from megarl.monitoring.baseline import MOVEMENT, WINDOW
 from megarl.rollout import journal
 from megarl.rollout.graded import files_of, write_graded
+from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.source import RolloutSource
 from megarl.run.incidents import Incident, incidents_of
 from megarl.runtime.phases import get_on
@@ -89,7 +90,7 @@ class Evidence:
             for file in files:
                 _link(file, incident.folder(run) / file.name)
                 get_on()
-            write_graded(incident.folder(run), step, rollout)
+            write_graded(incident.folder(run), step, rollout, journaled_arguments(job.config.recipe))
             incident.write(run)
         except OSError:
             incident.remove(run)

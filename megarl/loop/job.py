@@ -82,6 +82,7 @@ class Job:
         first = self.checkpoint or self.origin
         self.start = step_of(first) if first else 0
         self.done = self._saved = self.start
+        self.last_step, self.save_at = config.run.steps, 0  # a callback may end the run earlier, or ask for a save
         self._saved_at = self._step_seconds = 0.0
 
     def __enter__(self) -> Job:
@@ -133,7 +134,7 @@ class Job:
 
     def check_disk(self, learner: Learner) -> None:
         """Before the first step: raise UserError if no checkpoint fits, and under a time limit measure the disk."""
-        if self.done == self.config.run.steps:
+        if self.done == self.last_step:
             return
         store, models = self.store, learner.stored
         if refusal := store.lacks_room(models, self.config.model.path):
@@ -161,7 +162,7 @@ class Job:
         if profiler.misses(first := self.done + 1, last := self.config.run.steps):
             self.log.say(f"warning: run.profile_steps names none of the steps {first} to {last}, so nothing is traced")
         self.stop.catch_sigterm()  # from here on there may be something to save
-        while self.done < self.config.run.steps and not self.stop.reason:
+        while self.done < self.last_step and not self.stop.reason:
             profiler.begin(self.done + 1)
             yield self.done
             self._collect_garbage()
@@ -175,7 +176,7 @@ class Job:
 
     def is_due(self, every: int) -> bool:
         """Whether something that happens `every` so many steps, and after the last, happens now."""
-        return self.done == self.config.run.steps or self.config.run.is_due(self.done, every)
+        return self.done == self.last_step or self.config.run.is_due(self.done, every)
 
     def lacks_export(self) -> bool:
         """Whether run.export_every asks for an export of step `done` that isn't there."""
@@ -185,7 +186,7 @@ class Job:
     def checkpoint_if_due(self) -> None:
         """A checkpoint of a certain step waits for the write before it; one by time is put off instead."""
         run = self.config.run
-        if self.is_due(run.checkpoint_every) or self.is_due(run.keep_every):
+        if self.is_due(run.checkpoint_every) or self.is_due(run.keep_every) or self.done == self.save_at:
             self._save()
         elif run.checkpoint_minutes and self.mesh.broadcast(self._is_time_to_save()):
             self.store.commit(grace=QUICK_WRITE_SECONDS)
@@ -215,7 +216,7 @@ class Job:
         if self._saved == self.done:
             self.log.flush()
         self.store.commit(grace=QUICK_WRITE_SECONDS * (self._saved < self.done))
-        is_last = self.done == self.config.run.steps
+        is_last = self.done == self.last_step
         self.stop.after_step(metrics, is_last, self.store.write_seconds, self.store.writing_seconds)
 
     def _is_best(self, metrics: Metrics) -> bool:

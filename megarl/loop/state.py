@@ -14,8 +14,10 @@ from megarl.types import Metrics
 class TrainState:
     evaluations: dict[str, Metrics] = field(default_factory=lambda: {"before": {}, "after": {}})  # first and latest
     kl_coef: float | None = None  # of the adaptive controller; None: the recipe's
-    retired: dict[str, int] = field(default_factory=dict)  # prompt id -> the step at which recipe.retire_at retired it
+    retired: dict[str, int] = field(default_factory=dict)  # prompt id -> the step at which it was retired
     unevaluated: Metrics | None = None  # the metrics of a step that was saved without waiting for its evaluation
+    callbacks: dict[str, dict[str, Any]] = field(default_factory=dict)  # module:function -> its state
+    stopped: bool = False  # a callback has made this step the last
 
     @classmethod
     def read(cls, checkpoint: Path | None) -> TrainState:

@@ -9,6 +9,7 @@ from megarl.algorithms.custom import check_own
 from megarl.config import Config
 from megarl.data.loading import Splits
 from megarl.preflight.data import check_data, check_lengths, check_prompts, check_reward, check_services
+from megarl.preflight.functions import check_functions
 from megarl.preflight.machine import check_machine, check_packages, check_precision
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
@@ -35,7 +36,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
         find_origin(config)
     if command == "train":
         check_reference(config, weights=weights)
-        check_own(config.recipe)
+        check_own(config.recipe, config.run.track_kl)
     check_gpu_memory(config, command)
     if command != "sft":
         check_state_blocks(config)
@@ -48,4 +49,5 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     if resume:
         check_inputs(config, problems)
     check_lengths(config, command, problems)
+    check_functions(config, command, problems)
     return problems

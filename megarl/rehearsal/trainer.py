@@ -82,6 +82,7 @@ class RehearsalTrainer(Trainer):
         self._meter = meter
         super().__init__(job, TrainState(), problems, WorstCaseSampler)
         self.evidence.is_kept = False
+        self.callbacks.is_trial = True
 
     @property
     def journal_bytes(self) -> int:
@@ -101,8 +102,9 @@ class RehearsalTrainer(Trainer):
             return super().rollout(step)
 
     def advantages(self, rollout: Rollout | None) -> Kept | None:
+        kept = super().advantages(rollout)  # with the user's filter and advantage
         if rollout is None or self.config.recipe.objective == "dpo":  # which takes a pair of every group
-            return super().advantages(rollout)
+            return kept
         signs = torch.tensor([2.0 * sample.correct - 1 for group in rollout.groups for sample in group.samples])
         return Kept(rollout.groups, Credit(keep=signs != 0, advantages=signs.double()))
 

@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megarl.algorithms.credit import credit_groups
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
 from megarl.data.batching import Update
@@ -30,6 +29,7 @@ from megarl.monitoring.metrics import update_metrics
 from megarl.replay.results import Gradient, Replayed, Traced
 from megarl.replay.source import Steps
 from megarl.rollout.graded import read_graded
+from megarl.rollout.selection import credit_step
 from megarl.run.stages import inherited
 from megarl.types import Rollout, SampleGroup, UserError
 
@@ -92,7 +92,7 @@ class StepReplay:
         if not self._mesh.broadcast(bool(rollout and rollout.groups)):  # an evaluation's incident
             return
         if rollout:
-            credit = credit_groups(config.recipe, rollout.groups, config.response_limits)
+            credit = credit_step(config, rollout, result.step - 1)
             self._batch = Kept(rollout.groups, credit)
         shares = learner.updates(learner.annotate(scatter(learner, self._batch, to_learn=True), defer_first=True))
         max_norm, updates = self._spike if skips_spikes else math.inf, []

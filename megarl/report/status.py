@@ -95,17 +95,19 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
     step = int(steps[-1]["step"]) if steps else 0
     checkpoint = next(reversed(complete_checkpoints(folder / "checkpoints")), None)
     saved = step_of(checkpoint) if checkpoint else 0
+    attempts = read_attempts(folder)
     if state != "running":
         cut_short = (folder / "hf/config.json").exists() and not any(folder.glob("hf/model*.safetensors"))
         exported = ((folder / "hf").is_dir() and not cut_short) or not run.settings.get("run.export")
         never_saves = (folder / "hf").is_dir() and not (folder / "checkpoints").exists()  # sft of format 1
-        if exported and planned == (step if never_saves else saved):
+        ended_early = attempts.ended == "finished" and saved == step  # by a callback
+        if exported and (ended_early or planned == (step if never_saves else saved)):
             state = "finished"
         elif (folder / "STOP").exists() and saved == step:
             state = "stopped"
     seconds = [row["time/step"] for row in steps[-RECENT:] if "time/step" in row]
     since = max(time.time() - (folder / "metrics.jsonl").stat().st_mtime, 0.0) if steps else None
-    left, attempts = None, read_attempts(folder)
+    left = None
     if seconds and state == "running":  # the step under way counts as at most complete, however long it has taken
         left = max((planned - step) * mean(seconds) - min(since or 0, mean(seconds)), 0.0)
     return Status(

@@ -8,7 +8,7 @@ line's "verdicts" are what a resumed run takes instead of grading again; earlier
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import astuple
 from functools import lru_cache
 from pathlib import Path
@@ -20,6 +20,7 @@ import xxhash
 from megarl.rewards.pool import Verdict
 from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.journal import record_of, responses_in
+from megarl.rollout.selection import plain_row
 from megarl.runtime.lease import fence
 from megarl.types import Image, Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
@@ -31,7 +32,8 @@ def files_of(folder: Path, step: int) -> tuple[Path, Path]:
     return folder / f"graded_{step + 1:06d}", folder / f"step_{step + 1:06d}"
 
 
-def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
+def write_graded(folder: Path, step: int, rollout: Rollout, also: Container[str] = ()) -> None:
+    """`also`: what `journaled_arguments` gives."""
     records: list[bytes] = []
 
     def of_sample(sample: Sample, is_journaled: bool) -> list[Any]:
@@ -39,12 +41,13 @@ def write_graded(folder: Path, step: int, rollout: Rollout) -> None:
         if seed is None:
             seed, shared = -1 - len(records), {name: getattr(sample, name) for name in OF_SAMPLES}
             records.append(record_of(seed, Response(sample.response_ids, sample.rollout_logprobs, **shared)))
-        return [seed, sample.index, sample.status, sample.score]
+        return [seed, sample.index, sample.status, sample.score, sample.parts, sample.text * ("responses" in also)]
 
     def of_group(group: SampleGroup, is_journaled: bool) -> dict[str, Any]:
         lists = {"samples": group.samples, "unused": group.unused, "greedy": [group.greedy] if group.greedy else []}
         prompt = {"id": group.prompt.id, "source": group.prompt.source, "tokens": group.prompt.token_ids.tolist()}
         prompt |= {"task": group.prompt.task, "images": [*map(astuple, group.prompt.images)]}
+        prompt |= {"row": plain_row(group.prompt)} if "rows" in also and is_journaled else {}
         return prompt | {name: [of_sample(one, is_journaled) for one in samples] for name, samples in lists.items()}
 
     groups = {kind: [of_group(group, kind != "probe") for group in getattr(rollout, kind)] for kind in KINDS}
@@ -96,14 +99,15 @@ def _digest(token_ids: np.ndarray) -> int:
 
 
 def read_graded(folder: Path, step: int) -> Rollout:
-    """Return a step's samples, without their texts. Raises UserError."""
+    """Return a step's samples; texts and rows only if the recipe's functions take them. Raises UserError."""
     graded, journaled = files_of(folder, step)
 
-    def sample(seed: int, index: int, status: str, score: float | None) -> Sample:
-        return responses[seed].as_sample(index, status=RewardStatus(status), score=score)
+    def sample(seed: int, index: int, status: str, score: float | None, parts: Any = (), text: str = "") -> Sample:
+        return responses[seed].as_sample(index, text, status=RewardStatus(status), score=score, parts=dict(parts))
 
     def group(stored: dict[str, Any]) -> SampleGroup:
         newer = {
+            "row": stored.get("row", {}),
             "task": stored.get("task", ""),
             "images": tuple(Image.stored(*one) for one in stored.get("images", ())),
         }

@@ -10,6 +10,7 @@ from megarl.algorithms.credit import is_filtered
 from megarl.config import Config
 from megarl.data.prompts import PromptSet
 from megarl.rewards.unscored import FINISHED, score_unscored
+from megarl.rollout.selection import passes_filter
 from megarl.types import Prompt, RewardStatus, SampleGroup
 
 Draw = Callable[..., Awaitable[list[SampleGroup]]]  # (prompts, `first`: index of each one's first sample) -> groups
@@ -26,6 +27,7 @@ class Replacements:
     def __init__(self, config: Config, prompts: PromptSet, step: int, chosen: list[Prompt], retired: Set[str]) -> None:
         self._config, self._retired, self._has_sources = config, retired, bool(prompts.parts)
         self._fresh = partial(prompts.replacements, step, seed=config.run.seed)
+        self._passes = partial(passes_filter, config, step=step)
         self._assigned = [chosen]  # [round][slot]; tokenised when the first slot reaches the round
         self._is_per_slot = config.schedule.replacements == "per_slot"
         self._assignable = config.recipe.backfill_rounds if self._is_per_slot else 1
@@ -77,6 +79,8 @@ class Replacements:
     def _is_lost(self, group: SampleGroup) -> bool:
         """Whether the recipe filters the group, whatever the step's other groups score. Their lowest score may become
         that of its truncated and empty responses, so beside a finished response they count as lower than any."""
+        if not self._passes(group):
+            return True
         if self._is_per_slot:
             group, worst = SampleGroup(group.prompt, [*map(copy, group.samples)]), copy(group.samples[0])
             has_finished = any(sample.status in FINISHED for sample in group.samples)

@@ -36,6 +36,7 @@ from megarl.rollout.graded import recorded_verdicts, write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.journal import FOLDER, KeptResponses
 from megarl.rollout.multi_turn.episodes import Episodes
+from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.task import Task
 from megarl.rollout.task import reward_pool as reward_pool
 from megarl.run.stopping import got_sigterm
@@ -258,7 +259,7 @@ class Sampler:
 
         def write() -> None:
             with suppress(OSError):  # a resume can grade again
-                write_graded(self.log.folder / FOLDER, step, rollout)
+                write_graded(self.log.folder / FOLDER, step, rollout, journaled_arguments(self.config.recipe))
 
         self.kept.complete(step, [(sample.status, sample.score) for sample in rollout.samples])
         if self.kept.is_open(step):

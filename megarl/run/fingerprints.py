@@ -41,7 +41,7 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
     files |= adapter_files(config.model.adapter)
     functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
     functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
-    functions += [(f"recipe.{name}", getattr(config.recipe, name) or "") for name in ("advantage", "token_objective")]
+    functions += config.training_functions
     for key, name in functions:
         files |= {f"{key}/{_shown(file)}": file for file in files_of(name)}
     with ThreadPoolExecutor() as pool:  # hashing releases Python's global interpreter lock

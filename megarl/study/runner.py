@@ -161,7 +161,7 @@ def _check(study: Study, pending: list[Row]) -> None:
     known: dict[str, dict[str, str] | None] = {}  # what is read -> its fingerprints
     for row in study.all_rows:
         config = row.config
-        functions = config.reward.name, config.recipe.advantage, config.recipe.token_objective
+        functions = config.reward.name, config.training_functions
         read = str((config.model, config.data, functions))
         try:
             if row in pending:

@@ -31,6 +31,8 @@ DEFAULTS = {
     "retire_at": None,
     "sample_filter": "none",
     "dropped": "remove",
+    "filter": None,
+    "arguments": None,
     "advantage": None,
     "baseline": "none",
     "scale": "none",

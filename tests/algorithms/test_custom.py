@@ -44,7 +44,7 @@ def too_few(rewards, prompts, correct, lengths):
     return rewards[1:]
 
 
-def by_name(rewards, prompts):
+def by_name(rewards, groups):
     return rewards
 
 
@@ -101,11 +101,11 @@ def test_an_objective_is_asked_of_the_responses_alone():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"token_objective": "own_recipe:of_the_batch"}, "depends on other tokens"),
+        ({"token_objective": "own_recipe:of_the_batch"}, "statistics of the batch belong in recipe.advantage"),
         ({"token_objective": "own_recipe:constant"}, "gives no learning signal"),
         ({"token_objective": "own_recipe:nothing"}, "has no function nothing"),
         ({"advantage": "own_recipe:too_few"}, r"must return a tensor of \(6,\) numbers, and returned \(5,\)"),
-        ({"advantage": "own_recipe:by_name"}, "recipe.advantage=own_recipe:by_name fails: TypeError: by_name"),
+        ({"advantage": "own_recipe:by_name"}, "recipe.advantage=own_recipe:by_name has the parameter groups"),
         ({"advantage": "own_recipe:in_fours"}, r"RuntimeError \(own_recipe.py, line 43\): shape"),
         ({"advantage": "nowhere:f"}, "module nowhere can't be imported"),
     ],

@@ -52,7 +52,7 @@ def advantage(rewards, prompts, correct, lengths):
 
 
 def objective(logprobs, log_ratio, advantages):
-    return log_ratio.tanh() * advantages + 0.01 * logprobs
+    return log_ratio.tanh() * advantages + 0.01 * logprobs, {"tokens": len(logprobs)}
 
 
 async def play_with_rewards(episode):

@@ -49,6 +49,7 @@ UNDECIDABLE = {
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
     r"data.answer_pattern=.* sft is to learn whole": lambda settings: settings.get("+command") == "sft",
+    "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "model.reference=.* can't share a prompt": lambda settings: True,

@@ -112,8 +112,6 @@ RECIPE = {  # by the code paths that they take
         recipe("grpo", entropy_share=0.5),
         recipe("grpo", covariance_clip=0.1),
         recipe("grpo", proximal="absolute_log_ratio", proximal_level="token", proximal_share=0.3, proximal_coef=1.0),
-        recipe("grpo", advantage="user_code:advantage", baseline="none", scale="none"),
-        recipe("rloo", token_objective="user_code:objective"),
     ],
     "distillation": [
         recipe("on_policy_distillation") | reward(name="math"),  # the default, which it has no use for
@@ -448,6 +446,22 @@ FACTORS = {
             rollout(gpu_memory_utilization=0.5),
         ],
     },
+    "filter": {"none": [{}], "own": [fields(filter=f"user_code:some_{what}") for what in ("groups", "samples")]},
+    "advantage": {
+        "of_recipe": [{}],
+        "own": [fields(advantage=f"user_code:{name}") for name in ("advantage", "of_terms", "of_tokens")],
+    },
+    "objective": {
+        "of_recipe": [{}],
+        "own": [
+            fields(token_objective="user_code:objective"),
+            fields(token_objective="user_code:of_response", arguments={"bonus": 0.5}),
+        ],
+    },
+    "callbacks": {
+        "none": [{}],
+        "own": [run(callbacks=["user_code:curriculum"], callback_arguments=given) for given in ({}, {"most": 2})],
+    },
     "interruption": {
         f"{signal}_in_{phases[0]}": [{"+interrupt": (signal, phase)} for phase in phases]
         for signal in ("SIGTERM", "SIGKILL")
@@ -460,7 +474,8 @@ FACTORS = {
 NOT_FACTORS = {
     "the trial sets it": "run.dir run.init_from model.path",
     "named recipes vary it": """
-        recipe.name recipe.objective recipe.wrong_reward recipe.sample_filter recipe.aggregation""",
+        recipe.name recipe.objective recipe.wrong_reward recipe.sample_filter recipe.aggregation recipe.baseline
+        recipe.scale""",
     "a refusal's advice sets it": "recipe.old_policy rollout.allow_truncated_sampling",
     "needs an outside service": "run.wandb_project data.subset",
     "needs several nodes: tests/rollout has them": "rollout.nodes_per_engine reward.all_nodes environment.all_nodes",

@@ -48,5 +48,11 @@ def equal_shares():
     prompts.shared_out = lambda count, shares: shared_out(count, [1.0] * len(shares))
 
 
+def no_retirement():
+    from megarl.rollout.callbacks import RunControl
+
+    RunControl.retire = lambda *_: None
+
+
 if __name__ == "hook" and "RANK" in os.environ and not os.environ.get("MEGARL_PROCESS"):
     globals()[os.environ[VARIABLE]]()

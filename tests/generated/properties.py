@@ -144,7 +144,7 @@ def sees_each_prompt_once_an_epoch(stages, sizes):
     Those too few for a step wait for the next epoch. Recipes that replace prompts draw others besides.
     """
     steps = [prompts for run in stages for prompts in prompts_of(run).values()]
-    retires = any(run.config.recipe.retire_at for run in stages)
+    retires = any(run.config.recipe.retire_at or run.config.run.callbacks for run in stages)
     replaces = retires or any(run.config.recipe.backfill == "resample" for run in stages)
     for source, (count, size) in sizes.items():
         for first in range(0, len(steps), count // size):
@@ -163,7 +163,8 @@ def has_unfinished_rollout(folder):
 def is_as_uninterrupted(resumed, whole):
     config = whole.config
     if whole.command == "train" and not resumed.is_reproducible:  # the oracle checks the resumed run instead
-        if config.recipe.backfill != "resample" and not config.recipe.retire_at:  # else results choose prompts
+        retires = config.recipe.retire_at or config.run.callbacks
+        if config.recipe.backfill != "resample" and not retires:  # else results choose prompts
             yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
         is_a_race = config.schedule.max_staleness or config.environment.name in WITH_CONCURRENT_TURNS
         if not is_a_race and config.model.precision == "fp32":  # only rounding differs

@@ -32,6 +32,15 @@ SAMPLE += [
     pytest.param(f"family={name},images=in_rows,{levels}", marks=pytest.mark.full, id=f"images {name}")
     for name, levels in WITH_IMAGES.items()
 ]
+OWN = "filter=own,advantage=own,objective=own,callbacks=own"
+WITH_OWN_FUNCTIONS = [
+    "recipe=resample,staleness=drain,environment=branching,kl=tracked,updates=mini_batches,data=in_order,seed=64",
+    "tasks=several,reward=sum,interruption=SIGKILL_in_update,seed=1183",
+]
+SAMPLE += [
+    pytest.param(f"{OWN},{levels}", marks=pytest.mark.full, id=f"own functions {i}")
+    for i, levels in enumerate(WITH_OWN_FUNCTIONS)
+]
 ON_GPUS = "family=qwen3_moe,precision=bf16,layout=DP,evaluation=plain,monitoring=tracing,device=gpu,"
 SAMPLE.append(pytest.param(f"{ON_GPUS}interruption=SIGTERM_in_update,seed=3", marks=pytest.mark.full, id="on GPUs"))
 BALANCED = (  # every token has every expert, so the only gradient is the rounding error of the router's loss

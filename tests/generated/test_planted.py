@@ -19,6 +19,7 @@ PLANTS = [  # the fault, the case's levels, and how the violation begins
     ("doubled_loss", MOE, "oracle: step 1: optim/grad_norm is"),
     ("equal_shares", "tasks=several", "oracle: step 1: a has 2 of 4 prompts, for a share of 0.75"),
     ("equal_shares", "data=mixture", "oracle: step 1: data/train.jsonl has 2 of 4 prompts, for a share of 0.75"),
+    ("no_retirement", "callbacks=own,data=in_order", "oracle: step 4: it has sampled"),
 ]
 
 

@@ -86,3 +86,40 @@ def advantage(rewards, prompts, correct, lengths):
 
 def objective(logprobs, log_ratio, advantages):
     return advantages * log_ratio.exp().tanh() + 0.01 * logprobs
+
+
+def some_groups(row_ids, correct, step):
+    return bool(hashed(f"{row_ids[0]} {correct.sum()} {step}", 4)), {"samples": len(correct)}
+
+
+def some_samples(responses, task_names, lengths):
+    return [hashed(f"{given}", 5) > 1 for given in zip(responses, task_names, lengths.tolist(), strict=True)]
+
+
+def of_terms(terms, rows, rewards, truncated):
+    scores = sum(values.nan_to_num() for values in terms.values())
+    count = sum(~values.isnan() for values in terms.values())
+    digits = [sum(int(c) for c in row.get("question") or row["problem"] if c.isdigit()) for row in rows]
+    return scores / count.clamp(min=1) - rewards.new_tensor(digits) / 17 - 0.25 * truncated, {"digits": sum(digits)}
+
+
+def of_tokens(rewards, token_ids, rollout_logprobs, turn_rewards):
+    given = zip(rewards - rewards.mean(), token_ids, rollout_logprobs, turn_rewards, strict=True)
+    return [reward * (1 + ids % 3) + 0.02 * logprobs.cumsum(0) + turns for reward, ids, logprobs, turns in given]
+
+
+def of_response(logprobs, log_ratio, advantages, entropy, ref_logprobs=None, *, bonus):
+    """It depends on the order of the tokens."""
+    value = advantages * (log_ratio.cumsum(0) / 4).tanh() + bonus * entropy * logprobs.mean().sigmoid()
+    if ref_logprobs is not None:
+        value = value - 0.05 * (logprobs - ref_logprobs).mean().sigmoid()
+    return value, {"tokens": len(logprobs)}
+
+
+def curriculum(run, state, step, row_ids, lengths, most=3):
+    state["retired"] = [*dict.fromkeys([*state.get("retired", ()), *row_ids])][:most]
+    state["tokens"] = state.get("tokens", 0) + int(lengths.sum())
+    run.retire(state["retired"])
+    if step == 1:
+        run.save()
+    return {"tokens": state["tokens"]}

@@ -22,7 +22,7 @@ from dealing import collected, dealt, only_update
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES, SFT
-from megarl.batch import Batch
+from megarl.batch import Batch, Kept
 from megarl.config import LoraConfig, parse_config
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
@@ -32,7 +32,8 @@ from megarl.learner.trainable import Trainable
 from megarl.learner.weights import WeightStream, global_name
 from megarl.models.family import read_hf_config
 from megarl.ops.tuning import TILES
-from megarl.types import GuardError
+from megarl.rollout.selection import credit_step
+from megarl.types import GuardError, Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
 
 class Layout(NamedTuple):
@@ -396,6 +397,40 @@ def state_of(learner: Learner) -> dict[str, torch.Tensor]:
     return state
 
 
+OWN = {
+    "reinforce_rej": RECIPES["reinforce_rej"],
+    "own reinforce_rej": Recipe.named("reinforce", filter="own_functions:mixed"),
+    "gspo": RECIPES["gspo"],
+    "own gspo": Recipe.named("grpo", token_objective="own_functions:gspo"),
+    "per token": Recipe.named("grpo", advantage="own_functions:of_tokens"),
+    "in order": Recipe.named("grpo", advantage="own_functions:of_tokens", token_objective="own_functions:in_order"),
+}
+
+
+def run_own(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
+    """The gradients of OWN, from graded samples on. Some ratios are clipped."""
+    learner, found = make_learner(model, layout, mesh, critic=False), {}
+    for name, learner.recipe in OWN.items():
+        rollout, config = make_rollout(), learner.config.model_copy(update={"recipe": learner.recipe})
+        deal = learner.annotate(scatter(learner, Kept(rollout.groups, credit_step(config, rollout, 0))))
+        deal.batch.old_logprobs = deal.batch.ref_logprobs + 0.3 * deal.batch.tokens.sin()
+        learner.backward(only_update(learner, deal))
+        found[name] = gradients_of(learner.policy, learner)
+    return found
+
+
+def make_rollout() -> Rollout:
+    """The sequences of `make_batch`: a group that is all correct, one all wrong, and three mixed ones."""
+    batch, groups = make_batch(RECIPES["grpo"]), {}
+    for i, verdict in enumerate("cccc" + "wwww" + "cwww" + "wccw" + "ccw"):
+        one, asked = batch.between(i, i + 1), int(batch.prompt_lengths[i])
+        ids, own = one.tokens.int().numpy(), one.mask[asked:].bool().numpy()
+        group = groups.setdefault(i // 4, SampleGroup(Prompt(str(i), "", ids[:asked], "", ""), []))
+        status = RewardStatus.CORRECT if verdict == "c" else RewardStatus.WRONG
+        group.samples.append(Sample(i, ids[asked:], 0.0 * own, "", "stop", 0 * own, status, sampled=own))
+    return Rollout([*groups.values()])
+
+
 OTHERS = {  # that aren't a recipe's
     "update": run_update,
     "lora": partial(run_update, lora=True),
@@ -403,6 +438,7 @@ OTHERS = {  # that aren't a recipe's
     "head": run_head,
     "replay": run_replay,
     "balance": run_balance,
+    "own": run_own,
 }
 
 

@@ -182,6 +182,14 @@ def test_a_head_that_writes_its_gradients_early_gives_those_of_autograd(results,
             assert relative(actual["gradients"][name], reference) <= TOLERANCE, name
 
 
+@pytest.mark.parametrize("layout", ["DP=2", "TP=2 SP padded", "PP=2", "CP=2"])
+@pytest.mark.parametrize(("model", "what"), [(DENSE[0], "own")])
+def test_a_users_functions_give_the_gradients_of_the_built_in_recipes_on_one_rank(results, model, layout, what):
+    for recipe, gradients in results[model, layout, what].items():
+        for name, reference in results[model, "reference", what][recipe.removeprefix("own ")].items():
+            assert relative(gradients[name], reference) <= TOLERANCE, (recipe, name)
+
+
 @steps("update", "lora")
 def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]

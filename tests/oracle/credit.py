@@ -20,6 +20,8 @@ class Sample:
     graded: float | None = None  # the verifier's score; None: 1 if correct, else 0
     foreign: int = 0  # an environment's tokens, which count towards the limit only
     limit: int | None = None  # of its task, if that has its own
+    passed: bool = True  # the user's filter
+    drawn: object = None  # for the user's advantage
 
     @property
     def score(self) -> float:
@@ -67,6 +69,8 @@ def learned_from(r, samples: list[Sample], sample: Sample) -> bool:
     """Valid, not masked, and neither it nor its group is filtered out."""
     correct = [other.correct for other in group(samples, sample)]
     if not sample.valid or masked(r, sample) or (r.sample_filter == "positive" and not sample.correct):
+        return False
+    if not sample.passed:
         return False
     if r.group_filter == "zero_variance":
         return len({other.score for other in group(samples, sample)}) > 1
@@ -126,7 +130,7 @@ def divisors(r, batch: list[Sample], centred: list[float], samples: list[Sample]
 
 def normalised(r, batch: list[Sample], samples: list[Sample], limit: int) -> list[float]:
     """Of each sample that is learned from: its reward, after baseline and scale or a function in their place."""
-    if r.advantage and batch:
+    if r.advantage and any(s.valid for s in samples):
         valid = [s for s in samples if s.valid]
         own = dict(zip(map(id, valid), r.advantage([reward(r, samples, s, limit) for s in valid], valid), strict=True))
         return [own[id(s)] for s in batch]
@@ -151,6 +155,14 @@ def dpo_choice(r, samples: list[Sample], sample: Sample) -> float:
     return 1.0 if sample is chosen else -1.0 if sample is rejected else 0.0
 
 
+def weighted(r, advantage: float | list[float]):
+    """Of a sample, or of each of its tokens."""
+    if isinstance(advantage, list):
+        return [weighted(r, one) for one in advantage]
+    advantage *= r.reward_coef
+    return clip(advantage, -r.advantage_clip, r.advantage_clip) if r.advantage_clip else advantage
+
+
 def credit(r, samples: list[Sample], limit: int) -> tuple[list[bool], list[float]]:
     """Which samples count in the loss, and their advantages."""
     batch = [s for s in samples if learned_from(r, samples, s)]
@@ -160,8 +172,7 @@ def credit(r, samples: list[Sample], limit: int) -> tuple[list[bool], list[float
             advantages.append(dpo_choice(r, samples, sample))
             keep.append(advantages[-1] != 0)
         elif learned_from(r, samples, sample):
-            advantage = r.reward_coef * next(normal)
-            advantages.append(clip(advantage, -r.advantage_clip, r.advantage_clip) if r.advantage_clip else advantage)
+            advantages.append(weighted(r, next(normal)))
             keep.append(True)
         else:
             advantages.append(0.0)

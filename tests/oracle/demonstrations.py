@@ -11,7 +11,7 @@ from oracle.prompts import Prompts, rows_in, sources_of, stable_hash
 from oracle.report import Unreplayable
 
 OFF = "overlong group_filter backfill sample_filter baseline scale ratio clip mismatch rejection proximal"
-UNSET = "samples_per_round advantage advantage_clip token_objective off_policy_limit kl_target"
+UNSET = "samples_per_round filter advantage advantage_clip token_objective off_policy_limit kl_target"
 LIKELIHOOD = dict.fromkeys(OFF.split(), "none") | dict.fromkeys(UNSET.split())
 LIKELIHOOD |= dict.fromkeys(("length_penalty", "covariance_clip", "kl_coef", "entropy_coef"), 0.0)
 LIKELIHOOD |= dict.fromkeys(("reward_coef", "entropy_share", "proximal_share"), 1.0)
@@ -22,6 +22,7 @@ def as_sft(config) -> None:
     """Make it the config of a run that learns one correct response to each prompt, with advantage 1."""
     vars(config.recipe).update(LIKELIHOOD)
     config.schedule.samples_per_prompt, config.rollout.temperature = 1, 1.0
+    config.run.callbacks = []
     config.run.track_kl = config.learner.replay_routes = False
 
 

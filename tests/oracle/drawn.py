@@ -29,6 +29,8 @@ class Drawn:
     parents: list[int] | None = None  # with branches: where in `context` the token before each is; -1: nowhere
     turn_rewards: list[float] | None = None
     images: tuple[dict, ...] = ()  # the encoder's inputs for those of the prompt, whose places in `context` have IMAGE
+    record: dict | None = None  # its line in samples/
+    row: dict | None = None  # of the data
 
     def of_own(self, values: list) -> list:
         return [value for value, own in zip(values, self.own, strict=True) if own]

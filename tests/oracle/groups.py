@@ -22,15 +22,20 @@ def learned_groups(r, schedule, sampled: list[list[Drawn]]) -> list[tuple[Drawn,
         if len(drawn) not in group_sizes(r, drawn, size) or (greedy is None) == (r.baseline == "greedy"):
             raise Inconsistent(f"the group of {drawn[0].name} has {len(everything)} samples, against its recipe")
         pool = mean([s.reward for s in drawn if s.valid])
-        for s in balanced(r, drawn, size) if r.backfill.startswith("adaptive") else drawn:
+        members = balanced(r, drawn, size) if r.backfill.startswith("adaptive") else drawn
+        passed = r.filter(members) if r.filter else members
+        for s in members:
             valid, own = s.valid and (greedy is None or greedy.valid), sum(s.own)
             scores = {"pool": pool, "greedy": greedy and greedy.reward, "graded": s.reward, "limit": s.limit}
             sample = Sample(prompt, s.correct, own, valid, truncated=s.truncated, foreign=len(s.own) - own, **scores)
+            sample.passed, sample.drawn = s in passed, s
             found.append((s, sample))
     return found
 
 
 def is_filtered(r, group: list[Drawn]) -> bool:
+    if r.filter and not r.filter(group):
+        return True
     if r.group_filter == "zero_variance":
         return len({s.reward for s in group if s.valid}) < 2
     correct = [s.correct for s in group if s.valid]

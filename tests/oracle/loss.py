@@ -76,10 +76,14 @@ def moved_too_far(r, token: Token, advantage: float) -> bool:
     return (advantage > 0 and move(r, token) > r.clip_high) or (advantage < 0 and move(r, token) < -r.clip_low)
 
 
+def objectives(r, response: Response) -> list:
+    if r.token_objective:
+        return r.token_objective(response, [log_ratio(r, token) for token in response.tokens], r.has_reference)
+    return [objective(r, response, *pair) for pair in zip(response.tokens, response.advantages, strict=True)]
+
+
 def objective(r, response: Response, token: Token, advantage: float):
     """What is maximised, of one token."""
-    if r.token_objective:
-        return r.token_objective(token.logp, log_ratio(r, token), advantage)
     if r.ratio == "none":
         return advantage * token.logp
     s = ratio_of(sequence_log_ratio(r, response) if r.ratio == "sequence" else log_ratio(r, token))
@@ -235,10 +239,10 @@ def update_loss(r, responses: list[Response], limit: int) -> Dual:
     terms = [Dual(0.0)]
     for response in responses:
         weight = token_weight(r, responses, response, limit)
-        for token, advantage in zip(response.tokens, response.advantages, strict=True):
+        for token, gain in zip(response.tokens, objectives(r, response), strict=True):
             mismatch = mismatch_weight(r, response, token)
             kl = (r.kl_coef if r.kl_in == "loss" else 0.0) * kl_estimate(r, token, mismatch)
-            term = kl - mismatch * objective(r, response, token, advantage) - r.entropy_coef * token.entropy
+            term = kl - mismatch * gain - r.entropy_coef * token.entropy
             if r.proximal != "none" and r.proximal_level == "token" and token.held:
                 term += proximal(r, log_ratio(r, token))
             terms.append(weight * term)

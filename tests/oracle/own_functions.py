@@ -1,24 +1,55 @@
-"""A recipe whose `advantage` and `token_objective` are the user's functions, in the form that the definitions call."""
+"""The user's filter, advantage, objective and callbacks, called with arguments that are built from a run's records."""
 
 from __future__ import annotations
 
 import importlib
+import inspect
+import math
 import runpy
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import torch
 
-from oracle.credit import Sample
+from oracle.credit import Sample, mean
+from oracle.drawn import Drawn
 from oracle.dual import Dual, chain
+from oracle.report import Inconsistent
 
 
-def with_functions(recipe: SimpleNamespace) -> SimpleNamespace:
-    r = SimpleNamespace(**vars(recipe))
-    r.advantage = r.advantage and partial(advantages, loaded(r.advantage))
-    r.token_objective = r.token_objective and partial(objective, loaded(r.token_objective))
-    return r
+class Functions:
+    """Those of one stage. `recipe` has them in the form that the definitions call."""
+
+    def __init__(self, config) -> None:
+        self.step, self._logged, self._retired = 0, defaultdict(list), {}
+        r = self.recipe = SimpleNamespace(**{"filter": None, "arguments": None} | vars(config.recipe))
+        r.has_reference = bool(r.kl_coef or config.run.track_kl)
+        for field, adapter in (("filter", passes), ("advantage", advantages), ("token_objective", objectives)):
+            name = getattr(r, field)
+            setattr(r, field, name and partial(adapter, partial(self._call, loaded(name), r.arguments or {})))
+        self._config, self._callbacks = config, [(loaded(name), {}) for name in getattr(config.run, "callbacks", ())]
+
+    def end_step(self, sampled: list[list[Drawn]]) -> dict[str, float]:
+        """Run the callbacks, and return all functions' metrics. The data must have enough prompts that stay."""
+        for name in (group[0].record["prompt_id"] for group in sampled if self._retired):
+            if self._retired.get(name, math.inf) < self.step - self._config.schedule.max_staleness:
+                raise Inconsistent(f"it has sampled {name}, which a callback has retired")
+        run = SimpleNamespace(retire=lambda ids: [self._retired.setdefault(i, self.step) for i in ids], save=lambda: 0)
+        for function, state in self._callbacks:
+            given = about([s for group in sampled for s in group if s.valid and s.index != "greedy"])
+            self._call(function, self._config.run.callback_arguments, **given, run=run, state=state)
+        logged, self._logged = self._logged, defaultdict(list)
+        return {name: mean(values) for name, values in logged.items()}
+
+    def _call(self, function, settings: dict, **given):
+        given |= settings | {"step": self.step + 1}
+        result = function(**{name: given[name] for name in inspect.signature(function).parameters if name in given})
+        value, metrics = result if type(result) is tuple else (None, result) if type(result) is dict else (result, {})
+        for name, number in metrics.items():
+            self._logged[f"custom/{function.__name__}/{name}"].append(float(number))
+        return value
 
 
 def loaded(name: str):
@@ -28,13 +59,48 @@ def loaded(name: str):
     return (runpy.run_path(str(file)) if file.is_file() else vars(importlib.import_module(module)))[function]
 
 
-def advantages(function, rewards: list[float], samples: list[Sample]) -> list[float]:
-    others = (torch.tensor([getattr(s, field) for s in samples]) for field in ("prompt", "correct", "length"))
-    return function(torch.tensor(rewards, dtype=torch.float64), *others).tolist()
+def doubles(values) -> torch.Tensor:
+    return torch.tensor(values, dtype=torch.float64)
 
 
-def objective(function, logp: Dual, log_ratio: Dual, advantage: float) -> Dual:
-    given = torch.tensor([[logp.value], [log_ratio.value], [advantage]], dtype=torch.float64, requires_grad=True)
-    value = function(*given).sum()
-    by_logp, by_ratio, _ = torch.autograd.grad(value, given)[0].flatten().tolist()
-    return chain(value.item(), (logp, by_logp), (log_ratio, by_ratio))
+def about(drawn: list[Drawn]) -> dict:
+    """The records don't name a reward's only term, so here it is "only"."""
+    scored = [s.record["status"] not in ("truncated", "no_answer") for s in drawn]
+    parts = [s.record.get("parts", {"only": s.reward} if has else {}) for s, has in zip(drawn, scored, strict=True)]
+    return {
+        "correct": torch.tensor([s.correct for s in drawn]),
+        "truncated": torch.tensor([s.truncated for s in drawn]),
+        "lengths": torch.tensor([sum(s.own) for s in drawn]),
+        "terms": {name: doubles([own.get(name, math.nan) for own in parts]) for name in {"only"}.union(*parts)},
+        "rows": [s.row for s in drawn],
+        "row_ids": [s.record["prompt_id"] for s in drawn],
+        "responses": [s.record["response"] for s in drawn],
+        "task_names": [s.record.get("task", "") for s in drawn],
+        "token_ids": [torch.tensor(s.of_own(s.tokens)) for s in drawn],
+        "rollout_logprobs": [doubles(s.of_own(s.logprobs)) for s in drawn],
+        "turn_rewards": [doubles(s.of_own(s.turn_rewards or [0.0] * len(s.own))) for s in drawn],
+    }
+
+
+def passes(function, group: list[Drawn]) -> list[Drawn]:
+    valid = [s for s in group if s.valid]
+    kept = torch.as_tensor(function(**about(valid))).expand(len(valid)) if valid else []
+    return [s for s, keep in zip(valid, kept, strict=True) if keep]
+
+
+def advantages(function, rewards: list[float], samples: list[Sample]) -> list[float] | list[list[float]]:
+    given = {"rewards": doubles(rewards), "prompts": torch.tensor([s.prompt for s in samples])}
+    return [values.tolist() for values in function(**given, **about([s.drawn for s in samples]))]
+
+
+def objectives(function, response, log_ratios: list[Dual], has_reference: bool) -> list[Dual]:
+    """Of each token of a response."""
+    variables = [*(t.logp for t in response.tokens), *log_ratios, *(t.entropy for t in response.tokens)]
+    inputs = doubles([x.value for x in variables]).requires_grad_()
+    given = dict(zip(("logprobs", "log_ratio", "entropy"), inputs.view(3, -1), strict=True))
+    given |= {"ref_logprobs": doubles([t.ref for t in response.tokens])} if has_reference else {}
+    return [
+        chain(value.item(), *((x, slope) for x, slope in zip(variables, slopes.tolist(), strict=True) if slope))
+        for value in function(**given, advantages=doubles(response.advantages))
+        for slopes in torch.autograd.grad(value, inputs, retain_graph=True)
+    ]

@@ -32,11 +32,11 @@ class Prompts:
 
     def tokens(self, problem: str, source: str) -> list[int]:
         if (problem, source) not in self._tokens:
-            self._tokens[problem, source] = self.encoded(self._row(problem, source))
+            self._tokens[problem, source] = self.encoded(self.row(problem, source))
         return self._tokens[problem, source]
 
     def images(self, problem: str, source: str) -> tuple[dict, ...]:
-        return self.images_of(self._row(problem, source))
+        return self.images_of(self.row(problem, source))
 
     def images_of(self, row: dict) -> tuple[dict, ...]:
         return tuple(self._images.read(file)[1] for file in self._files(row))
@@ -84,7 +84,7 @@ class Prompts:
         )
         return self._images.expanded(tokens, files) if files else tokens
 
-    def _row(self, problem: str, source: str) -> dict:
+    def row(self, problem: str, source: str) -> dict:
         """The row in a local file, for its messages and tools: samples/ has only what the messages say."""
         return self.problems(source).get(problem, {self.data.prompt_key: problem})
 

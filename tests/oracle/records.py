@@ -113,6 +113,8 @@ class Run:
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,
             allowed=allowed_of(response),
             limit=limit,
+            record=row,
+            row=self.of_tasks[task].row(*asked),
             parents=response.get("parents"),
             turn_rewards=response.get("turn_rewards"),
         )

@@ -60,10 +60,11 @@ def wrong_shares(run: Run, step: int) -> Iterator[str]:
 def is_used_up(run: Run, step: int, source: Source) -> bool:
     """Whether all of its prompts may be in this step, retired or skipped."""
     recipe, data = run.config.recipe, source.prompts.data
-    steps = range(run.start if recipe.retire_at else step, step + 1)
+    retires = recipe.retire_at or getattr(run.config.run, "callbacks", ())
+    steps = range(run.start if retires else step, step + 1)
     used = {rows[0]["prompt_id"] for one in steps for rows in run.groups(one) if rows[0]["set"] == source.name}
     skipped = getattr(run.config.schedule, "skip_prompts", ())
-    if not (skipped or recipe.retire_at or recipe.backfill == "resample"):
+    if not (skipped or retires or recipe.backfill == "resample"):
         return False
     rows = [row for file in source.file.split(" + ") for row in rows_in(file, data.train_split)[: data.train_limit]]
     fitting = sum(len(source.prompts.encoded(row)) <= data.max_prompt_tokens for row in rows)

@@ -18,7 +18,7 @@ from oracle.dual import Dual, chain
 from oracle.groups import learned_groups
 from oracle.loss import Response, Token
 from oracle.network import EMBEDDING, Pass, Weights, network_in
-from oracle.own_functions import with_functions
+from oracle.own_functions import Functions
 from oracle.precision import Precision
 from oracle.records import Run, model_folder
 from oracle.report import Unreplayable
@@ -57,7 +57,8 @@ def replayed(run: Run, precision: Precision) -> Iterator[Trace]:
 
 class Stage:
     def __init__(self, run: Run, precision: Precision, earlier: Stage | None) -> None:
-        self.run, self.config, self.r = run, run.config, with_functions(run.config.recipe)
+        self.functions = Functions(run.config)
+        self.run, self.config, self.r = run, run.config, self.functions.recipe
         config, self.network = run.config, network_in(run.model)
         if config.model.precision == "fp8":
             raise Unreplayable("transformers has no training in FP8")
@@ -76,7 +77,7 @@ class Stage:
 
     def step(self, step: int) -> Trace:
         config, r, recorded = self.config, self.r, self.run.metrics.get(step, {})
-        sampled = self.run.samples(step)
+        sampled, self.functions.step = self.run.samples(step), step
         if recorded.get("updates/refused") and config.run.on_spike == "skip":
             raise Unreplayable("run.on_spike=skip has left out an update")
         trace = self.trace = Trace()
@@ -90,6 +91,7 @@ class Stage:
                 measured[name].append(estimate)
         counts = [len(response.tokens) for batch in batches for response in batch.responses if response.tokens]
         self._summarise(measured, counts, len(batches) * config.schedule.epochs)
+        trace.exact |= self.functions.end_step(sampled)
 
         if r.kl_target and recorded.get("updates/count"):
             trace.exact["policy/kl_coef"] = r.kl_coef
@@ -132,7 +134,8 @@ class Stage:
             if tokens := [Token(0.0, 0.0, rollout, 0.0) for rollout in s.of_own(s.logprobs)]:
                 batch = batches[place // (config.schedule.minibatch_prompts or len(sampled))]
                 batch.drawn.append(s)
-                batch.responses.append(Response(tokens, [advantage] * len(tokens), prompt))
+                of_tokens = advantage if isinstance(advantage, list) else [advantage] * len(tokens)
+                batch.responses.append(Response(tokens, of_tokens, prompt))
         return [*batches.values()]
 
     @torch.no_grad()

@@ -1,0 +1,51 @@
+"""Runs the user's callbacks on rank 0, and has all ranks follow their requests."""
+
+from __future__ import annotations
+
+from megarl.loop.job import Job
+from megarl.loop.state import TrainState
+from megarl.rollout.callbacks import Callbacks, RunControl
+from megarl.rollout.source import RolloutSource
+from megarl.types import Metrics, Rollout, UserError
+
+
+class CallbackRunner:
+    """Every method is collective, and returns the callbacks' metrics on rank 0."""
+
+    def __init__(self, job: Job, state: TrainState) -> None:
+        self._job, self._state = job, state
+        self._callbacks = Callbacks(job.config, state.callbacks) if job.mesh.rank == 0 else None
+        self.is_trial = False  # then they can't stop the run
+
+    def after_step(self, metrics: Metrics, rollout: Rollout | None, source: RolloutSource) -> Metrics:
+        """Call this before the weight sync, which requests the first step that must lack the retired prompts."""
+        found, retired = self._run(metrics, rollout)
+        if retired:
+            source.retired = dict.fromkeys(sorted(retired), self._job.done - 1) | source.retired
+        return found
+
+    def after_evaluation(self, evaluation: Metrics) -> Metrics:
+        return self._run(evaluation, None)[0]
+
+    def _run(self, metrics: Metrics, rollout: Rollout | None) -> tuple[Metrics, set[str]]:
+        job, found, failure = self._job, Metrics(), ""
+        if not job.config.run.callbacks:
+            return found, set()
+        run = RunControl(job.log.folder, self.is_trial)
+        try:
+            if self._callbacks and rollout:
+                found = self._callbacks.after_step(run, job.done, metrics, rollout)
+            elif self._callbacks:
+                found = self._callbacks.after_evaluation(run, job.done, metrics)
+        except UserError as error:
+            failure = f"after step {job.done}, {error}"
+        failure, saves, stops = job.mesh.broadcast((failure, run.saves, run.stops and not self.is_trial))
+        if failure:
+            job.store.commit(wait=True)
+            raise UserError(failure)
+        if saves:
+            job.save_at = job.done
+        if stops and job.done < job.last_step:
+            job.log.say(f"a callback ends the run after step {job.done}")
+            job.last_step, self._state.stopped = job.done, True
+        return found, run.retired

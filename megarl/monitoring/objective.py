@@ -1,0 +1,37 @@
+"""The metrics that a user's objective returns. It is called again for them, on the CPU, so no pass waits for a GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from megarl.algorithms.custom import by_response, own_function, response_places
+from megarl.algorithms.recipe import Recipe
+from megarl.data.batching import Update
+from megarl.learner.mesh import Mesh
+from megarl.plugins.calls import mean_metrics
+from megarl.types import Metrics
+
+
+def objective_metrics(recipe: Recipe, updates: list[Update], mesh: Mesh) -> Metrics:
+    """Return, on rank 0, their means over the responses of all updates. Collective."""
+    if not recipe.token_objective:
+        return {}
+    of_ranks = mesh.collect([*_of_responses(recipe, updates)] if mesh.reports else [])
+    return mean_metrics(metrics for own in of_ranks or () for metrics in own)
+
+
+def _of_responses(recipe: Recipe, updates: list[Update]) -> Iterator[Metrics]:
+    objective = own_function(recipe, "token_objective")
+    for update in updates:
+        batch = update.share.batch
+        old = update.logprobs if batch.old_logprobs is None or update.share.is_old_policy else batch.old_logprobs
+        columns = {
+            "logprobs": update.logprobs,
+            "log_ratio": update.logprobs - old,
+            "advantages": batch.advantages,
+            "entropy": update.entropy,
+            "ref_logprobs": batch.ref_logprobs,
+        }
+        for _, metrics in by_response(objective, columns, response_places(batch.mask, batch.sequence_of_token)):
+            if metrics:
+                yield objective.metrics(metrics)

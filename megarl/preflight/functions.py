@@ -1,0 +1,56 @@
+"""Tries the user's filter, advantage and callbacks on the first step's prompts, with made-up responses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from megarl.algorithms.custom import reads_rollout
+from megarl.config import Config
+from megarl.data.prompts import Splits, checked_prompts
+from megarl.data.tokenizer import load_tokenizer
+from megarl.rollout.callbacks import Callbacks, RunControl
+from megarl.rollout.selection import credit_step
+from megarl.runtime.terminal import warn
+from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+
+
+def check_functions(config: Config, command: str, problems: Splits) -> None:
+    if command == "sft" and config.run.callbacks:
+        warn("run.callbacks is ignored: it acts only in megarl train", "run.callbacks")
+    if config.run.callback_arguments and not config.run.callbacks:
+        warn("run.callback_arguments is ignored: it acts only with run.callbacks", "run.callback_arguments")
+    if command == "train" and (config.run.callbacks or reads_rollout(config.recipe)):
+        prompts = checked_prompts(config, "train", load_tokenizer(config.model.path), problems["train"])
+        try_functions(config, prompts.at_step(0, config.schedule.prompts_per_step, config.run.seed))
+
+
+def try_functions(config: Config, prompts: list[Prompt]) -> None:
+    """Raises UserError."""
+    callbacks = Callbacks(config, {})
+    rollout = Rollout([_group(config, prompt, place) for place, prompt in enumerate(prompts)])
+    try:
+        credit_step(config, rollout, 0)
+        with TemporaryDirectory(prefix="megarl-callbacks-") as folder:
+            callbacks.after_evaluation(RunControl(Path(folder), is_trial=True), 0, {"eval/score": 0.5})
+            for done in (1, 2):  # the second call gets the state of the first
+                callbacks.after_step(RunControl(Path(folder), is_trial=True), done, {"reward/mean": 0.5}, rollout)
+    except UserError as error:
+        raise UserError(f"{error} (in a trial with made-up responses)") from None
+
+
+def _group(config: Config, prompt: Prompt, place: int) -> SampleGroup:
+    """Groups take turns: mixed with a truncated response, all correct, all wrong."""
+    right, wrong = RewardStatus.CORRECT, RewardStatus.WRONG
+    is_graded = config.of_tasks[prompt.task].reward.grade_truncated
+    statuses = [[right, wrong if is_graded else RewardStatus.TRUNCATED, wrong], [right], [wrong]][place % 3]
+
+    def sample(index: int) -> Sample:
+        length, status = 3 + (place + index) % 5, statuses[index % len(statuses)]
+        tokens, logprobs = np.resize(prompt.token_ids, length), -np.linspace(0.1, 2 + index, length, dtype=np.float32)
+        finish = "length" if status is RewardStatus.TRUNCATED else "stop"
+        return Sample(index, tokens, logprobs, f"Response {index}.", finish, np.zeros(length, np.int32), status)
+
+    return SampleGroup(prompt, [*map(sample, range(config.schedule.samples_per_prompt))], greedy=sample(0))

@@ -1,0 +1,101 @@
+"""The functions of run.callbacks, which rank 0 calls after each step's updates, or after each evaluation."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from megarl.algorithms.custom import OF_CREDIT, OF_ROLLOUT
+from megarl.config import Config
+from megarl.plugins.calls import Offered, UserFunction, check_settings
+from megarl.rollout.selection import sample_arguments
+from megarl.types import Metrics, Rollout, SampleGroup, UserError
+
+ARGUMENTS = ("run", "state", "metrics", "evaluation", *OF_CREDIT, *OF_ROLLOUT)
+
+
+@dataclass
+class RunControl:
+    """What a callback gets as `run`. Its requests take effect when all callbacks have returned."""
+
+    folder: Path
+    is_trial: bool = False  # the samples are made up, as in the check before a run and in a rehearsal
+    saves: bool = False
+    stops: bool = False
+    retired: set[str] = field(default_factory=set)
+
+    def save(self) -> None:
+        """Write a checkpoint of this step."""
+        self.saves = True
+
+    def stop(self) -> None:
+        """Make this step the run's last: it is evaluated, saved and exported."""
+        self.stops = True
+
+    def retire(self, row_ids: str | Iterable[str]) -> None:
+        """Take these prompts out of training, as recipe.retire_at does."""
+        ids = [row_ids] if isinstance(row_ids, str) else [*row_ids]
+        if not all(isinstance(one, str) for one in ids):
+            raise TypeError("run.retire takes ids from the argument row_ids")
+        self.retired.update(ids)
+
+
+class Callbacks:
+    """`states`: function -> its state, which is updated in place. The methods return the callbacks' metrics."""
+
+    def __init__(self, config: Config, states: dict[str, dict[str, Any]]) -> None:
+        self._config, self._states, settings = config, states, config.run.callback_arguments
+        self._functions = [UserFunction("run.callbacks", name, ARGUMENTS, settings) for name in config.run.callbacks]
+        check_settings(self._functions, settings)
+        for function in self._functions:
+            if "evaluation" in function.asks and not config.eval_sets:
+                raise UserError(f"{function} takes evaluation, but the run has no evaluation set; set data.eval")
+
+    def after_step(self, run: RunControl, done: int, metrics: Metrics, rollout: Rollout) -> Metrics:
+        drawn = [*rollout.groups, *rollout.replaced]
+        valid = [SampleGroup(group.prompt, [one for one in group.drawn if one.status.is_verdict]) for group in drawn]
+        offered = sample_arguments(self._config, valid, done - 1)
+        return self._call(run, offered | {"metrics": lambda: _shown(run, metrics)})
+
+    def after_evaluation(self, run: RunControl, done: int, evaluation: Metrics) -> Metrics:
+        return self._call(run, {"step": lambda: done, "evaluation": lambda: _shown(run, evaluation)})
+
+    def _call(self, run: RunControl, offered: Offered) -> Metrics:
+        is_evaluation, metrics = "evaluation" in offered, Metrics()
+        for function in self._functions:
+            if ("evaluation" in function.asks) == is_evaluation:
+                metrics |= self._call_one(function, run, offered)
+            if is_evaluation and run.retired:  # later steps are being sampled by now, so timing would decide
+                raise UserError(f"{function} retires prompts after an evaluation; do that in a callback of steps")
+        return metrics
+
+    def _call_one(self, function: UserFunction, run: RunControl, offered: Offered) -> Metrics:
+        state = self._states.get(function.name, {})
+        metrics = function.metrics(function({"run": lambda: run, "state": lambda: state, **offered}))
+        with suppress(TypeError, ValueError):
+            # The next call gets what a resumed run would read: no defaultdict, no list that two keys share.
+            self._states[function.name] = json.loads(json.dumps(state))
+            if self._states[function.name] == state:
+                return metrics
+        raise UserError(
+            f"{function} left something in its state that a checkpoint can't hold; use lists, dicts with string keys, "
+            "strings, and Python numbers other than NaN"
+        )
+
+
+class _TrialMetrics(dict[str, float]):
+    """Has a value for any name: which metrics a run has depends on its samples."""
+
+    def __missing__(self, name: str) -> float:
+        return 0.5
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return self[name]
+
+
+def _shown(run: RunControl, metrics: Metrics) -> Metrics:
+    return _TrialMetrics(metrics) if run.is_trial else dict(metrics)

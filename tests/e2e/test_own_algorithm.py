@@ -1,0 +1,87 @@
+"""All functions of examples/own_algorithm in one run, which is interrupted, replayed, resumed and rehearsed."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from small_runs import metrics_of, rows_of
+
+from megarl.commands.prove_resume import compare
+from megarl.run.resume import recorded_config
+
+pytestmark = pytest.mark.processes
+CONFIG = """
+run:
+  steps: 20
+  checkpoint_every: 0
+  keep_checkpoints: 5
+  evaluate_every: 2
+  callbacks: [mine:curriculum, mine:early_stopping, saving:third]
+  callback_arguments: {pass_rate: 0.25, patience: 3, min_gain: 9}
+model: {path: built-in, precision: fp32}
+data: {train: arithmetic, train_limit: 20, eval: arithmetic, eval_limit: 4, max_prompt_tokens: 16}
+recipe: {name: grpo, filter: mine:mixed, advantage: mine:gdpo, token_objective: mine:gspo}
+reward: {name: math + mine:brief, correct_term: math}
+schedule: {prompts_per_step: 10, samples_per_prompt: 4, minibatch_prompts: 5}
+optim: {lr: 1.0e-5}
+rollout: {max_response_tokens: 24}
+"""
+
+
+def megarl(folder, arguments, failpoint=""):
+    command, variables = [sys.executable, "-m", "megarl.cli", *arguments.split()], {"MEGARL_FAILPOINT": failpoint}
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=600)
+    assert bool(done.returncode) == bool(failpoint), done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("own_algorithm")
+    shutil.copy(Path(__file__).parents[2] / "examples/own_algorithm/mine.py", folder)
+    (folder / "saving.py").write_text("def third(run, step):\n    if step == 3:\n        run.save()\n")
+    (folder / "run.yaml").write_text(CONFIG)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def run(folder):
+    megarl(folder, "train run.yaml run.dir=whole")
+    return folder / "whole"
+
+
+def test_callbacks_log_save_retire_and_end_the_run(folder, run):
+    rows = metrics_of(run)
+    assert [row.get("custom/early_stopping/since_best") for row in rows] == [0, None, 1, None, 2, None, 3]
+    assert all(row["custom/mixed/kept"] == pytest.approx(row["groups/mixed"]) for row in rows[1:])
+    assert sorted(path.name for path in run.glob("checkpoints/step_*")) == ["step_000003", "step_000006"]
+    retired = json.loads((run / "checkpoints/step_000006/state.json").read_text())["retired"]
+    early = {name for name, step in retired.items() if step < 4}
+    last_epoch = {row["prompt_id"] for step in (5, 6) for row in rows_of(run / f"samples/step_{step:06d}.jsonl")}
+    assert early and not early & last_epoch
+    assert (run / "hf/model.safetensors").is_file() and "finished" in megarl(folder, "status whole")
+    assert "a callback has ended" in megarl(folder, "train run.yaml run.dir=whole --resume")
+    assert metrics_of(run) == rows
+
+
+@pytest.mark.full
+def test_a_curriculum_resumes_bit_for_bit_and_its_steps_replay(folder, run):
+    megarl(folder, "train run.yaml run.dir=killed", failpoint="rank 0 evaluate 3 term")
+    assert json.loads((folder / "killed/checkpoints/step_000004/state.json").read_text())["unevaluated"]
+    megarl(folder, "train run.yaml run.dir=killed --resume", failpoint="rank 0 update 2")
+    norm = re.escape(f"{metrics_of(run)[5]['optim/grad_norm_max']:.6g}")
+    assert re.search(rf"{norm}\W+{norm}", megarl(folder, "replay killed --step 5"))
+    megarl(folder, "train run.yaml run.dir=killed --resume")
+    found = compare(recorded_config(run), run, folder / "killed")
+    assert found == dict.fromkeys(("prompts", "samples", "metrics", "weights and optimizer"))
+
+
+@pytest.mark.full
+def test_a_rehearsal_is_not_ended_by_a_callback(folder):
+    printed = megarl(folder, "rehearse run.yaml run.dir=rehearsed run.callback_arguments.patience=0")
+    assert "The rehearsal passed" in printed and "a callback ends" not in printed
