@@ -61,7 +61,7 @@ def check_options(learner: LearnerConfig, precision: Precision, hf_config: Any) 
         if getattr(learner, option) and not uses_transformer_engine(config.params_dtype):
             raise UserError(f"learner.{option}=true needs a GPU, Transformer Engine, and bf16 or fp8; use false here")
     for fusion in ("moe_grouped_gemm", "apply_rope_fusion", "gradient_accumulation_fusion"):
-        by_apex = fusion == "gradient_accumulation_fusion" and uses_apex(config.params_dtype)
+        by_apex = fusion == "gradient_accumulation_fusion" and uses_apex(torch.bfloat16)  # fp32 may ask for it
         if getattr(config, fusion) and not config.with_transformer_engine and not by_apex:
             raise UserError(f"learner.megatron.{fusion}=true needs Transformer Engine's layers; remove it here")
     ddp_config(learner, sharded=True)
