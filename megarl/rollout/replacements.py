@@ -77,7 +77,7 @@ class Replacements:
         return round < self._assignable
 
     def _is_lost(self, group: SampleGroup) -> bool:
-        """Whether the recipe filters the group, whatever the step's other groups score. Their lowest score may become
+        """Whether the recipe filters the group, judged without the step's other groups. Their lowest score may become
         that of its truncated and empty responses, so beside a finished response they count as lower than any."""
         if not self._passes(group):
             return True

@@ -267,6 +267,10 @@ TARGETS = {
         always=True,
     ),
     # vLLM: MLA.
+    "should_skip_dcp_context_attention": vllm(
+        "v1.attention.backends.flash_attn",
+        uses=(("FlashAttentionMetadataBuilder.build", "should_skip_dcp_context_attention(context_kv_lens_cpu)"),),
+    ),
     "RMSNorm.variance_epsilon": vllm(
         "model_executor.layers.layernorm",
         uses=(

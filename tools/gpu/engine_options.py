@@ -33,7 +33,7 @@ CASES: dict[str, dict[str, Any]] = {
     "FP8 weights, TP=2": {"quantization": "fp8_per_tensor", "tensor_parallel_size": 2},  # scales are all-reduced
     "FP8 KV cache": {"kv_cache_dtype": "fp8"},
     "EP=2": {"expert_parallel": True, "tensor_parallel_size": 2},
-    "DCP=2": {"decode_context_parallel_size": 2, "tensor_parallel_size": 2},
+    "DCP=2": {"decode_context_parallel_size": 2, "tensor_parallel_size": 2, "enforce_eager": False},
 }
 MODELS = {"DCP=2": "toy, one key-value head"}
 PROMPTS, GROUP, PROMPT, RESPONSE = 4, 4, 40, 8  # a prompt fills blocks of the prefix cache, which its group then shares

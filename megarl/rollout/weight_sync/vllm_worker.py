@@ -11,6 +11,7 @@ from vllm.config import set_current_vllm_config
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.engines.speculation import with_head
+from megarl.rollout.engines.vllm_decode_context import always_read_cache
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
@@ -26,6 +27,7 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
 
 # vLLM imports this module before it builds the model.
 torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
+torch.nn.modules.module.register_module_module_registration_hook(always_read_cache)
 prepare_vllm()
 
 
