@@ -10,7 +10,7 @@ from typing import Self
 from megarl.algorithms.custom import own_functions
 from megarl.batch import Kept
 from megarl.config import Config
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.data.prompts import Splits
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement

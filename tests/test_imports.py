@@ -44,11 +44,8 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "data": ["rewards.extraction"],
     "learner": [
         "algorithms",
-        "data.packing",
-        "data.batching",
-        "data.prefix_tree",
+        "data.batches",
         "data.image_processor",
-        "data.image_tokens",
     ],
     "rollout": [
         "algorithms.credit",

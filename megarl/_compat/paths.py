@@ -7,6 +7,7 @@ REGROUPED = {
     ("megarl", "megarl.run"): "launcher resume",
     ("megarl", "megarl.runtime"): "files machine memory phases processes versions",
     ("megarl", "megarl.runtime.distributed"): "rank watchdog",
+    ("megarl.data", "megarl.data.batches"): "batching image_tokens packing prefix_tree",
     ("megarl.learner", "megarl.learner.checkpoints"): """
         base_model checkpoint integrity optimizer_checkpoint saving shards""",
     ("megarl.learner", "megarl.learner.conversion"): "certificate compare convert",
@@ -37,7 +38,7 @@ MOVED |= {
     "megarl.config.files": "megarl.config.load",
     "megarl.data.faithful": "megarl.data.prompt_checks",
     "megarl.data.overlap": "megarl.data.decontamination",
-    "megarl.data.plan": "megarl.data.batching",
+    "megarl.data.plan": "megarl.data.batches.batching",
     "megarl.estimates": "megarl.monitoring.pass_at_k",
     "megarl.evaluation": "megarl.run.eval_store",
     "megarl.evaluation_folder": "megarl.run.eval_store",

@@ -19,7 +19,7 @@ from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
 from megarl.config.rollout import EvalConfig, RolloutConfig, used_temperature
-from megarl.data.batching import Deal, Plan, Update
+from megarl.data.batches.batching import Deal, Plan, Update
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter

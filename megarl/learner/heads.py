@@ -14,8 +14,8 @@ from megarl.algorithms.gae import value_loss
 from megarl.algorithms.loss import Tokens, policy_loss
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Batch
-from megarl.data.batching import Share
-from megarl.data.packing import MicroBatch
+from megarl.data.batches.batching import Share
+from megarl.data.batches.packing import MicroBatch
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.passes import Head, Loss, Outputs

@@ -23,8 +23,8 @@ from megarl.algorithms.tokens import token_advantages
 from megarl.batch import Batch
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.data.batching import Deal, Share, Update
-from megarl.data.packing import lay_out
+from megarl.data.batches.batching import Deal, Share, Update
+from megarl.data.batches.packing import lay_out
 from megarl.learner.fast_paths import free_fp8_weights
 from megarl.learner.heads import TokenLoss, policy_head, policy_loss_of, token_loss_of, value_head, value_loss_of
 from megarl.learner.live_shards import LiveShards

@@ -11,7 +11,7 @@ from megatron.core.tensor_parallel.mappings import gather_from_sequence_parallel
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.packing import MicroBatch, context_parts
+from megarl.data.batches.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.images import PassImages
 from megarl.learner.modules.packed import PackedSequences

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from megarl.algorithms.loss import needs_advantage
 from megarl.batch import Samples, Sequences
-from megarl.data.batching import WORTH_EXCHANGING, WORTH_SHARING, Deal, Rules, make_plan
+from megarl.data.batches.batching import WORTH_EXCHANGING, WORTH_SHARING, Deal, Rules, make_plan
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import engine_routes
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from megarl.config import LearnerConfig
 from megarl.config.sharing import layout_obstacle, recipe_obstacle
-from megarl.data.prefix_tree import before, paths
+from megarl.data.batches.prefix_tree import before, paths
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.layers import RotaryAttention, exchanged_heads

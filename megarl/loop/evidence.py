@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.learner.agreement import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.loop.job import QUICK_WRITE_SECONDS, Job

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from megarl.config import Config
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.data.prompts import Splits
 from megarl.learner.checkpoints.checkpoint import open_verified
 from megarl.learner.checkpoints.disk import free_bytes

@@ -14,7 +14,7 @@ from statistics import median, quantiles
 from typing import TYPE_CHECKING, NamedTuple
 
 from megarl.config import Config
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
 from megarl.monitoring.baseline import WINDOW as WINDOW

@@ -16,7 +16,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
 from megarl.batch import Kept
 from megarl.config.evaluation_sets import set_name
-from megarl.data.batching import Plan, Update
+from megarl.data.batches.batching import Plan, Update
 from megarl.monitoring.pass_at_k import pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import pass_rates, score_metrics, split_metrics

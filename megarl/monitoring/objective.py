@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from megarl.algorithms.custom import by_response, own_function, response_places
 from megarl.algorithms.recipe import Recipe
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.learner.mesh import Mesh
 from megarl.plugins.calls import mean_metrics
 from megarl.types import Metrics

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from megarl.batch import Kept
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.learner.learner import Learner
 
 MOST_TOKENS = 4096  # recorded per step

@@ -11,7 +11,7 @@ from megarl.algorithms.loss import is_per_token
 from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.sharing import assumed_branches, layout_obstacle, recipe_obstacle
-from megarl.data.prefix_tree import KEYS_PER_TOKEN
+from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN
 from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
 from megarl.ops.tuning import TILES, whole_rows
 

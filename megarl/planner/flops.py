@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from megarl.data.batching import Share, Update
-from megarl.data.packing import segments_of
-from megarl.data.prefix_tree import before
+from megarl.data.batches.batching import Share, Update
+from megarl.data.batches.packing import segments_of
+from megarl.data.batches.prefix_tree import before
 from megarl.models.family import Architecture
 from megarl.planner.memory import parameters
 from megarl.types import Metrics

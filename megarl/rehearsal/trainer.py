@@ -10,7 +10,7 @@ import torch
 
 from megarl.batch import Credit, Kept
 from megarl.config import Config
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.data.prompts import Splits
 from megarl.loop.job import Job
 from megarl.loop.state import TrainState

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import Config
-from megarl.data.batching import Update
+from megarl.data.batches.batching import Update
 from megarl.learner.checkpoints.checkpoint import CheckpointStore, open_verified
 from megarl.learner.inspection import InspectedLearner, first_non_finite, gradient_norms, non_finite_weights
 from megarl.learner.mesh import Mesh

@@ -9,8 +9,8 @@ from dealing import micro_batches, positions
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Batch, build_demonstration_batch
-from megarl.data.batching import Deal, Rules, Share, make_plan
-from megarl.data.packing import lay_out
+from megarl.data.batches.batching import Deal, Rules, Share, make_plan
+from megarl.data.batches.packing import lay_out
 
 ROOM = 128  # of a micro-batch; the longest sequence gives 60 predictions, a pair twice that
 

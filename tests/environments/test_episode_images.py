@@ -10,9 +10,9 @@ from pictures import pixels, png, with_patches
 from scripted_episodes import ScriptedPool, answer, call, config_in, in_turns, results_of
 
 from megarl.batch import Credit, Kept
-from megarl.data.batching import Rules, make_plan
-from megarl.data.image_tokens import ImageTokens
-from megarl.data.packing import segments_of
+from megarl.data.batches.batching import Rules, make_plan
+from megarl.data.batches.image_tokens import ImageTokens
+from megarl.data.batches.packing import segments_of
 from megarl.data.prompts import load_prompts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer

@@ -13,7 +13,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.algorithms.reductions import Sums
 from megarl.batch import Batch, Credit, Kept
 from megarl.config import OptimConfig, parse_config
-from megarl.data.batching import Deal, Plan, Share, Update
+from megarl.data.batches.batching import Deal, Plan, Share, Update
 from megarl.learner.agreement import (
     LIMITS,
     PROBE_GROUPS,

@@ -10,7 +10,7 @@ from megarl.algorithms.credit import credit_groups
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Credit, Kept
-from megarl.data.batching import Rules, make_plan
+from megarl.data.batches.batching import Rules, make_plan
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config

@@ -11,7 +11,7 @@ from tree_ranks import RECIPE, check
 
 from megarl.config import LearnerConfig
 from megarl.config.sharing import layout_obstacle
-from megarl.data.prefix_tree import KEYS_PER_TOKEN
+from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN
 from megarl.learner.learner import Learner
 from megarl.learner.modules import packed
 from megarl.learner.modules.layers import RotaryAttention, exchanged_heads

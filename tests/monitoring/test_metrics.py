@@ -12,7 +12,7 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.algorithms.reductions import QUANTILE_ERROR, Sums
 from megarl.batch import Batch, Credit, Kept
-from megarl.data.batching import Rules, Share, Update, make_plan
+from megarl.data.batches.batching import Rules, Share, Update, make_plan
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 

@@ -7,8 +7,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from megarl.batch import Batch
-from megarl.data.batching import Share
-from megarl.data.packing import lay_out, segment_positions
+from megarl.data.batches.batching import Share
+from megarl.data.batches.packing import lay_out, segment_positions
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS, gpu_named, update_flop
 from megarl.planner.memory import parameters

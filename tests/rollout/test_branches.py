@@ -16,7 +16,7 @@ from served_episodes import ASKED, play_here
 from megarl.batch import Credit, Kept
 from megarl.config import parse_config
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
-from megarl.data.batching import Rules, make_plan
+from megarl.data.batches.batching import Rules, make_plan
 from megarl.data.templates import Unwritable, render
 from megarl.environments import OutOfTokens, chat_endpoint
 from megarl.grammar_masks import packed

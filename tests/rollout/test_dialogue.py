@@ -12,8 +12,8 @@ from chat_templates import FAMILIES, TEMPLATES, families, tokenizer_for
 
 from megarl.batch import Credit, Kept
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
-from megarl.data.batching import Deal, Rules, make_plan
-from megarl.data.packing import lay_out
+from megarl.data.batches.batching import Deal, Rules, make_plan
+from megarl.data.batches.packing import lay_out
 from megarl.data.templates import Unwritable, render
 from megarl.environments.messages import Over
 from megarl.rollout.decoding import Reader

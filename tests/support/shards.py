@@ -15,8 +15,7 @@ class Shard(NamedTuple):
 SHARDS = {
     "numerics": Shard(
         "algorithms/ ops/ learner/",
-        "megarl/algorithms/ megarl/ops/ megarl/learner/ megarl/batch.py megarl/data/batching.py megarl/data/packing.py "
-        "megarl/data/prefix_tree.py megarl/data/image_tokens.py",
+        "megarl/algorithms/ megarl/ops/ megarl/learner/ megarl/batch.py megarl/data/batches/",
     ),
     "families": Shard(
         "models/ resharding/ e2e/test_families e2e/test_vision learner/test_round_trip learner/round_trip "

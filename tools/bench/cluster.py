@@ -33,7 +33,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 from megarl import train
 from megarl.config import Config, parse_config
 from megarl.config.overrides import apply_overrides
-from megarl.data.packing import MicroBatch
+from megarl.data.batches.packing import MicroBatch
 from megarl.learner import learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.trainable import Trainable

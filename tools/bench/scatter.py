@@ -21,7 +21,7 @@ import torch
 
 from megarl.batch import Credit, Kept
 from megarl.config import parse_config
-from megarl.data.batching import Deal, Rules, Update, make_plan
+from megarl.data.batches.batching import Deal, Rules, Update, make_plan
 from megarl.learner.agreement import step_agreement
 from megarl.learner.mesh import Mesh
 from megarl.monitoring.metrics import update_metrics

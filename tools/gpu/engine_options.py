@@ -14,7 +14,7 @@ import torch
 from gpu.models import GPU, make_config, make_learner, random_model
 from gpu.report import Report
 from megarl.batch import Credit, Kept
-from megarl.data.batching import Deal
+from megarl.data.batches.batching import Deal
 from megarl.learner.agreement import LIMITS
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import Routes

@@ -12,7 +12,7 @@ import torch
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Batch
 from megarl.config import parse_config
-from megarl.data.batching import Deal, Share
+from megarl.data.batches.batching import Deal, Share
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter

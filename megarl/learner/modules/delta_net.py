@@ -33,7 +33,7 @@ class DeltaNet(GatedDeltaNet):
         return super().forward(hidden_states, *args, **kwargs)
 
     def _resolve_cu_seqlens(self, padded: Tensor | None, cu_seqlens: Tensor, *_: Any, **__: Any) -> Tensor:
-        """Megatron's checks wait for the device four times a layer. data/packing.py lays out what they ask for."""
+        """Megatron's checks wait for the device four times a layer. packing.py lays out what they ask for."""
         return cu_seqlens
 
     def _apply_gated_norm(self, x: Tensor, gate: Tensor) -> Tensor:

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from megarl.config import DataConfig
-from megarl.data.batching import Share
+from megarl.data.batches.batching import Share
+from megarl.data.batches.image_tokens import ImageTokens
+from megarl.data.batches.packing import MicroBatch
 from megarl.data.image_processor import image_processor
-from megarl.data.image_tokens import ImageTokens
-from megarl.data.packing import MicroBatch
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences

@@ -12,8 +12,8 @@ from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_group
 from torch import Tensor
 
-from megarl.data.packing import context_parts, segment_positions
-from megarl.data.prefix_tree import KEYS_PER_TOKEN, before, paths
+from megarl.data.batches.packing import context_parts, segment_positions
+from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN, before, paths
 from megarl.ops.transfer import upload
 
 MASK_ROWS = 1024  # queries that megarl's own attention takes together behind a prefix; their mask is dense

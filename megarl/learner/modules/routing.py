@@ -18,7 +18,7 @@ import torch.distributed as dist
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
-from megarl.data.packing import MicroBatch
+from megarl.data.batches.packing import MicroBatch
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
 from megarl.learner.modules.packed import PackedSequences

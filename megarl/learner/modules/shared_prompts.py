@@ -18,7 +18,7 @@ from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.parallel_state import get_context_parallel_world_size
 from torch import Tensor
 
-from megarl.data.packing import context_parts
+from megarl.data.batches.packing import context_parts
 from megarl.learner.modules.layers import ContextExchange
 from megarl.learner.modules.packed import PackedSequences
 from megarl.ops.regather import Rows, SavedTensors

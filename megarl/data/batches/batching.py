@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from megarl.batch import Batch, Sequences
-from megarl.data.prefix_tree import PrefixTree
+from megarl.data.batches.prefix_tree import PrefixTree
 
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]

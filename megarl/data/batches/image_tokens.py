@@ -14,8 +14,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megarl.batch import Batch
+from megarl.data.batches.prefix_tree import before
 from megarl.data.image_processor import ImageProcessor, Patches
-from megarl.data.prefix_tree import before
 from megarl.types import Image
 
 

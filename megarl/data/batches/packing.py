@@ -11,8 +11,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megarl.batch import Batch, Contexts
-from megarl.data.batching import Share
-from megarl.data.prefix_tree import PrefixTree, Segments, before, paths
+from megarl.data.batches.batching import Share
+from megarl.data.batches.prefix_tree import PrefixTree, Segments, before, paths
 
 
 @dataclass(frozen=True)
