@@ -71,6 +71,9 @@ class Server:
             forks.redirect_spawn(self.path)
             spare_the_cores()
         gc.freeze()
+        if kind == "engine" and "EMULATED_GPUS" in os.environ:
+            # After each graph capture vLLM would unfreeze and collect all that is imported, which takes seconds.
+            gc.freeze = gc.unfreeze = lambda: None
         self.set_by_imports = dict(os.environ.items() - before.items())
         assert len(os.listdir("/proc/self/task")) == 1, "a fork would inherit the locks of other threads"
 
