@@ -58,6 +58,12 @@ def _patching_once(interpreter):
     interpreter._patch_lang = lambda _: SimpleNamespace(restore=lambda: None)
 
 
+def _constexprs(kernel):
+    """The places of a kernel's constexpr parameters, which only a compiled kernel lists."""
+    parameters = inspect.signature(kernel.fn).parameters.values()
+    return [i for i, one in enumerate(parameters) if "constexpr" in str(one.annotation)]
+
+
 def _driver():
     """What kernels' launchers ask of an H100's. Autotuning finds all configs equally fast."""
     return SimpleNamespace(
@@ -74,3 +80,4 @@ def install():
     _on_the_device(interpreter)
     _with_bf16(interpreter)
     _patching_once(interpreter)
+    interpreter.InterpretedFunction.constexprs = property(_constexprs)
