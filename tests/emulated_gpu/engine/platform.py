@@ -28,6 +28,7 @@ def install(dynamo):
     torch.compile = compile
     _choose_cuda()
     _without_inductor()
+    _without_pynccl()
     for name in WARMUPS:
         module(f"vllm.model_executor.warmup.{name}", **{name: lambda *_: None})
 
@@ -56,6 +57,13 @@ def _without_inductor():
     CacheBase.get_system = staticmethod(lambda: {"hash": "emulated"})
     methods = dict.fromkeys(("__call__", "configure", "add"), lambda *_: None) | {"uuid": lambda _: "none"}
     module("vllm.compilation.passes.pass_manager", PostGradPassManager=type("NoPasses", (InductorPass,), methods))
+
+
+def _without_pynccl():
+    """vLLM's own NCCL binding is off here. Its other collectives then use torch's, but this one would do nothing."""
+    from vllm.distributed.device_communicators.cuda_communicator import CudaCommunicator
+
+    del CudaCommunicator.reduce_scatter  # leaves that of its base class
 
 
 def limit_cache():
