@@ -78,7 +78,8 @@ ONLY_IN = {  # package -> the files, or folders, that may import it
     "wandb": ["monitoring/wandb_run.py"],
     "plotly": ["report/page.py"],
 }
-ABOVE_ALL = ("__init__.py", "_compat/adapters.py", "_compat/logprob.py")  # only the import hook loads adapters
+# Only the import hook loads the adapters.
+ABOVE_ALL = ("__init__.py", "_compat/adapters.py", "_compat/custom.py", "_compat/logprob.py")
 FILES = sorted(ROOT.rglob("*.py"))
 
 

@@ -80,6 +80,7 @@ MOVED |= {
 ADAPTERS = "megarl._compat.adapters"
 # Module -> names, or "Class.member", that it no longer defines -> the module that does, or "module:other_name".
 RESTORED = {
+    "megarl.algorithms.custom": dict.fromkeys(("TOKENS", "own_advantages", "own_objective"), "megarl._compat.custom"),
     "megarl.algorithms.loss": {"count_present": ADAPTERS, "token_weights": ADAPTERS},
     "megarl.algorithms.mismatch": {"REJECTS_SEQUENCES": ADAPTERS},
     "megarl.algorithms.validation": {"CLIP_BOUNDS": "megarl.algorithms.clips"},

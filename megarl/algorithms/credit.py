@@ -9,7 +9,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from megarl.algorithms.custom import own_advantages
+from megarl.algorithms.custom import step_advantages
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Credit
 from megarl.plugins.calls import Offered
@@ -119,7 +119,7 @@ def credit(
     if recipe.advantage and valid.any():
         given = {"rewards": reward, "prompts": prompt_ids, "correct": correct, "lengths": lengths, "kept": learned}
         of_valid = {name: partial(_among, values, valid) for name, values in given.items()}
-        own, metrics = own_advantages(recipe, {**(offered or {}), **of_valid})
+        own, metrics = step_advantages(recipe, {**(offered or {}), **of_valid})
         if isinstance(own, list):
             rows = [reward.new_zeros(0)] * len(reward)
             for i, values in zip(valid.nonzero().flatten().tolist(), own, strict=True):

@@ -49,7 +49,7 @@ def own_filter(recipe: Recipe, offered: Offered, count: int) -> tuple[list[bool]
     return found.expand(count).tolist(), function.metrics(metrics)
 
 
-def own_advantages(recipe: Recipe, offered: Offered) -> tuple[Tensor | list[Tensor], Metrics]:
+def step_advantages(recipe: Recipe, offered: Offered) -> tuple[Tensor | list[Tensor], Metrics]:
     """Return what the user's function gives to the samples of a step that have a verdict, and its metrics.
 
     The advantages are f64[S], or for each sample f64[length], those of the tokens that the policy sampled.
@@ -86,7 +86,7 @@ def response_places(mask: Tensor, sequence: Tensor, order: Tensor | None = None)
     return [*places.split(sequence[places].unique_consecutive(return_counts=True)[1].tolist())]
 
 
-def own_objective(recipe: Recipe, tokens: Tokens, log_ratio: Tensor, advantages: Tensor) -> Tensor:
+def objective_values(recipe: Recipe, tokens: Tokens, log_ratio: Tensor, advantages: Tensor) -> Tensor:
     """f[T]: what to maximise for each token, by the user's function.
 
     The function gets one response at a time, so its gradient can't depend on what else is in the micro-batch.
@@ -127,7 +127,7 @@ def check_own(recipe: Recipe, tracks_kl: bool = False) -> None:
     if recipe.advantage and not reads_rollout(recipe):
         prompts, rewards = torch.tensor([0, 0, 0, 1, 1, 1]), torch.tensor([1.0, 0, 0, 1, 1, 1], dtype=torch.float64)
         given = rewards, prompts, rewards > 0, torch.tensor([3, 1, 4, 1, 5, 9])
-        own_advantages(recipe, {name: values.clone for name, values in zip(OF_CREDIT, given, strict=True)})
+        step_advantages(recipe, {name: values.clone for name, values in zip(OF_CREDIT, given, strict=True)})
     if recipe.token_objective:
         _try_objective(recipe, tracks_kl or recipe.needs_reference)
 

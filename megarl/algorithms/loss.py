@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.clips import CLIP_RULES, Surrogate
-from megarl.algorithms.custom import own_objective
+from megarl.algorithms.custom import objective_values, own_function
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
 from megarl.algorithms.pairwise import dpo_loss
 from megarl.algorithms.recipe import Recipe
@@ -43,7 +43,8 @@ def loss(
             (mismatch, rejection, old_policy=rollout, off_policy_limit, kl_in).
         advantages: [B] or [B, L], from `credit` or `gae`.
         mask: [B, L], 1 on response tokens; a row without response tokens doesn't count.
-        entropy: [B, L], nats; needed when entropy_coef is not 0 or entropy_share less than 1.
+        entropy: [B, L], nats; needed when entropy_coef is not 0, entropy_share less than 1, or token_objective
+            takes it.
         prompt_ids: i64[B], which prompt each row answers; needed by objective=dpo and prompt_mean_token_mean.
         max_response_tokens: the constant divisor of seq_mean_token_sum_norm.
         top_k_kl: [B, L], from `distillation.top_k_kl`; needed by kl_top_k.
@@ -51,8 +52,9 @@ def loss(
     Raises ValueError with the names of the arguments that the recipe needs and that are missing.
     """
     rows, columns = logprobs.shape
+    asked = own_function(recipe, "token_objective").required if recipe.token_objective else []
     needs = {
-        "entropy": (recipe.entropy_coef != 0 or recipe.entropy_share < 1) and entropy is None,
+        "entropy": (recipe.entropy_coef != 0 or recipe.entropy_share < 1 or "entropy" in asked) and entropy is None,
         "ref_logprobs": recipe.needs_reference and ref_logprobs is None,
         "top_k_kl": recipe.kl_top_k is not None and top_k_kl is None,
         "rollout_logprobs": rollout_logprobs is None
@@ -194,7 +196,7 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:  # under autograd; the epilogue adds the rest
         usual = torch.where(tokens.mask > 0, logprobs, -1.0)  # finite on prompt tokens too, though they don't count
         if recipe.token_objective:
-            objective = own_objective(recipe, tokens, log_ratio, advantages)
+            objective = objective_values(recipe, tokens, log_ratio, advantages)
         else:
             objective = surrogate(recipe, usual, used, advantages).value * advantages
         own = (tokens.on_mask(objective) * weights * (1 if correction is None else correction)).sum()

@@ -7,10 +7,12 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from megarl.algorithms.custom import reads_rollout
+from megarl.algorithms.custom import own_function, reads_rollout
 from megarl.config import Config
 from megarl.data.prompts import Splits, checked_prompts
 from megarl.data.tokenizer import load_tokenizer
+from megarl.plugins.loader import terms
+from megarl.rewards.references import CHECKED
 from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.selection import credit_step
 from megarl.runtime.terminal import warn
@@ -29,6 +31,7 @@ def check_functions(config: Config, command: str, problems: Splits) -> None:
 
 def try_functions(config: Config, prompts: list[Prompt]) -> None:
     """Raises UserError."""
+    _warn_of_blind_filter(config, prompts)
     callbacks = Callbacks(config, {})
     rollout = Rollout([_group(config, prompt, place) for place, prompt in enumerate(prompts)])
     try:
@@ -39,6 +42,21 @@ def try_functions(config: Config, prompts: list[Prompt]) -> None:
                 callbacks.after_step(RunControl(Path(folder), is_trial=True), done, {"reward/mean": 0.5}, rollout)
     except UserError as error:
         raise UserError(f"{error} (in a trial with made-up responses)") from None
+
+
+def _warn_of_blind_filter(config: Config, prompts: list[Prompt]) -> None:
+    """Built-in filters are refused in these cases; the user's may not depend on all that it takes."""
+    if not config.recipe.filter:
+        return
+    function = own_function(config.recipe, "filter")
+    if "correct" in function.asks and any(task.reward.correct_at is None for task in config.trained_tasks.values()):
+        why = "reward.correct_at=null makes no response correct"
+        warn(f"{function} takes correct, but {why}; set a threshold, or filter by rewards", function.key)
+    unanswered = (config.of_tasks[prompt.task] for prompt in prompts if not prompt.answer)
+    ungraded = any(CHECKED.keys() & terms(task.reward.name) and not task.environment.may_score for task in unanswered)
+    if ungraded and (asked := [name for name in function.asks if name in ("correct", "rewards", "terms")]):
+        why = "problems without an answer aren't graded"
+        warn(f"{function} takes {asked[0]}, but {why}; set data.answer_key", function.key)
 
 
 def _group(config: Config, prompt: Prompt, place: int) -> SampleGroup:

@@ -187,3 +187,18 @@ def test_a_metric_that_is_nan_is_left_out_with_a_warning(capsys):
     config = config_of(filter=function("lambda rewards: (True, {'empty': rewards[:0].mean()})"))
     assert credit_step(config, rollout_of([sample("wrong")], [sample("wrong")]), 0).metrics == {}
     assert capsys.readouterr().err.count("written:f gave NaN") == 1
+
+
+@pytest.mark.parametrize(
+    ("reward", "fields", "words"),
+    [
+        ({"name": "mine:brief", "correct_at": None}, {}, "reward.correct_at=null"),
+        ({}, {"name": "on_policy_distillation"}, "problems without"),
+    ],
+)
+def test_a_filter_that_would_never_see_a_correct_response_gets_a_warning(capsys, reward, fields, words):
+    sections = {"reward": reward, "model": {"path": "unused", "reference": "teacher" if fields else None}}
+    try_functions(config_of(sections, filter=function("lambda lengths: lengths > 3"), **fields), [prompt()])
+    assert "recipe.filter" not in capsys.readouterr().err
+    try_functions(config_of(sections, filter="mine:mixed", **fields), [prompt()])
+    assert f"mine:mixed takes correct, but {words}" in capsys.readouterr().err
