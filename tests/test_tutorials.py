@@ -1,0 +1,81 @@
+"""Runs the tutorials' shell blocks in bash, and compares what they print with the `output` block after each.
+
+Numbers and spacing may differ, and ... stands for any text. What each block printed stays in the test's folder.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import forks
+import pytest
+from small_runs import metrics_of
+from test_docs import ROOT, blocks, check
+from vllm_server import vllm_serve
+
+pytestmark = [pytest.mark.full, pytest.mark.processes]
+NOT_RUN = ("needs a package index", "needs the hub")
+
+
+@pytest.fixture(autouse=True)
+def clone(tmp_path, monkeypatch):
+    for folder in ("examples/tool_use", "megarl/data/base_model"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    command = forks.proxied([sys.executable, "-P", "-m", "megarl", "train"], os.environ)[:-1]
+    (program := tmp_path / "bin/megarl").parent.mkdir()
+    program.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{program.parent}:{Path(sys.executable).parent}", prepend=":")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.chdir(tmp_path)
+
+
+def assert_shows(shown, printed):
+    def form(text):
+        return re.sub(r"[-+]?\d+([.,]\d+)*", "0", text).replace(" ", "")
+
+    for line in shown.splitlines():
+        assert re.search(".*".join(map(re.escape, form(line).split("..."))), form(printed)), f"{line}\n\n{printed}"
+
+
+def follow(name):
+    """Return what the page's last block has printed."""
+    printed, url = "", "no server"
+    with ExitStack() as held:
+        for place, (language, needs, text) in enumerate(blocks(ROOT / f"docs/tutorials/{name}.md", "sh", "output")):
+            if language == "output":
+                assert_shows(text, printed)
+            elif text.startswith("vllm serve"):
+                url = held.enter_context(vllm_serve(*shlex.split(text)[2:]))
+            elif needs == "needs a cluster":
+                check(shlex.split(text.partition("launch/slurm.sbatch")[2]))
+            elif needs == "needs a CUDA toolkit":
+                assert text.partition("\n")[2] in (ROOT / "docs/install.md").read_text()
+            elif needs not in NOT_RUN:
+                command = ["bash", "-eo", "pipefail", "-c", text.replace("http://127.0.0.1:8000", shlex.quote(url))]
+                done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
+                Path(f"{name}_{place}.log").write_text(printed := done.stdout)
+                assert done.returncode == 0, text + printed
+    return printed
+
+
+def gain(run, metric):
+    first, *_, last = metrics_of(Path(run))
+    return last[metric] - first[metric]
+
+
+def test_the_model_learns_what_an_own_reward_asks_for():
+    follow("own_data")
+    assert gain("runs/sums", "eval/part/my_reward.shows_work") > 0.2
+    assert Path("runs/sums/hf/model.safetensors").is_file()
+
+
+def test_an_own_algorithm_trains_and_two_seeds_do_not_tell_it_from_grpo():
+    low, high = map(float, re.search(r"`mine`.*\[(\S+), (\S+)]", follow("own_algorithm")).groups())
+    assert low < 0 < high and 0 < metrics_of(Path("runs/versus/mine/seed_0"))[1]["samples/kept"] < 128
+    assert "Not comparable" not in Path("runs/versus/report.md").read_text()
