@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import Self
 
-from megarl.algorithms.custom import own_functions
+from megarl.algorithms.custom import own_function, own_functions
 from megarl.batch import Kept
 from megarl.config import Config
 from megarl.data.batches.batching import Update
@@ -90,6 +90,8 @@ class Trainer:
         tensors = policy_manifest(self.config, architecture(self._hf_config))
         if job.mesh.rank == 0:  # import them before two threads can do so at once
             own_functions(self.config.recipe)
+        elif self.config.recipe.token_objective and job.mesh.is_last_stage:
+            own_function(self.config.recipe, "token_objective")  # by the first update, its file may have been edited
         self.callbacks = CallbackRunner(job, state)
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
         self.evidence = Evidence(job, self.source)

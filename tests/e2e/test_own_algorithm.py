@@ -85,3 +85,24 @@ def test_a_curriculum_resumes_bit_for_bit_and_its_steps_replay(folder, run):
 def test_a_rehearsal_is_not_ended_by_a_callback(folder):
     printed = megarl(folder, "rehearse run.yaml run.dir=rehearsed run.callback_arguments.patience=0")
     assert "The rehearsal passed" in printed and "a callback ends" not in printed
+
+
+EDITED = """
+from pathlib import Path
+
+def objective(logprobs, advantages):
+    return logprobs * advantages
+
+def edit(run, evaluation):
+    if not run.is_trial:
+        Path(__file__).write_text("raise SystemExit('edited')")
+"""
+
+
+@pytest.mark.full
+def test_all_ranks_keep_an_objective_whose_file_is_edited_before_the_first_update(tmp_path):
+    (tmp_path / "edited.py").write_text(EDITED)
+    own = "recipe.token_objective=edited:objective run.callbacks=[edited:edit]"
+    megarl(tmp_path, f"train quickstart run.dir=run run.steps=1 data.eval_limit=2 schedule.prompts_per_step=8 {own}")
+    assert (tmp_path / "edited.py").read_text() != EDITED
+    assert metrics_of(tmp_path / "run")[1]["optim/grad_norm_max"] > 0
