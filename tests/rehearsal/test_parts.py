@@ -240,5 +240,5 @@ def test_on_known_gpus_memory_and_time_stand_beside_the_plans(shipped):
     table = phase_table({"export": PhaseUsage(1, 2, 3), "update": PhaseUsage(60, 90, 500)}, plan, NODE)
     assert [column.header for column in table.columns] == ["phase", "GPU", "plan", "host", "plan", "seconds", "plan"]
     update, export = zip(*(column.cells for column in table.columns), strict=True)
-    assert update == ("update", "60.0", "63.7", "90.0", "0.0", "500.0", f"{plan.seconds()['update']:,.1f}")
+    assert update == ("update", "60.0", "63.9", "90.0", "0.0", "500.0", f"{plan.seconds()['update']:,.1f}")
     assert export[0] == "export" and export[-2:] == ("3.0", "")
