@@ -53,7 +53,8 @@ def _statistics(device=None):
 
 
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None, enable_gqa=False):
-    mask = None if attn_mask is None else torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype)
+    is_boolean = attn_mask is not None and attn_mask.dtype is torch.bool
+    mask = torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype) if is_boolean else attn_mask
     flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
     return flash(query, key, value, dropout_p, is_causal, attn_mask=mask, scale=scale)[0]
 

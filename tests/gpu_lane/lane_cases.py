@@ -130,6 +130,7 @@ BF16_ONLY = [
     "qwen3 2 pp=2 branches calls",
     "deepseek_v3 2 cp=2 branches calls recompute=full",
     "gpt_oss 1 branches calls",
+    "gpt_oss 2 cp=2 branches",  # a tree in megarl's own attention
     "qwen3 2 cp=2 branches wrong_mask",
     "qwen3 1 branches no_kernel",
 ]
