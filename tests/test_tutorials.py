@@ -3,6 +3,7 @@
 Numbers and spacing may differ, and ... stands for any text. What each block printed stays in the test's folder.
 """
 
+import json
 import os
 import re
 import shlex
@@ -14,7 +15,8 @@ from pathlib import Path
 
 import forks
 import pytest
-from small_runs import metrics_of
+from published_models import MODELS
+from small_runs import metrics_of, rows_of
 from test_docs import ROOT, blocks, check
 from vllm_server import vllm_serve
 
@@ -75,7 +77,20 @@ def test_the_model_learns_what_an_own_reward_asks_for():
     assert Path("runs/sums/hf/model.safetensors").is_file()
 
 
+def test_the_agent_calls_its_tool_and_reads_the_sum():
+    follow("tool_agent")
+    responses = "\n".join(row["response"] for row in rows_of(Path("runs/agent/samples/eval_000002.jsonl")))
+    calls = re.findall(r'"a": (\d+), "b": (\d+)}}</tool_call><\|end\|><\|tool\|>(\d+)<', responses)
+    assert calls and all(int(a) + int(b) == int(total) for a, b, total in calls)
+
+
 def test_an_own_algorithm_trains_and_two_seeds_do_not_tell_it_from_grpo():
     low, high = map(float, re.search(r"`mine`.*\[(\S+), (\S+)]", follow("own_algorithm")).groups())
     assert low < 0 < high and 0 < metrics_of(Path("runs/versus/mine/seed_0"))[1]["samples/kept"] < 128
     assert "Not comparable" not in Path("runs/versus/report.md").read_text()
+
+
+def test_a_cluster_job_is_planned_and_the_trial_is_served():
+    (model := Path("models/qwen3-4b")).mkdir(parents=True)
+    (model / "config.json").write_text(json.dumps(MODELS["qwen3_4b"][1]))
+    assert re.search(r"\\boxed{\d+}$", json.loads(follow("cluster"))["choices"][0]["text"])

@@ -123,13 +123,17 @@ def table(results: dict[str, Any]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    seeds = sorted(set(parser.parse_args().seeds))
+    parser.add_argument("--prepare", action="store_true", help="only write the random model and the data")
+    options = parser.parse_args()
+    seeds = sorted(set(options.seeds))
     os.chdir(Path(__file__).resolve().parents[2])
     data, steps = rows(), load_config(HERE / "rl.yaml").run.steps
     if not (FOLDER / "demonstrations.jsonl").exists():  # it is written last
         write_model(FOLDER / "random")
         for name, own in data.items():
             write_whole(FOLDER / f"{name}.jsonl", "".join(json.dumps(row) + "\n" for row in own))
+    if options.prepare:
+        return
     megarl("sft", HERE / "sft.yaml")
     models: dict[str, list[dict[str, float]]] = {}
     for seed in seeds:
