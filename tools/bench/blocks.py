@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import signal
 import statistics
 import subprocess
@@ -45,14 +46,25 @@ def tree(pid: int) -> list[psutil.Process]:
     return [root, *root.children(recursive=True)]
 
 
+def checked_out(revision: str, folder: Path) -> Path:
+    """Return a new folder with the files of a git revision."""
+    folder.mkdir()
+    files = subprocess.check_output(["git", "archive", revision], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=files, cwd=folder, check=True)
+    return folder
+
+
 class Megarl:
     """An endless run of `megarl train CONFIG` that is stopped between blocks."""
 
-    def __init__(self, folder: Path, config: str, overrides: list[str], warmup: int = 3) -> None:
+    def __init__(self, folder: Path, config: str, overrides: list[str], warmup: int = 3, root: Path = ROOT) -> None:
         self.metrics = folder / "metrics.jsonl"
         arguments = ["train", config, f"run.dir={folder}", "run.steps=1000000", *overrides]
         command = [sys.executable, "-m", "megarl.cli", *arguments]
-        self.process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL)
+        path = os.pathsep.join(filter(None, (str(root), os.environ.get("PYTHONPATH"))))
+        self.process = subprocess.Popen(
+            command, cwd=root, env=os.environ | {"PYTHONPATH": path}, stdout=subprocess.DEVNULL
+        )
         self.peak = Peak(self.process)
         self._wait_for(warmup)
         self._signal(signal.SIGSTOP)

@@ -25,7 +25,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from blocks import ROOT, Megarl, Peak, Row, median
+from blocks import ROOT, Megarl, Peak, Row, checked_out, median
 from roofline import Machine, has_bf16
 from trl_step import BLOCK_SIZE
 from workloads import WORKLOADS, Workload, response_tokens, with_tool_template, write_prompts
@@ -48,6 +48,12 @@ DENSE = ["reward.name=tools.bench.trl_step:dense", "reward.grade_truncated=true"
 EPISODES = ["environment.name=tools.bench.forced_turns:play", "data.chat_template=true"]
 COUNTS = ("tokens", "computed")  # per step: sampled, and passed through the model by the update
 PRECISIONS = {"fp32": "float32", "bf16": "bfloat16"}
+PROGRAMS = {
+    "trl": "TRL ({setting})",
+    "megarl": "megarl",
+    "earlier": "megarl at {revision}",
+    "megarl_skipping": "megarl, skipping zero advantages",
+}
 Result = dict[str, Any]
 
 
@@ -98,6 +104,7 @@ def main() -> None:
         "--precisions", type=lambda text: text.split(","), default=["fp32"], help="fp32,bf16; auto: what the CPU has"
     )
     parser.add_argument("--block", type=int, help="steps per block; default: the workload's")
+    parser.add_argument("--earlier", metavar="REVISION", help="the third run is megarl at this git revision instead")
     parser.add_argument("--out", type=Path, help="write the numbers as JSON")
     parser.add_argument("--add", action="store_true", help="keep the other workloads that --out has")
     parser.add_argument("overrides", nargs="*", metavar="section.key=value", help="for megarl")
@@ -140,15 +147,18 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace, precision
     if (updates := load_config("quickstart", overrides).updates_per_step) != 1:
         raise UserError(f"these overrides make {updates} updates per step, but TRL makes one; remove them")
     runs = {"megarl": DENSE} | ({"megarl_skipping": []} if work.turns == 1 and not work.notes else {})
+    roots = {}
+    if earlier := getattr(options, "earlier", None):
+        runs, roots = {"megarl": DENSE, "earlier": DENSE}, {"earlier": checked_out(earlier, folder / "revision")}
     blocks, rates = defaultdict(list), []
     with ExitStack() as running:
         theirs, setting, pilot = fastest_trl(work, model, prompts, options.trl_env.resolve(), steps, precision)
         running.callback(theirs.close)
         theirs.peak.mib = 0.0  # like megarl's, without loading and warm-up
-        ours = {
-            name: running.enter_context(closing(Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup)))
-            for name, more in runs.items()
-        }
+        ours = {}
+        for name, more in runs.items():
+            run = Megarl(folder / name, "quickstart", [*overrides, *more], work.warmup, roots.get(name, ROOT))
+            ours[name] = running.enter_context(closing(run))
         for repeat in range(options.repeats):
             rates.append(Machine.measure(CORES, PRECISIONS[precision]))  # a virtual machine's speed drifts
             for name, side in {"trl": theirs, **ours}.items():
@@ -161,6 +171,8 @@ def compare(work: Workload, folder: Path, options: argparse.Namespace, precision
         "trl": summarise_theirs(blocks["trl"], theirs.peak.mib) | {"setting": setting, "pilot": pilot},
         **{name: summarise_ours(blocks[name], ours[name].peak.mib, folder / name, work.processes) for name in ours},
     }
+    if earlier:
+        result["earlier"]["revision"] = earlier
     own, machine = result["megarl"], Machine(*map(statistics.median, zip(*map(astuple, rates), strict=True)))
     weight_bytes = (4 if precision == "fp32" else 2) * int(parameters(architecture(read_hf_config(model))).all)
     return result | {
@@ -290,24 +302,36 @@ def table(document: Result) -> str:
         "|---|---|" + "--:|" * 9,
     ]
     for name, result in document["workloads"].items():
-        bounds, ratios = result["rooflines"], result["step_ratio"]
-        skipping = result["trl"]["step_seconds"] / result.get("megarl_skipping", result["megarl"])["step_seconds"]
+        bounds = result["rooflines"]
         rates = "{:.0f} GFLOP/s, {:.0f} GB/s".format(*(rate / 1e9 for rate in result["machine"].values()))
         rows = [[f"roofline ({rates})", "", "", "", "", *(f"{bounds[phase]:.3g} s" for phase in PHASES), "", ""]]
-        for program, key, speed_up in (
-            (f"TRL ({result['trl']['setting']})", "trl", "1"),
-            ("megarl", "megarl", f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"),
-            ("megarl, skipping zero advantages", "megarl_skipping", f"{skipping:.2f}, less work"),
-        )[: 2 + ("megarl_skipping" in result)]:
+        for key in (key for key in PROGRAMS if key in result):
             side, phases = result[key], []
             for phase, seconds in side["phase_seconds"].items():
                 share = f" ({bounds[phase] / seconds:.0%})" if seconds and key != "megarl_skipping" else ""
                 phases.append(f"{seconds:.2f} s{share}" if seconds else "")
             work = [f"{side['trained']:.0f} of {side['samples']:.0f}", *(f"{side[k]:,.0f}" for k in COUNTS)]
             memory = f"{side['peak_mib'] / 1024:.1f} GiB"
-            rows.append([program, *work, f"{side['step_seconds']:.2f} s", *phases, memory, speed_up])
+            rows.append(
+                [
+                    PROGRAMS[key].format(**side),
+                    *work,
+                    f"{side['step_seconds']:.2f} s",
+                    *phases,
+                    memory,
+                    speed_up(result, key),
+                ]
+            )
         lines += ["| " + " | ".join([name, *row]) + " |" for row in rows]
     return "\n".join(lines)
+
+
+def speed_up(result: Result, key: str) -> str:
+    theirs, ours = result["trl"], result[key]
+    if key == "megarl_skipping":
+        return f"{theirs['step_seconds'] / ours['step_seconds']:.2f}, less work"
+    ratios = [one / other for one, other in zip(theirs["blocks"], ours["blocks"], strict=True)]
+    return "1" if key == "trl" else f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
 
 
 def processor() -> str:

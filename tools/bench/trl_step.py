@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 TORCH = "torch==2.13.0+cpu"  # the local version keeps pip from choosing a CUDA build
-REQUIREMENTS = ["trl==1.16.0", "transformers==5.19.0", "datasets==5.2.0", "accelerate==1.15.0"]
+REQUIREMENTS = ["trl==1.21.0", "transformers==5.19.0", "datasets==5.2.0", "accelerate==1.15.0"]
 PYTORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 GENERATION = ("transformers.generate", "transformers.generate_batch", "vLLM.generate")  # names in TRL's profiler
 BLOCK_SIZE = 32  # of vLLM's prefix cache, for both sides: with its 128, most of a short prefix is computed again
