@@ -12,7 +12,6 @@ from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.tokens import Tokens
 from megarl.ops.transfer import upload
 from megarl.plugins.calls import Offered, UserFunction, check_settings, with_metrics
-from megarl.runtime.terminal import note
 from megarl.types import Metrics, UserError
 
 OF_CREDIT = ("rewards", "prompts", "correct", "lengths")
@@ -121,9 +120,8 @@ def check_own(recipe: Recipe, tracks_kl: bool = False) -> None:
     `tracks_kl`: whether the run has a reference even if the recipe has no KL term.
     """
     check_settings(functions := own_functions(recipe), recipe.arguments)
-    for function in (function for function in functions if function.renamed):
-        pairs = ", ".join(f"{usual} as {own}" for own, usual in function.renamed.items())
-        note(f"{function} gets its arguments by position: {pairs}", function.key)
+    for function in functions:
+        function.explain()
     if recipe.advantage and not reads_rollout(recipe):
         prompts, rewards = torch.tensor([0, 0, 0, 1, 1, 1]), torch.tensor([1.0, 0, 0, 1, 1, 1], dtype=torch.float64)
         given = rewards, prompts, rewards > 0, torch.tensor([3, 1, 4, 1, 5, 9])

@@ -131,7 +131,7 @@ def _episodes(config: Sections, is_trained: bool) -> Iterator[str]:
             f"environment.max_tokens={environment.max_tokens} is less than one conversation may use; set "
             f"rollout.max_response_tokens={environment.max_tokens}"
         )
-    if environment.turn_rewards and is_trained and config.recipe.baseline != "critic":
+    if environment.turn_rewards and is_trained and config.recipe.baseline != "critic" and not config.recipe.advantage:
         yield (
             f"environment.turn_rewards=true, but recipe {config.recipe.name} has one advantage per episode; use "
             "recipe=ppo, or add the turns' rewards to the score and set environment.turn_rewards=false"

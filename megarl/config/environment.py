@@ -111,7 +111,9 @@ class EnvironmentConfig(Section):
     error_score: float | None = Field(
         None, description="score of an episode in which your function raises after a turn; null: it is masked out"
     )
-    turn_rewards: bool = Field(False, description="the environment calls `episode.reward`; needs a critic")
+    turn_rewards: bool = Field(
+        False, description="the environment calls `episode.reward`; needs a critic or recipe.advantage"
+    )
     workers: Runtime[int | None] = Field(
         None, ge=1, description="processes per node; null: one per four cores, at most 16"
     )

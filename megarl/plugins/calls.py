@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from difflib import get_close_matches
 from functools import cache
 from inspect import Parameter, signature
 from statistics import fmean
 from typing import Any
 
 from megarl.plugins.loader import Unusable, first_line, load_function, own_line
-from megarl.runtime.terminal import warn
+from megarl.runtime.terminal import note, warn
 from megarl.types import Metrics, UserError
 
 Offered = Mapping[str, Callable[[], Any]]  # argument -> what computes it, if a function asks for it
@@ -36,9 +37,10 @@ class UserFunction:
             parameters = [*signature(self._function).parameters.values()]
         except ValueError:  # compiled
             parameters = [Parameter("arguments", Parameter.VAR_POSITIONAL)]
-        self._ordered = ordered if _takes_in_order(parameters, ordered, [*known, *settings]) else ()
+        others = _in_places_of(ordered, parameters, settings)
+        self._ordered = ordered if others is not None and _are_renamed(others.values(), {*known} - {*ordered}) else ()
+        self._others = {one.name: usual for usual, one in (others or {}).items()}
         placed = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD][: len(self._ordered)]
-        self.renamed = {own: usual for own, usual in zip(placed, ordered, strict=False) if own != usual}
         named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)][len(placed) :]
         has_kwargs = any(one.kind is one.VAR_KEYWORD for one in parameters)
         self._takes_all = has_kwargs and not self._ordered
@@ -49,6 +51,18 @@ class UserFunction:
 
     def __str__(self) -> str:
         return f"{self.key}={self.name}"
+
+    def explain(self) -> None:
+        """Say how the function is called, if its parameters could be read both by name and by position."""
+        pairs = ", ".join(f"{usual} as {own}" for own, usual in self._others.items())
+        if pairs and self._ordered:
+            note(f"{self} gets its arguments by position: {pairs}", self.key)
+        elif pairs:
+            warn(
+                f"{self} gets its arguments by name, but earlier releases passed {pairs}; begin its parameters with "
+                "`*,` to confirm the names, or end them with `, /` to get the arguments by position",
+                self.key,
+            )
 
     def takes(self, argument: str) -> bool:
         return self._takes_all or argument in self.asks
@@ -111,12 +125,25 @@ def check_settings(functions: Sequence[UserFunction], settings: Mapping[str, Any
             raise UserError(f"{key} is not a parameter of {' or '.join(one.name for one in functions)}; remove it")
 
 
-def _takes_in_order(parameters: list[Parameter], ordered: Sequence[str], known: Sequence[str]) -> bool:
-    """Whether the function has a place for each of these, and no parameter there stands for something else."""
+def _in_places_of(
+    ordered: Sequence[str], parameters: list[Parameter], settings: Collection[str]
+) -> dict[str, Parameter] | None:
+    """Return the parameters with other names in these arguments' places; None if the function can't take them so."""
     places = [one for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
     has_room = len(places) >= len(ordered) or any(one.kind is one.VAR_POSITIONAL for one in parameters)
-    others = (one for one, usual in zip(places, ordered, strict=False) if one.name != usual)
-    return has_room and not any(one.name in known or _is_set(one) for one in others)
+    others = {usual: one for one, usual in zip(places, ordered, strict=False) if one.name != usual}
+    names = {one.name for one in others.values() if one.kind is not one.POSITIONAL_ONLY}
+    return others if has_room and names.isdisjoint([*ordered, *settings]) else None
+
+
+def _are_renamed(others: Collection[Parameter], newer: Collection[str]) -> bool:
+    """Whether one of these parameters can only be filled by position, or none has a meaning of its own."""
+
+    def needs_position(one: Parameter) -> bool:
+        is_unknown = not get_close_matches(one.name, newer, cutoff=0.85)  # a typo is refused instead
+        return one.kind is one.POSITIONAL_ONLY or (one.default is one.empty and is_unknown)
+
+    return any(map(needs_position, others)) or not any(one.name in newer or _is_set(one) for one in others)
 
 
 def _is_set(parameter: Parameter) -> bool:

@@ -24,9 +24,19 @@ def check_functions(config: Config, command: str, problems: Splits) -> None:
         warn("run.callbacks is ignored: it acts only in megarl train", "run.callbacks")
     if config.run.callback_arguments and not config.run.callbacks:
         warn("run.callback_arguments is ignored: it acts only with run.callbacks", "run.callback_arguments")
+    if command == "train":
+        check_turn_rewards(config)
     if command == "train" and (config.run.callbacks or reads_rollout(config.recipe)):
         prompts = checked_prompts(config, "train", load_tokenizer(config.model.path), problems["train"])
         try_functions(config, prompts.at_step(0, config.schedule.prompts_per_step, config.run.seed))
+
+
+def check_turn_rewards(config: Config) -> None:
+    recipe, rewarded = config.recipe, any(task.environment.turn_rewards for task in config.trained_tasks.values())
+    if rewarded and recipe.advantage and not (function := own_function(recipe, "advantage")).takes("turn_rewards"):
+        raise UserError(
+            f"environment.turn_rewards=true, but {function} would ignore them; give it the parameter turn_rewards"
+        )
 
 
 def try_functions(config: Config, prompts: list[Prompt]) -> None:

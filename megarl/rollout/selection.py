@@ -68,8 +68,9 @@ def sample_arguments(config: Config, groups: Sequence[SampleGroup], step: int) -
 
     def reward_terms() -> dict[str, Tensor]:
         names = {name: terms(task.reward.name) for name, task in config.trained_tasks.items()}
-        scores = [  # a score without parts is that of the reward's only term
-            one.parts or dict.fromkeys(names[prompt.task] if one.status in FINISHED else (), one.reward)
+        only = {name: own for name, own in names.items() if len(own) == 1}
+        scores = [  # a score without parts is that of the reward's only term, or an environment's own
+            one.parts or dict.fromkeys(only.get(prompt.task, ()) if one.status in FINISHED else (), one.reward)
             for prompt, one in pairs
         ]
         every = dict.fromkeys(term for own in names.values() for term in own)

@@ -50,6 +50,7 @@ UNDECIDABLE = {
 OF_VARIANTS = {
     r"data.answer_pattern=.* sft is to learn whole": lambda settings: settings.get("+command") == "sft",
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
+    "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "model.reference=.* can't share a prompt": lambda settings: True,

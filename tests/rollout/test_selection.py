@@ -15,7 +15,7 @@ from test_rounds import Steps, contents, every_third_is_mixed, resampling
 from megarl.algorithms.custom import check_own
 from megarl.batch import Kept
 from megarl.config import parse_config
-from megarl.preflight.functions import try_functions
+from megarl.preflight.functions import check_turn_rewards, try_functions
 from megarl.rollout.graded import read_graded, write_graded
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.selection import credit_step, journaled_arguments, sample_arguments
@@ -127,6 +127,9 @@ def test_a_replay_gives_a_function_the_arguments_that_the_run_gave_it(tmp_path):
     "code",
     [
         "lambda r, groups, ok, tokens: r * tokens",
+        "lambda r, rows, kept, tokens: r * tokens + rows",
+        "lambda r, groups, ok, n=1: r * n",
+        "lambda rewards, rows, correct, n=1, /: rewards * n + rows",
         "lambda *given, **more: given[0] * given[3] + len(more)",
         "lambda rewards, prompts, ok=None, n=None: rewards * n",
         "lambda rewards, prompts, correct, lengths, step=4: rewards * step",
@@ -202,3 +205,24 @@ def test_a_filter_that_would_never_see_a_correct_response_gets_a_warning(capsys,
     assert "recipe.filter" not in capsys.readouterr().err
     try_functions(config_of(sections, filter="mine:mixed", **fields), [prompt()])
     assert f"mine:mixed takes correct, but {words}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("star", ["", "*,"])
+def test_parameters_that_an_earlier_release_read_differently_get_a_warning(capsys, star):
+    check_own(config_of(advantage=function(f"lambda {star} rewards, rows, correct, lengths: rewards")).recipe)
+    assert ("earlier releases passed prompts as rows" in capsys.readouterr().err) == (not star)
+
+
+def test_an_environments_own_score_is_not_a_term_of_a_sum():
+    config = config_of({"reward": {"name": "math + mine:brief", "correct_term": "math"}})
+    terms = sample_arguments(config, rollout_of([sample("wrong", 0.5)]).groups, 0)["terms"]()
+    assert [*terms] == ["math", "mine:brief"] and all(scores.isnan().all() for scores in terms.values())
+
+
+def test_turn_rewards_need_no_critic_if_an_own_advantage_takes_them():
+    environment = {"environment": {"name": "a:b", "turn_rewards": True}}
+    check_turn_rewards(config := config_of(environment, advantage=function("lambda turn_rewards: turn_rewards")))
+    rollout = rollout_of([sample("wrong", turn_rewards=np.float32([0, 2, 0, -1])), sample("wrong")])
+    assert credit_step(config, rollout, 0).token_advantages[0].tolist() == [0, 2, 0, -1]
+    with pytest.raises(UserError, match="mine:gdpo would ignore them"):
+        check_turn_rewards(config_of(environment, advantage="mine:gdpo"))
