@@ -1,11 +1,11 @@
-"""Defaults that have changed between the releases of a trainer. The setting `version` names a job's release."""
+"""What has changed between the releases of a trainer. The setting `version` names a job's release."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from megarl.migration.source import Source
 from megarl.migration.text import shown
@@ -16,6 +16,14 @@ VERSION_KEY = "version"
 History = Mapping[str, Mapping[str, Any]]
 
 
+class Change(NamedTuple):
+    """A behaviour of earlier releases that no default expresses."""
+
+    release: str  # the first without it
+    before: str
+    since: str = ""  # the first with it
+
+
 class Release:
     """Gives a source the defaults of its release, if that is known. `name`: empty if it isn't."""
 
@@ -24,6 +32,7 @@ class Release:
             source.refuse(VERSION_KEY, f"expected a release from {oldest} on, such as {VERSION_KEY}={oldest}")
             name = ""
         self._source, self._history, self.name = source, history, name
+        self._changes: list[Change] = []  # that matter to the job
         if name:
             old = {
                 key: value
@@ -38,8 +47,15 @@ class Release:
     def may_precede(self, release: str) -> bool:
         return _numbers(self.name) < _numbers(release)
 
+    def precedes(self, change: Change) -> bool:
+        """Return whether the job has the earlier behaviour. If its release isn't known, `assumed` lists the change."""
+        if not self.name:
+            self._changes.append(change)
+            return False
+        return self.may_precede(change.release) and not self.may_precede(change.since)
+
     def assumed(self) -> Iterator[str]:
-        """Yield a line for each default that the translation has read, and that another release has otherwise."""
+        """Yield a line for each default or behaviour that the job relies on, and that another release has otherwise."""
         source = self._source
         for key in filter(source.is_assumed, () if self.name else self._history):
             now = source.meaning(source.keys.defaults[key])
@@ -47,6 +63,8 @@ class Release:
             if any(value != now for value in earlier.values()):
                 values = ", ".join(f"{shown(value)} before {release}" for release, value in earlier.items())
                 yield f"{key}={shown(now)}; it was {values}"
+        for change in dict.fromkeys(self._changes):
+            yield f"before {change.release}, {change.before}"
 
 
 def _numbers(release: str) -> tuple[int, ...]:

@@ -74,6 +74,10 @@ class Source:
         self._used.add(key)
         return setting.value
 
+    def peek(self, key: str) -> Any:
+        """Return a key's value, without checking it or counting it as used."""
+        return self._resolved(key).value
+
     def below(self, section: str) -> dict[str, Any]:
         """Return the values within a section whose keys are the user's own."""
         keys = [key for key in self.settings if key.startswith(f"{section}.")]

@@ -9,11 +9,12 @@ from megarl.config import LoraConfig
 from megarl.migration import common
 from megarl.migration.draft import Draft
 from megarl.migration.reading import Settings, overridden
+from megarl.migration.releases import Release
 from megarl.migration.source import Source
 from megarl.migration.text import as_yaml
 from megarl.migration.verl_keys import ACTOR, DEFAULTS, KEYS, MODEL, RENAMED, ROLLOUT
 from megarl.migration.verl_recipe import ESTIMATOR, translate_recipe
-from megarl.migration.verl_releases import release_of
+from megarl.migration.verl_releases import GRAD_CLIP, GREEDY_VALIDATION, release_of
 from megarl.migration.verl_reward import translate_reward
 
 BASE_CONFIGS = ("_self_", "ppo_trainer", "ppo_megatron_trainer")
@@ -42,21 +43,22 @@ def translate(
     _data(draft)
     _images(draft, find_images)
     _sampling(draft)
+    _validation(draft, release)
     translate_reward(draft)
-    translate_recipe(draft)
+    translate_recipe(draft, release)
     if "model.base" in draft.values and draft.values["recipe.kl_coef"]:
         draft.set(
             "model.reference", draft.values["model.base"], why="verl's KL refers to the model without the adapter"
         )
     if release.may_precede("0.8") and draft.values["recipe.aggregation"] == "token_mean":
         draft.differences.append("token_mean is over a mini-batch; before verl 0.8 it was over each micro-batch.")
-    for key, (value, origin) in _optimizer(source, f"{ACTOR}.optim", is_megatron).items():
+    for key, (value, origin) in _optimizer(source, release, f"{ACTOR}.optim", is_megatron).items():
         draft.set(f"optim.{key}", value, origin)
     _warm_up(draft, "optim", f"{ACTOR}.optim")
     if is_megatron and draft.values["optim.weight_decay"]:
         draft.differences.append(common.DECAY)
     if has_critic := draft.values["recipe.name"] == "ppo":
-        _critic(draft, is_megatron)
+        _critic(draft, release, is_megatron)
     elif source.get("trainer.critic_warmup", int) > 1:
         source.refuse("trainer.critic_warmup", "holds the policy although there is no critic; use 0", ESTIMATOR)
     _layout(draft, is_megatron)
@@ -177,23 +179,42 @@ def _same(source: Source, key: str, other: str, value: Any) -> None:
 
 
 def _sampling(draft: Draft) -> None:
-    source, validation = draft.source, f"{ROLLOUT}.val_kwargs"
+    source = draft.source
     draft.set("schedule.prompts_per_step", prompts := source.count(BATCH), BATCH)
     draft.set("schedule.samples_per_prompt", source.count(f"{ROLLOUT}.n"), f"{ROLLOUT}.n")
     draft.set("schedule.minibatch_prompts", mini_batch := source.count(MINI_BATCH), MINI_BATCH)
     draft.set("schedule.epochs", source.count(f"{ACTOR}.ppo_epochs"), f"{ACTOR}.ppo_epochs")
     if prompts % mini_batch:
         source.refuse(MINI_BATCH, f"does not divide {BATCH}={prompts}; use a divisor", BATCH)
+    if source.peek(generated := "data.gen_batch_size") not in (None, prompts):
+        draft.differences.append(
+            f"A rollout has {prompts} prompts; verl's has {source.hint(generated, int) or 'another number'} "
+            f"({generated}), except with trainer.use_v1, the default from 0.9."
+        )
     common.sampling(draft, "rollout", f"{ROLLOUT}.temperature", f"{ROLLOUT}.top_p", f"{ROLLOUT}.top_k")
     if quantization := source.choice(f"{ROLLOUT}.quantization", {None: "", "fp8": "fp8_per_block"}):
         draft.set("rollout.quantization", quantization, f"{ROLLOUT}.quantization")
+
+
+def _validation(draft: Draft, release: Release) -> None:
+    source, validation = draft.source, f"{ROLLOUT}.val_kwargs"
     draft.copy("eval.samples_per_prompt", f"{validation}.n", int)
     common.sampling(draft, "eval", f"{validation}.temperature", f"{validation}.top_p", f"{validation}.top_k")
+    if not draft.values["eval.temperature"] or source.peek(f"{ROLLOUT}.mode") == "async":  # it ignores do_sample
+        return
+    samples = f"{validation}.do_sample"
+    if not source.hint(samples, bool) and release.precedes(GREEDY_VALIDATION) and not source.optional(samples, bool):
+        for key, value in (("temperature", 0.0), ("top_p", 1.0), ("top_k", 0)):
+            draft.set(f"eval.{key}", value, samples)
 
 
-def _optimizer(source: Source, section: str, is_megatron: bool) -> dict[str, tuple[Any, str]]:
+def _optimizer(source: Source, release: Release, section: str, is_megatron: bool) -> dict[str, tuple[Any, str]]:
     """Return the keys of `optim`, each with its value and its origin."""
     lr, decay, clip, betas = (f"{section}.{key}" for key in ("lr", "weight_decay", "clip_grad", "betas"))
+    earlier = section.removesuffix("optim") + "grad_clip"
+    differs = not is_megatron and clip in source.settings and source.peek(clip) != source.peek(earlier)
+    if differs and source.peek("trainer.use_legacy_worker_impl") != "disable" and release.precedes(GRAD_CLIP):
+        clip = earlier
     keys = {"lr": lr, "weight_decay": decay, "grad_clip": clip}
     found: dict[str, tuple[Any, str]] = {key: (source.get(origin, float), origin) for key, origin in keys.items()}
     if not is_megatron:  # verl doesn't pass them to Megatron
@@ -227,11 +248,11 @@ def _warm_up(draft: Draft, section: str, origin: str) -> None:
         draft.differences.append(common.WARM_UP)
 
 
-def _critic(draft: Draft, is_megatron: bool) -> None:
+def _critic(draft: Draft, release: Release, is_megatron: bool) -> None:
     source = draft.source
     if source.optional("critic.enable", bool) is False:
         source.refuse("critic.enable", f"{ESTIMATOR}=gae needs a critic; use true")
-    own = _optimizer(source, "critic.optim", is_megatron)
+    own = _optimizer(source, release, "critic.optim", is_megatron)
     draft.set("critic.lr", *own.pop("lr"))
     for key, (value, origin) in own.items():
         if value != (shared := draft.values.get(f"optim.{key}", value)):

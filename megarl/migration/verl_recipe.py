@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from megarl.migration.draft import Draft
+from megarl.migration.releases import Release
 from megarl.migration.verl_keys import ACTOR, CORRECTION, ROLLOUT
-from megarl.migration.verl_releases import FORK_ESTIMATORS, FORK_LOSS, is_fork
+from megarl.migration.verl_releases import FORK_ESTIMATORS, FORK_LOSS, GSPO_AGGREGATION, SUM_NORM, is_fork
 
 ESTIMATOR, LOSS, AGGREGATION = "algorithm.adv_estimator", f"{ACTOR}.policy_loss.loss_mode", f"{ACTOR}.loss_agg_mode"
 BASELINES = {
@@ -38,13 +39,13 @@ WHITENING_EPS = 1e-8  # verl adds it to the variance
 REFILL_ROUNDS = 10
 
 
-def translate_recipe(draft: Draft) -> None:
+def translate_recipe(draft: Draft, release: Release) -> None:
     baseline = _advantages(draft)
     clip = _objective(draft)
     _kl(draft, baseline)
     if entropy := draft.source.get(f"{ACTOR}.entropy_coeff", float):
         draft.set("recipe.entropy_coef", entropy, f"{ACTOR}.entropy_coeff")
-    _aggregation(draft, clip)
+    _aggregation(draft, release, clip)
     _correction(draft)
     if draft.source.get("algorithm.filter_groups.enable", bool):
         _group_filter(draft)
@@ -138,18 +139,22 @@ def _kl(draft: Draft, baseline: str) -> None:
         draft.set("recipe.kl_coef", 0.0, f"{ACTOR}.use_kl_loss")
 
 
-def _aggregation(draft: Draft, clip: str) -> None:
+def _aggregation(draft: Draft, release: Release, clip: str) -> None:
     source, scale = draft.source, f"{ACTOR}.loss_scale_factor"
     aggregation = source.choice(AGGREGATION, AGGREGATIONS)
     draft.set("recipe.aggregation", aggregation, AGGREGATION)
     if is_fork(source) and aggregation != "token_mean":
         source.refuse(AGGREGATION, "Minimal-RL applies it to KL and entropy, not to the policy loss; use token-mean")
-    elif clip in ("sapo", "token_log") and aggregation != "seq_mean_token_mean":
+    elif aggregation != "seq_mean_token_mean" and (
+        clip in ("sapo", "token_log") or source.hint(LOSS, str) == "gspo" and release.precedes(GSPO_AGGREGATION)
+    ):
         draft.set("recipe.aggregation", "seq_mean_token_mean", LOSS, why="this loss has its own")
         if "recipe.kl_estimator" in draft.values or "recipe.entropy_coef" in draft.values:
             why = "the policy loss would be aggregated in another way than KL and entropy"
             source.refuse(AGGREGATION, f"{why}; use seq-mean-token-mean")
     elif aggregation == "seq_mean_token_sum_norm":
+        if release.precedes(SUM_NORM):
+            draft.differences.append("The loss is a mean over responses; verl sums over those of a micro-batch.")
         limit, factor = draft.values["rollout.max_response_tokens"], source.optional(scale, float)
         if factor is None:
             draft.differences.append("The loss is divided by the response limit, not by the padded length of a batch.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from megarl.migration.releases import VERSION_KEY, History, Release
+from megarl.migration.releases import VERSION_KEY, Change, History, Release
 from megarl.migration.source import Source
 from megarl.migration.verl_keys import ACTOR, ROLLOUT
 
@@ -13,6 +13,11 @@ OLDEST = "0.2"
 FORK = "Minimal-RL"  # RLHFlow/Minimal-RL, made between verl 0.3 and 0.4
 FORK_LOSS, FORK_ESTIMATORS = f"{ACTOR}.policy_loss", ("raft", "reinforce_rej")
 FORK_DEFAULTS = {f"{ACTOR}.entropy_coeff": 0.001, FORK_LOSS: "plusplus"}  # where they aren't those of 0.4
+
+GSPO_AGGREGATION = Change("0.9.1", "gspo took seq-mean-token-mean, not loss_agg_mode")
+GRAD_CLIP = Change("0.8", "FSDP clipped gradients at grad_clip, not at optim.clip_grad")
+SUM_NORM = Change("0.7.1", "seq-mean-token-sum-norm took the sum over a micro-batch's responses, not the mean")
+GREEDY_VALIDATION = Change("0.7", "validation was greedy unless val_kwargs.do_sample=true", since="0.3")
 
 
 def release_of(source: Source, is_megatron: bool) -> Release:

@@ -243,3 +243,43 @@ def test_the_jobs_of_the_papers_authors_become_the_recipes_of_their_setting(give
         <= expected.model_dump().items()
     )
     assert config.reward.name == "verl_math_verify"
+
+
+GSPO, WARM = f"{ACTOR}.policy_loss.loss_mode=gspo", f"{ROLLOUT}.val_kwargs.temperature=0.6"
+CLIPS = f"{ACTOR}.grad_clip=0.5 {ACTOR}.optim.clip_grad=2"
+
+
+@pytest.mark.parametrize(
+    ("given", "key", "expected"),
+    [
+        (f"{GSPO} version=0.9", "recipe.aggregation", "seq_mean_token_mean"),
+        (f"{GSPO} version=0.9.1", "recipe.aggregation", "token_mean"),
+        (f"{WARM} {ROLLOUT}.val_kwargs.n=4 version=0.6.1", "eval.temperature", 0),
+        (f"{WARM} version=0.6.1 {ROLLOUT}.val_kwargs.do_sample=true", "eval.temperature", 0.6),
+        (f"{WARM} version=0.6.1 {ROLLOUT}.mode=async", "eval.temperature", 0.6),
+        (f"{WARM} version=0.7", "eval.temperature", 0.6),
+        (f"{ROLLOUT}.val_temperature=0.6 {ACTOR}.use_kl_loss=true version=0.2", "eval.temperature", 0.6),
+        (f"{CLIPS} version=0.7.1", "optim.grad_clip", 0.5),
+        (f"{CLIPS} version=0.7.1 trainer.use_legacy_worker_impl=disable", "optim.grad_clip", 2),
+        (f"{CLIPS} version=0.8", "optim.grad_clip", 2),
+    ],
+)
+def test_a_setting_means_what_it_did_in_the_named_release(given, key, expected):
+    assert attrgetter(key)(translated(GRPO, *given.split())) == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "words", "unless"),
+    [
+        (GSPO, "before 0.9.1, gspo", f"{ACTOR}.loss_agg_mode=seq-mean-token-mean"),
+        (WARM, "before 0.7, validation", f"{ROLLOUT}.val_kwargs.do_sample=true"),
+        (CLIPS, "before 0.8, FSDP", f"{ACTOR}.grad_clip=2"),
+        (f"{ACTOR}.loss_agg_mode=seq-mean-token-sum-norm", "before 0.7.1, seq", "version=0.7.1"),
+        (f"{ACTOR}.loss_agg_mode=seq-mean-token-sum-norm version=0.7", "verl sums", "version=0.7.1"),
+        ("data.gen_batch_size=2048", "(data.gen_batch_size)", "data.train_batch_size=2048"),
+    ],
+)
+def test_a_changed_behaviour_is_listed_where_it_matters(given, words, unless):
+    (job := Path("job.sh")).write_text(GRPO)
+    assert words in write_translation(job, given.split(), Path("listed.yaml"))
+    assert words not in write_translation(job, [*given.split(), unless], Path("other.yaml"))
