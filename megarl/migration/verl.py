@@ -264,7 +264,9 @@ def _critic(draft: Draft, release: Release, is_megatron: bool) -> None:
     for key in ("ppo_mini_batch_size", "ppo_epochs", "loss_agg_mode", "loss_scale_factor"):
         if f"critic.{key}" in source.settings:
             _same(source, f"critic.{key}", f"{ACTOR}.{key}", source.either(f"{ACTOR}.{key}", int, float, str))
-    if source.get("critic.model.path", str) not in (draft.values["model.path"], DEFAULTS["critic.model.path"]):
+    if base := draft.values.get("model.base"):
+        draft.differences.append("The critic starts from the model with the adapter; verl's starts without it.")
+    if source.get("critic.model.path", str) not in (base, draft.values["model.path"], DEFAULTS["critic.model.path"]):
         why = f"megarl's critic starts from the policy; use the value of {MODEL}.path"
         source.refuse("critic.model.path", why, f"{MODEL}.path")
     rank = _lora_keys(is_megatron)[0]

@@ -283,3 +283,10 @@ def test_a_changed_behaviour_is_listed_where_it_matters(given, words, unless):
     (job := Path("job.sh")).write_text(GRPO)
     assert words in write_translation(job, given.split(), Path("listed.yaml"))
     assert words not in write_translation(job, [*given.split(), unless], Path("other.yaml"))
+
+
+def test_the_critic_may_name_the_base_of_the_actors_adapter():
+    job = f"{JOB}{MODEL}.lora_adapter_path=tuned"
+    assert "critic.model.path" in refusals(job, "critic.model.path=other")[0]
+    assert translated(job, "critic.model.path=models/small").model.base == "models/small"
+    assert "The critic starts from the model with the adapter" in Path("mine.yaml").read_text()
