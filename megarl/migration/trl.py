@@ -10,7 +10,7 @@ from megarl.migration.draft import Draft
 from megarl.migration.reading import Settings, overridden
 from megarl.migration.releases import VERSION_KEY, Release
 from megarl.migration.source import Source
-from megarl.migration.trl_keys import HISTORY, KEYS, OLDEST
+from megarl.migration.trl_keys import HISTORY, KEYS, OLDEST, SAMPLING_MASK
 from megarl.migration.trl_recipe import translate_recipe
 from megarl.migration.trl_reward import OPEN_R1, translate_reward
 
@@ -35,7 +35,9 @@ def translate(
     draft.copy("rollout.max_response_tokens", "max_completion_length", int)
     common.sampling(draft, "rollout", "temperature", "top_p", "top_k")
     _evaluation(draft, updates)
-    translate_recipe(draft)
+    translate_recipe(draft, release)
+    if "rollout.allow_truncated_sampling" in draft.values and draft.values["recipe.mismatch"] != "none":
+        _sampling_mask(draft, release)
     if draft.values["recipe.kl_coef"] and source.get("sync_ref_model", bool):
         if source.get("ref_model_mixup_alpha", float) != 1:
             source.refuse("ref_model_mixup_alpha", "megarl replaces the reference, and doesn't mix; use 1")
@@ -44,8 +46,10 @@ def translate(
     _optimizer(draft, updates)
     common.engines(draft, "vllm_tensor_parallel_size")
     common.micro_batch(draft)
-    if source.hint("gradient_checkpointing", bool):
-        draft.set("learner.recompute", "full", "gradient_checkpointing")
+    keys = "gradient_checkpointing", "activation_checkpointing"  # the second is its name from transformers 5.23
+    key = next((key for key in keys if source.peek(key) is not None), keys[0])
+    if source.hint(key, bool) is not False:
+        draft.set("learner.recompute", "full", key)
     draft.assumed, draft.ignored = [*release.assumed()], source.ignored()
     return draft
 
@@ -141,6 +145,17 @@ def _data(draft: Draft, is_open_r1: bool) -> None:
     else:
         draft.copy("data.max_prompt_tokens", "max_prompt_length", int)
         draft.differences.append(common.LONG_PROMPTS)
+
+
+def _sampling_mask(draft: Draft, release: Release) -> None:
+    if not draft.values["rollout.top_k"]:  # only an earlier release runs such a job
+        if not release.may_precede(SAMPLING_MASK.release):
+            draft.differences.append("Log-probs are not renormalised; TRL refuses top_p without top_k.")
+    elif not release.precedes(SAMPLING_MASK):
+        del draft.values["rollout.allow_truncated_sampling"]
+        draft.set("rollout.sampling_mask", True, "vllm_importance_sampling_correction", why="as TRL with vLLM 0.28+")
+        if draft.values["recipe.kl_coef"]:
+            draft.differences.append("The reference's log-probs are over the whole vocabulary; TRL renormalises them.")
 
 
 def _evaluation(draft: Draft, updates: int) -> None:

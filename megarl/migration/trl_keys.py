@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from megarl.migration.releases import History
+from megarl.migration.releases import Change, History
 from megarl.migration.source import Fixed, Keys
 
-VERSION = "1.16.0"
+VERSION = "1.21.0"
 
 # fmt: off
 DEFAULTS: dict[str, Any] = dict(
-    model_name_or_path=None, model_revision="main", bf16=None, gradient_checkpointing=True, use_peft=False, lora_r=16,
+    model_name_or_path=None, model_revision=None, bf16=None, gradient_checkpointing=None, use_peft=False, lora_r=16,
     lora_alpha=32, lora_dropout=0.05, lora_target_modules=None, disable_dropout=False, router_aux_loss_coef=None,
     dataset_name=None, dataset_config=None, dataset_train_split="train", dataset_test_split="test",
-    shuffle_dataset=True, reward_funcs=None, reward_weights=None,
+    activation_checkpointing=None, shuffle_dataset=True, reward_funcs=None, reward_weights=None,
     num_processes=None, per_device_train_batch_size=8, gradient_accumulation_steps=1, generation_batch_size=None,
     steps_per_generation=None, num_generations=8, num_generations_eval=None, num_iterations=1, num_train_epochs=3.0,
     max_steps=-1, seed=42, eval_strategy="no", eval_steps=None, save_strategy="steps", save_steps=500,
@@ -50,6 +50,8 @@ HISTORY: History = {
     "vllm_importance_sampling_mode": {"0.26": "token_truncate"},
     "vllm_importance_sampling_clip_max": {"0.26": 2.0},
 }
+SAMPLING_MASK = Change("1.17", "log-probs were not renormalised over the tokens that top_k and top_p kept")
+CISPO_CAP = Change("1.20", "cispo's epsilon_high defaulted to epsilon, not to 5.0")
 
 OFF, NULL = Fixed((False,)), Fixed(())
 FIXED: dict[str, Fixed] = {
@@ -94,6 +96,7 @@ IRRELEVANT = tuple("""
     vllm_enable_sleep_mode vllm_server_* vllm_group_port vllm_gpu_memory_utilization vllm_max_model_length
     use_transformers_* transformers_continuous_batching_config* vespo_* entropy_coef_* entropy_target
     use_liger_loss vllm_device vllm_dtype vllm_enable_prefix_caching vllm_max_model_len
+    activation_checkpointing_kwargs*
 """.split())  # noqa: SIM905
 # fmt: on
 

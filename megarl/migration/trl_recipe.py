@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from megarl.migration.draft import Draft
+from megarl.migration.releases import Release
+from megarl.migration.trl_keys import CISPO_CAP
 
 LOSSES = {  # -> clip, aggregation
     "dapo": ("ppo", "token_mean"),
@@ -21,9 +23,10 @@ MISMATCHES = {
 }
 MODE, LOW, HIGH, CAP = (f"vllm_importance_sampling_{key}" for key in ("mode", "clip_min", "clip_max", "cap"))
 SCALE_EPS = 1e-4
+CISPO_EPSILON_HIGH = 5.0
 
 
-def translate_recipe(draft: Draft) -> None:
+def translate_recipe(draft: Draft, release: Release) -> None:
     source = draft.source
     draft.set("recipe.name", "grpo")
     draft.set("recipe.scale", scale := source.choice("scale_rewards", SCALES), "scale_rewards")
@@ -31,7 +34,7 @@ def translate_recipe(draft: Draft) -> None:
         draft.set("recipe.scale_eps", SCALE_EPS, why="TRL's")
     if scale == "batch_std":
         draft.differences.append("batch_std is the deviation of the advantages; TRL takes that of the rewards.")
-    _objective(draft)
+    _objective(draft, release)
     if draft.copy("recipe.kl_coef", "beta", float):
         is_weighted = source.get("use_bias_correction_kl", bool)
         draft.set("recipe.kl_estimator", "k3_ratio" if is_weighted else "k3", "use_bias_correction_kl")
@@ -53,7 +56,7 @@ def translate_recipe(draft: Draft) -> None:
         draft.set("recipe.mismatch", "none", "use_vllm", "vllm_importance_sampling_correction")
 
 
-def _objective(draft: Draft) -> None:
+def _objective(draft: Draft, release: Release) -> None:
     source, level = draft.source, "importance_sampling_level"
     clip, aggregation = source.choice("loss_type", LOSSES)
     draft.set("recipe.aggregation", aggregation, "loss_type")
@@ -71,6 +74,8 @@ def _objective(draft: Draft) -> None:
     if clip == "sapo":
         draft.copy("recipe.sapo_tau_positive", "sapo_temperature_pos", float)
         draft.copy("recipe.sapo_tau_negative", "sapo_temperature_neg", float)
+    elif clip == "cispo" and high == "epsilon" and not release.precedes(CISPO_CAP):
+        draft.set("recipe.clip_high", CISPO_EPSILON_HIGH - 1, "epsilon_high", why="TRL's is the ratio itself")
     elif clip == "cispo":
         if (cap := source.get(high, float)) <= 1:
             source.refuse("epsilon_high", "cispo takes it as the largest ratio; use more than 1")
