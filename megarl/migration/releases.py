@@ -33,6 +33,7 @@ class Release:
             name = ""
         self._source, self._history, self.name = source, history, name
         self._changes: list[Change] = []  # that matter to the job
+        self.differences: list[str] = []
         if name:
             old = {
                 key: value
@@ -41,6 +42,8 @@ class Release:
                 if self.may_precede(release)
             }
             trainer, _, pinned = source.keys.trainer.partition(" ")
+            if _numbers(name) > _numbers(pinned):
+                self.differences.append(f"megarl knows {trainer} up to {pinned}; check what has changed up to {name}.")
             trainer += f" {min(name, pinned, key=_numbers)}"
             source.keys = replace(source.keys, trainer=trainer, defaults={**source.keys.defaults, **old})
 

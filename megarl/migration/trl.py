@@ -50,6 +50,7 @@ def translate(
     key = next((key for key in keys if source.peek(key) is not None), keys[0])
     if source.hint(key, bool) is not False:
         draft.set("learner.recompute", "full", key)
+    draft.differences += release.differences
     draft.assumed, draft.ignored = [*release.assumed()], source.ignored()
     return draft
 

@@ -62,6 +62,7 @@ def translate(
     elif source.get("trainer.critic_warmup", int) > 1:
         source.refuse("trainer.critic_warmup", "holds the policy although there is no critic; use 0", ESTIMATOR)
     _layout(draft, is_megatron)
+    draft.differences += release.differences
     draft.assumed = [*release.assumed()]
     draft.ignored = source.ignored(() if has_critic else ["critic.*"])
     return draft

@@ -137,3 +137,9 @@ def test_local_rows_decide_whether_the_job_has_images(row, expected):
     Path("rows.jsonl").write_text(row)
     model = "org/model" if expected else "org/Model-VL-2B"
     assert translated(f"dataset_name=rows.jsonl model_name_or_path={model}").data.images == expected
+
+
+@pytest.mark.parametrize(("version", "is_listed"), [("1.21", False), ("9.0", True)])
+def test_a_release_after_the_pinned_one_is_listed(version, is_listed):
+    translated(f"version={version}")
+    assert ("megarl knows TRL up to" in Path("mine.yaml").read_text()) == is_listed
