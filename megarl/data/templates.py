@@ -26,6 +26,7 @@ ANSWER = "4megarl2"  # placeholder for an assistant's answer
 REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
 OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
+EXPORTED_DEFAULT = re.compile(r"\{%- set (\w+) = \1 if \1 is defined else (.+) %\}")  # as with_defaults writes it
 LOST_TOOLS = "this model's chat template drops `tools`; describe them in a message, or use a template that has tools"
 
 # Probes: what a template makes of them shows how it writes real messages.
@@ -162,6 +163,19 @@ def render_all(
             return _apply(data, tokenizer, [[_for_template(t, as_parts) for t in chat] for chat in chats], True, ())
     each = zip(chats, places, tools or [()] * len(chats), strict=True)
     return [render(data, tokenizer, chat, where, tools=own) for chat, where, own in each]
+
+
+def template_defaults(data: DataConfig, tokenizer: Any) -> dict[str, Any]:
+    """Return the arguments that exports have written into the chat template. vLLM's parsers don't see them there."""
+    template = tokenizer.chat_template if data.chat_template else None
+    template = template.get("default") if isinstance(template, dict) else template
+    defaults: dict[str, Any] = {}
+    for line in (template or "").split("\n"):
+        if not (found := EXPORTED_DEFAULT.fullmatch(line)):
+            break
+        with suppress(ValueError):  # a line of the template's authors
+            defaults.setdefault(found[1], json.loads(found[2]))  # the latest export's come first
+    return defaults
 
 
 def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_prompt: bool, tools: Tools) -> Any:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config, yaml12
-from megarl.data.templates import CLOCK, probe_call
+from megarl.data.templates import CLOCK, probe_call, template_defaults
 from megarl.models.adapters import RANKS, adapted_rows, trained_parts
 from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.models.storage.find_model import published_name
@@ -108,13 +108,14 @@ class ModelCard:
         config, tools = self._config, tool_parser(self._config, self._tokenizer)
         reasoning = (task.environment.reasoning_parser for task in config.of_tasks.values())
         has_other_format = any((self._folder / name).is_file() for name in ("tekken.json", "params.json"))  # Mistral's
+        arguments = template_defaults(config.data, self._tokenizer) | template_arguments(config)
         return {
             "dtype": self._dtype,
             **dict.fromkeys(("tokenizer-mode", "config-format", "load-format"), has_other_format and "hf"),
             "enable-auto-tool-choice": bool(tools),
             "tool-call-parser": tools,
             "reasoning-parser": next(filter(None, reasoning), None),
-            "default-chat-template-kwargs": template_arguments(config),  # the parsers read them too
+            "default-chat-template-kwargs": arguments,  # the parsers read them too
             # The PIL backend. Qwen's video processor would refuse the newer backend="pil".
             "mm-processor-kwargs": config.data.images and {"use_fast": False},
         }

@@ -1,6 +1,7 @@
 """With an export's files alone, transformers gives the policy the inputs of its run."""
 
 import json
+from contextlib import closing
 
 import pytest
 from chat_templates import families
@@ -9,7 +10,9 @@ from transformers import AutoTokenizer, GenerationConfig, ProcessorMixin
 
 from megarl.config import parse_config
 from megarl.data.image_processor import image_processor
-from megarl.data.templates import CLOCK, QUESTION, TOOL, ends_of_turn
+from megarl.data.templates import CLOCK, QUESTION, TOOL, ends_of_turn, template_defaults
+from megarl.rollout.decoding import Reader
+from megarl.rollout.multi_turn.parsing import Parser
 from megarl.run.export_files import policy_files, with_defaults
 from megarl.run.model_card import tool_parser
 from megarl.types import Image
@@ -37,6 +40,7 @@ def test_the_template_has_the_runs_arguments_date_ends_and_parser(family, make, 
         given |= {"tokenize": False, "add_generation_prompt": True}
         expected = trained.apply_chat_template([QUESTION], strftime_now=CLOCK.strftime, **arguments | given)
         assert exported.apply_chat_template([QUESTION], **given) == expected
+    assert template_defaults(config.data, exported) == arguments
     assert with_defaults(exported.chat_template, arguments) == exported.chat_template
     assert {*GenerationConfig.from_pretrained(tmp_path).eos_token_id} == ends_of_turn(config.data, tmp_path, trained)
     assert tool_parser(config, trained) == PARSERS.get(family)
@@ -75,3 +79,13 @@ def test_the_card_has_what_differs_between_tasks_and_no_local_path(tmp_path):
     card = (tmp_path / "README.md").read_text()
     assert "brief: true" in card and "brief" not in (tmp_path / "chat_template.jinja").read_text()
     assert "<b>" in card.split("````")[1] and str(tmp_path) not in card
+
+
+def test_a_run_from_an_export_gives_its_arguments_to_the_parsers_and_the_next_card(tmp_path):
+    export_in_place(with_patches(tmp_path), chat_template_kwargs={"enable_thinking": False, "a": 1, "b": 1})
+    export_in_place(tmp_path, chat_template_kwargs={"a": 2})
+    tokenizer, expected = AutoTokenizer.from_pretrained(tmp_path), {"a": 2, "b": 3, "enable_thinking": False}
+    config = export_in_place(tmp_path, chat_template_kwargs={"b": 3})
+    assert f"--default-chat-template-kwargs '{json.dumps(expected)}'" in (tmp_path / "README.md").read_text()
+    with closing(Parser(config, Reader(config, tokenizer))) as parser:
+        assert parser._setup.template_kwargs == expected

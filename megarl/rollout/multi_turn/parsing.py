@@ -24,6 +24,7 @@ from megarl.data.templates import (
     check_written,
     probe_call,
     special_ids,
+    template_defaults,
 )
 from megarl.environments.messages import Format, ReadRequest, WriteReply
 from megarl.rewards.pool import worker_count
@@ -120,7 +121,7 @@ class Parser:
         data, tokenizer, processor = self._config.data, self._reader.tokenizer, self._reader.processor
         return Setup(
             tokenizer,
-            data.chat_template_kwargs,
+            template_defaults(data, tokenizer) | data.chat_template_kwargs,
             CLOCK,
             renders=data.chat_template and data.chat_rendering == "vllm",
             is_harmony=self.is_harmony and not processor,  # the Harmony library writes no images
