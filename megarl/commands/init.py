@@ -17,7 +17,7 @@ from megarl.data.columns import Row, has, names_of, value_of
 from megarl.data.images import COLUMNS, unread_column
 from megarl.data.media import SEARCHED, image_column, kind_of
 from megarl.data.sources import Rows
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.tokenizer import load_tokenizer, warn_of_lost_template
 from megarl.migration.text import one_line
 from megarl.migration.translation import translate
 from megarl.models.family import Architecture, architecture, read_hf_config
@@ -80,8 +80,8 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         raise UserError(f"--gpus {gpus}: expected 0 or more")
     data = expanduser(data)
     folder = model_folder(expanduser(model), "", weights=False)
-    if is_adapter(folder):
-        folder = base_folder(folder, weights=False)
+    if adapter := folder if is_adapter(folder) else None:
+        folder = base_folder(adapter, weights=False)
     hf_config, is_here = read_hf_config(folder), gpus is None
     gpus = usable_gpus() if gpus is None else gpus
     machine = f"{gpus} GPU{'s' * (gpus > 1)}" if gpus else "CPU cores"
@@ -95,6 +95,9 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         keys |= _image_keys(data, rows, keys["prompt_key"], folder)
         found += "; the rows have images, and the vision encoder stays frozen" * ("images" in keys)
     longest = min(arch.max_position_embeddings // 2, 2048 if gpus else 256)
+    tokenizer = load_tokenizer(folder)
+    if adapter:
+        warn_of_lost_template(adapter, tokenizer)
     text = TEXT.format(
         out=out,
         model=json.dumps(model),
@@ -103,7 +106,7 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         run=json.dumps(f"runs/{out.stem}", ensure_ascii=False),
         precision="bf16" if gpus else "fp32",
         columns="".join(f"  {key}: {value}\n" for key, value in keys.items()),
-        chat=str(bool(load_tokenizer(folder).chat_template)).lower(),
+        chat=str(bool(tokenizer.chat_template)).lower(),
         template=json.dumps(template) if "\n" in template else f"'{template}'",
         prompts=128 if gpus else 16,
         response=longest,

@@ -14,6 +14,7 @@ from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.runtime.libraries import check_libraries
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 OF_IMAGES = "<image_soft_token>"  # in Gemma 3's tokenizers, but without a row in its text models' embedding
@@ -26,6 +27,20 @@ FILES = (
     "config.json",
 )
 SENTENCEPIECE = {"sentencepiece": "sentencepiece", "google.protobuf": "protobuf"}
+
+
+def adapter_template(adapter: str | Path) -> Any:
+    """Return the chat template in an adapter's folder, or None. The folder needn't have a whole tokenizer."""
+    settings, file = Path(adapter, "tokenizer_config.json"), Path(adapter, "chat_template.jinja")
+    if file.is_file():
+        return file.read_text(encoding="utf-8", errors="replace")
+    return read_json(settings).get("chat_template") if settings.is_file() else None
+
+
+def warn_of_lost_template(adapter: str | Path, base_tokenizer: Any) -> None:
+    if not base_tokenizer.chat_template and adapter_template(adapter):
+        fix = "name a model.base that has this template, and set data.chat_template=true"
+        warn(f"the chat template of {adapter} is not used, and its base model has none; {fix}", "model.base")
 
 
 def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:

@@ -12,7 +12,13 @@ import torch
 from megarl.config import Config
 from megarl.config.attention import missing_here
 from megarl.data.image_processor import image_processor
-from megarl.data.tokenizer import check_stop_tokens, check_vocabulary, load_tokenizer
+from megarl.data.tokenizer import (
+    adapter_template,
+    check_stop_tokens,
+    check_vocabulary,
+    load_tokenizer,
+    warn_of_lost_template,
+)
 from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.decode_context import check_decode_context
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
@@ -25,7 +31,6 @@ from megarl.rollout.engines.adapters import check_adapters
 from megarl.rollout.engines.quantization import check_shapes
 from megarl.run.export_files import with_defaults
 from megarl.run.resume import held_by
-from megarl.runtime.files import read_json
 from megarl.runtime.imports import without_wandb
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.terminal import note, warn
@@ -73,10 +78,8 @@ def _describe_adapter(config: Config, command: str, adapter: Path, tokenizer: An
         merged = f"the model with this adapter (model.reference={base}: without it)"
         words += f"; the KL refers to {pinned_name(model.reference) if model.reference else merged}"
     note(words, "model.path")
-    settings, file = adapter / "tokenizer_config.json", adapter / "chat_template.jinja"
-    own = read_json(settings).get("chat_template") if settings.is_file() else None
-    own = file.read_text(encoding="utf-8", errors="replace") if file.is_file() else own
-    used = tokenizer.chat_template
+    warn_of_lost_template(adapter, tokenizer)
+    own, used = adapter_template(adapter), tokenizer.chat_template
     is_comparable = config.data.chat_template and isinstance(own, str) and isinstance(used, str)
     if is_comparable and own not in (used, with_defaults(used, config.data.chat_template_kwargs)):
         fix = "set the same data.chat_template_kwargs, or name a model.base that has this template"

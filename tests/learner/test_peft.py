@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from peft_folders import make_adapter
 from small_runs import metrics_of, rows_of, write_config
 from whole_runs import megarl, train
 
+from megarl.commands import init
 from megarl.config import dump_config, parse_config, yaml12
 from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
@@ -68,6 +70,19 @@ def test_an_exported_adapter_includes_the_initial_one(qwen2, mesh, tmp_path):
 def test_an_adapter_that_cannot_be_merged_is_refused(qwen2, tmp_path, settings, words):
     with pytest.raises(UserError, match=words):
         check_model(config_of(make_adapter(tmp_path, qwen2, **settings)), "train")
+
+
+@pytest.mark.parametrize("command", ["init", "train"])
+def test_a_chat_template_that_only_the_adapter_has_gets_a_warning(qwen2, tmp_path, capsys, command):
+    base = shutil.copytree(qwen2, tmp_path / "base", ignore=shutil.ignore_patterns("chat_template.*"))
+    adapter = make_adapter(tmp_path / "tuned", base)
+    (adapter / "chat_template.jinja").write_text("{{ messages[0].content }}")
+    if command == "init":
+        (rows := tmp_path / "rows.jsonl").write_text('{"question": "1+1", "answer": "2"}')
+        init.write_config(str(adapter), str(rows), tmp_path / "mine.yaml", gpus=0)
+    else:
+        check_model(config_of(adapter), command)
+    assert "is not used, and its base model has none" in capsys.readouterr().err
 
 
 def test_an_adapter_of_another_model_is_refused(qwen2, qwen3, tmp_path):
