@@ -10,7 +10,7 @@ from megarl.migration.draft import Draft
 from megarl.migration.reading import Settings, overridden
 from megarl.migration.releases import VERSION_KEY, Release
 from megarl.migration.source import Source
-from megarl.migration.trl_keys import HISTORY, KEYS, OLDEST, SAMPLING_MASK
+from megarl.migration.trl_keys import HISTORY, KEYS, OLDEST, SAMPLING_MASK, SERVER_SAMPLING_MASK
 from megarl.migration.trl_recipe import translate_recipe
 from megarl.migration.trl_reward import OPEN_R1, translate_reward
 
@@ -149,12 +149,15 @@ def _data(draft: Draft, is_open_r1: bool) -> None:
 
 
 def _sampling_mask(draft: Draft, release: Release) -> None:
+    is_served = draft.source.peek("vllm_mode") == "server"
     if not draft.values["rollout.top_k"]:  # only an earlier release runs such a job
         if not release.may_precede(SAMPLING_MASK.release):
             draft.differences.append("Log-probs are not renormalised; TRL refuses top_p without top_k.")
-    elif not release.precedes(SAMPLING_MASK):
+    elif not release.precedes(SERVER_SAMPLING_MASK if is_served else SAMPLING_MASK):
         del draft.values["rollout.allow_truncated_sampling"]
         draft.set("rollout.sampling_mask", True, "vllm_importance_sampling_correction", why="as TRL with vLLM 0.28+")
+        if is_served:
+            draft.differences.append("Log-probs are renormalised; TRL's only if its server has --return-sampling-mask.")
         if draft.values["recipe.kl_coef"]:
             draft.differences.append("The reference's log-probs are over the whole vocabulary; TRL renormalises them.")
 

@@ -51,6 +51,8 @@ HISTORY: History = {
     "vllm_importance_sampling_clip_max": {"0.26": 2.0},
 }
 SAMPLING_MASK = Change("1.17", "log-probs were not renormalised over the tokens that top_k and top_p kept")
+SERVER_SAMPLING_MASK = SAMPLING_MASK._replace(release="1.20")  # with vllm_mode=server
+KL_RATIO = Change("1.20", "the KL was weighted by the sequence's ratio, not by the token's")
 CISPO_CAP = Change("1.20", "cispo's epsilon_high defaulted to epsilon, not to 5.0")
 
 OFF, NULL = Fixed((False,)), Fixed(())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from megarl.migration.draft import Draft
 from megarl.migration.releases import Release
-from megarl.migration.trl_keys import CISPO_CAP
+from megarl.migration.trl_keys import CISPO_CAP, KL_RATIO
 
 LOSSES = {  # -> clip, aggregation
     "dapo": ("ppo", "token_mean"),
@@ -38,6 +38,8 @@ def translate_recipe(draft: Draft, release: Release) -> None:
     if draft.copy("recipe.kl_coef", "beta", float):
         is_weighted = source.get("use_bias_correction_kl", bool)
         draft.set("recipe.kl_estimator", "k3_ratio" if is_weighted else "k3", "use_bias_correction_kl")
+        if is_weighted and "recipe.ratio" in draft.values and release.precedes(KL_RATIO):
+            draft.differences.append("The KL is weighted by each token's ratio; TRL takes the sequence's.")
     if source.get("mask_truncated_completions", bool):
         draft.set("recipe.overlong", "mask", "mask_truncated_completions")
         if draft.values["recipe.aggregation"] != "token_mean":

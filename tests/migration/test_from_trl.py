@@ -52,6 +52,8 @@ def translated(overrides="", text=JOB):
         ("use_vllm=true top_k=50 beta=0.1", {"rollout.sampling_mask": True, "rollout.allow_truncated_sampling": False}),
         ("use_vllm=true top_k=50 version=1.16", {"rollout.sampling_mask": False}),
         ("use_vllm=true top_p=0.9", {"rollout.sampling_mask": False}),
+        ("use_vllm=true top_k=50 version=1.17.1", {"rollout.sampling_mask": True}),
+        ("use_vllm=true top_k=50 version=1.17.1 vllm_mode=server", {"rollout.sampling_mask": False}),
         ("top_k=50", {"rollout.sampling_mask": False}),
         ("gradient_checkpointing=null", {"learner.recompute": "full"}),
         ("activation_checkpointing=false", {"learner.recompute": "none"}),
@@ -143,3 +145,9 @@ def test_local_rows_decide_whether_the_job_has_images(row, expected):
 def test_a_release_after_the_pinned_one_is_listed(version, is_listed):
     translated(f"version={version}")
     assert ("megarl knows TRL up to" in Path("mine.yaml").read_text()) == is_listed
+
+
+@pytest.mark.parametrize(("version", "is_listed"), [("1.16", True), ("1.20", False)])
+def test_a_kl_that_was_weighted_by_the_sequences_ratio_is_listed(version, is_listed):
+    translated(f"beta=0.1 importance_sampling_level=sequence version={version}")
+    assert ("The KL is weighted" in Path("mine.yaml").read_text()) == is_listed
