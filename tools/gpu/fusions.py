@@ -5,7 +5,6 @@ from __future__ import annotations
 from gpu.gradients import DENSE, MOE, Case, Outcome, check_repeats, compare, compute, in_fp8
 from gpu.models import mesh
 from gpu.report import Report
-from gpu.steps import measure_sharing
 
 EVERYWHERE = ("bias_activation_fusion", "gradient_accumulation_fusion", "apply_rope_fusion")
 FUSIONS = {DENSE: EVERYWHERE, MOE: (*EVERYWHERE, "moe_permute_fusion", "moe_grouped_gemm")}  # of TransformerConfig
@@ -26,8 +25,6 @@ def run(report: Report) -> None:
                         check_repeats(report, str(case), found)
                     if case.precision == "bf16":
                         _against_off(report, case, found)
-    with report.attempt("shared prompts"):
-        measure_sharing(report, DENSE if report.toy else "0.5B")
 
 
 def _against_off(report: Report, case: Case, fused: Outcome) -> None:

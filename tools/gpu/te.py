@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from gpu.report import Report
-from gpu.steps import measure
+from gpu.steps import measure, measure_sharing
 from megarl.config import LearnerConfig
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.models.architecture import Architecture
@@ -24,6 +24,8 @@ def run(report: Report) -> None:
         report.skipped("attention", "needs Transformer Engine and a GPU; the layers below are the local ones")
     for size in ("toy", "toy, tied") if report.toy else ("0.5B", "1.5B"):
         measure(report, size, "bf16", 0.0 if report.toy else min(15.0, report.seconds_left / 4))
+    with report.attempt("shared prompts"):
+        measure_sharing(report, "toy" if report.toy else "0.5B")
 
 
 def _attention(report: Report, packed: bool) -> None:
