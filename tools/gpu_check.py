@@ -40,7 +40,7 @@ PACKAGES += ("nvidia-nccl-cu13", "nvidia-cudnn-cu13", "apex", "flash-attn", "fla
 VARIABLES = ("NCCL_", "TORCH_NCCL_", "NVTE_", "CUDA_", "PYTORCH_")  # prefixes of those that are recorded
 # Part -> its share of the time; later parts get the time that a part leaves over.
 ON_EVERY_NODE = {"doctor": 70, "nccl": 50, "layouts": 220, "resume": 70, "mfu": 130}  # first: other nodes then end
-ON_NODE_0 = {"fusions": 70, "train": 240, "engine": 120, "quickstart": 160, "learner": 60, "fp8": 70, "te": 60}
+ON_NODE_0 = {"fusions": 70, "train": 240, "engine": 120, "quickstart": 160, "learner": 60, "fp8": 70, "te": 80}
 PARTS = ON_EVERY_NODE | ON_NODE_0 | {"kernels": 70, "packing": 120, "engine_options": 260, "rates": 180}
 DEVICES = """
 import json, torch
