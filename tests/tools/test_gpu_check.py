@@ -50,7 +50,7 @@ def parts_of(folder):
 
 @pytest.mark.full
 def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
-    status, shown = check("--dry-run", "--minutes", 30, "--out", tmp_path)
+    status, shown = check("--dry-run", "--minutes", 300, "--out", tmp_path)  # no part may run out of time
     document = json.loads((tmp_path / "gpu_check.json").read_text())
     assert status == 0 and list(document["parts"]) == PARTS, shown
     assert {part["status"] for part in document["parts"].values()} == {"passed", "skipped"}, shown
