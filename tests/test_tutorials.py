@@ -80,7 +80,7 @@ def test_the_model_learns_what_an_own_reward_asks_for():
 def test_the_agent_calls_its_tool_and_reads_the_sum():
     follow("tool_agent")
     responses = "\n".join(row["response"] for row in rows_of(Path("runs/agent/samples/eval_000002.jsonl")))
-    calls = re.findall(r'"a": (\d+), "b": (\d+)}}</tool_call><\|end\|><\|tool\|>(\d+)<', responses)
+    calls = re.findall(r'"a": (\d+), "b": (\d+)}}</tool_call><\|tool\|>(\d+)<', responses)
     assert calls and all(int(a) + int(b) == int(total) for a, b, total in calls)
 
 
