@@ -131,6 +131,7 @@ BF16_ONLY = [
     "deepseek_v3 2 cp=2 branches calls recompute=full",
     "gpt_oss 1 branches calls",
     "gpt_oss 2 cp=2 branches",  # a tree in megarl's own attention
+    "gpt_oss 5 cp=5 branches",  # one rank has no head
     "qwen3 2 cp=2 branches wrong_mask",
     "qwen3 1 branches no_kernel",
 ]

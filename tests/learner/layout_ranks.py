@@ -359,11 +359,12 @@ def run_head(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     Megatron scales, and an abandoned update before each; the head under autograd has none of these."""
     config, recipe = config_for(model, layout), Recipe.named("grpo", entropy_coef=0.01, kl_coef=0.1)
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"epochs": 2})})
+    shared = config.model_copy(update={"learner": config.learner.model_copy(update={"share_prompts": True})})
 
     def refuse(_) -> None:  # noqa: ANN001
         raise GuardError("abandoned")
 
-    def epochs(scale: float) -> list[dict]:
+    def epochs(scale, config=config):
         learner, found = Learner(config, recipe, read_hf_config(model), mesh, shard_optimizer=False), []
         for share in learner.updates(learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)):
             assert share.scores == (not found)
@@ -380,7 +381,7 @@ def run_head(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
         return found
 
     with patch.dict(TILES["cpu"], forward=(16, 24), loss=(32, 32)):
-        one_pass = epochs(8)
+        one_pass = epochs(8) + (epochs(8, shared) if layout.cp > 1 else [])
     with patch("megarl.learner.learner.is_per_token", lambda recipe: False):
         return {"one pass": one_pass, "autograd": epochs(1)}
 

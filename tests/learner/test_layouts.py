@@ -176,6 +176,7 @@ def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
 def test_a_head_that_writes_its_gradients_early_gives_those_of_autograd(results, model, layout, what):
     epochs = results[model, "reference", what]["autograd"]
     assert len(epochs) == 2
+    epochs = epochs * (2 if "CP" in layout else 1)  # again with shared prefixes
     for expected, actual in zip(epochs, results[model, layout, what]["one pass"], strict=True):
         assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-5, abs=1e-6)
         for name, reference in expected["gradients"].items():

@@ -27,6 +27,7 @@ KEYS = {
 }
 OVERLAP = {"overlap_grad_reduce": True, "overlap_param_gather": True}
 DENSE_BF16, MOE_BF16 = Case(DENSE, "bf16"), Case(MOE, "bf16")
+SHARED = Case(DENSE, "bf16", "with shared prompts", {"share_prompts": True})
 # The ranks that a layout leaves over are data-parallel.
 LAYOUTS: list[tuple[dict[str, int], list[Case]]] = [
     ({}, [Case(DENSE, "fp32"), DENSE_BF16, Case(DENSE, "bf16", "with overlap", OVERLAP)]),
@@ -36,7 +37,7 @@ LAYOUTS: list[tuple[dict[str, int], list[Case]]] = [
             Case(DENSE, "fp32"),
             Case(DENSE, "bf16", "with SP", {"sequence_parallel": True}),
             Case(DENSE, "bf16", "without SP", {"sequence_parallel": False}),
-            Case(DENSE, "bf16", "with shared prompts", {"share_prompts": True}),
+            SHARED,
             *in_fp8(DENSE),
             MOE_BF16,
         ],
@@ -46,10 +47,10 @@ LAYOUTS: list[tuple[dict[str, int], list[Case]]] = [
         {"EP": max(math.gcd(RANKS, 8), 2)},
         [Case(MOE, "fp32"), MOE_BF16, Case(MOE, "bf16", "with overlap", OVERLAP), *in_fp8(MOE)],
     ),
-    ({"CP": 2}, [DENSE_BF16]),
+    ({"CP": 2}, [DENSE_BF16, SHARED]),
     ({"TP": 2, "EP": 2, "ETP": 1}, [MOE_BF16]),
     ({"PP": 4, "VPP": 2}, [DENSE_BF16]),
-    ({"TP": 2, "PP": 2, "CP": 2}, [DENSE_BF16]),
+    ({"TP": 2, "PP": 2, "CP": 2}, [DENSE_BF16, SHARED]),
     ({"TP": 2, "PP": 2, "EP": 2}, [MOE_BF16]),
 ]
 

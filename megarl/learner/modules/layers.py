@@ -184,7 +184,7 @@ class RotaryAttention(MegatronModule):
         seen = self._seen(own, key.size(1), key.device)
         query, key, value = (x.transpose(1, 2) for x in (query, key, value))
         # On a GPU, grouped-query attention in float32 or with a mask keeps the whole matrix, so repeat the groups.
-        if query.is_cuda and (seen is not None or query.dtype is torch.float32):
+        if query.is_cuda and query.size(1) and (seen is not None or query.dtype is torch.float32):
             key, value = (x.repeat_interleave(query.size(1) // x.size(1), dim=1) for x in (key, value))
         if sinks is not None:
             query, key, value, seen = _with_sinks(query, key, value, seen, sinks / self._scale(query.size(-1)))
@@ -200,7 +200,9 @@ class RotaryAttention(MegatronModule):
 
     def _attend(self, arguments: KernelArguments, tokens: int, size: int) -> Tensor:
         """Return [B, tokens, n, size]."""
-        query, key, _, mask = arguments
+        query, key, value, mask = arguments
+        if not query.size(1):  # CP exceeds the heads; this rank must still join the backward pass's all-to-alls
+            return (query + key.sum() + value.sum())[..., -tokens:, :size].transpose(1, 2)
         output = F.scaled_dot_product_attention(
             *arguments, is_causal=mask is None, scale=self._scale(size), enable_gqa=key.size(1) < query.size(1)
         )
