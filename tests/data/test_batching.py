@@ -194,8 +194,14 @@ def test_a_group_larger_than_a_micro_batch_or_a_ranks_part_is_split():
     (update,) = make_plan(batch, Rules(1, 50, share_prompts=True)).updates
     assert update == [[[0, 1, 2, 3], [4, 5, 6, 7]]]
     (update,) = make_plan(batch, Rules(4, 1000, share_prompts=True)).updates
-    assert sorted(len(cuts[0]) for cuts in update) == [2, 2, 2, 2] or len(update) == 4
+    assert sorted(len(cuts[0]) for cuts in update) == [2, 2, 2, 2]
     assert all(cuts[0] for cuts in update), "a rank has nothing to do"
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 4, 8])
+def test_a_long_prompt_is_computed_once_on_each_rank_that_has_a_part_of_its_group(ranks):
+    plan = make_plan(group_of(4000, *[500] * 8), Rules(ranks, 20_480, share_prompts="auto"))
+    assert plan.tokens == ranks * 3999 + 4000 and plan.fullest == 3999 + 4000 // ranks
 
 
 @pytest.mark.parametrize("seed", range(5))

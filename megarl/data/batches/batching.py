@@ -57,6 +57,7 @@ class Plan:
     tokens: int  # that a pass over all micro-batches computes, without padding
     unshared_tokens: int  # in such a pass if nothing were shared
     oversized: int = 0  # tokens of the largest episode whose unshared branches exceed a micro-batch
+    fullest: int = 0  # tokens of the largest micro-batch
 
     def __len__(self) -> int:
         return len(self.prompts)
@@ -187,11 +188,12 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
         trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
         if sum(trees.values()) <= most:
             updates = [_deal(_shared_units(update, sizes, trees, rules), sizes.rows, rules) for update in running]
-            tokens = sum(sizes.shared(cut) for update in updates for cuts in update for cut in cuts)
-            if tokens <= most:  # each part of a split group repeats the prompt
-                return plan(updates, True, tokens)
+            tokens = [sizes.shared(cut) for update in updates for cuts in update for cut in cuts]
+            if sum(tokens) <= most:  # each part of a split group repeats the prompt
+                return plan(updates, True, sum(tokens), fullest=max(tokens, default=0))
     updates = [_deal(_units(update, sizes, rules), sizes.rows, rules) for update in running]
-    return plan(updates, False, unshared, oversized=oversized)
+    tokens = [sum(map(sizes.unshared, cut)) for update in updates for cuts in update for cut in cuts]
+    return plan(updates, False, unshared, oversized=oversized, fullest=max(tokens, default=0))
 
 
 def _updates(prompts: Tensor, rules: Rules) -> list[list[int]]:
@@ -254,9 +256,28 @@ def _units(members: list[int], sizes: _Sizes, rules: Rules) -> list[Unit]:
 
 
 def _shared_units(members: list[int], sizes: _Sizes, trees: dict[int, int], rules: Rules) -> list[Unit]:
-    """Keep each group together, but split one that exceeds a micro-batch, or a rank's part of the update."""
+    """Keep each group together, but split one that exceeds a micro-batch, or a rank's part of the update.
+
+    Each part repeats the prompt, so parts larger than a rank's even share may leave the slowest rank fewer tokens.
+    """
     groups = sizes.groups(members)
-    room = min(rules.micro_batch_tokens, sum(trees[prompt] for prompt in groups) // rules.ranks)
+    tokens = [trees[prompt] for prompt in groups]
+    largest = min(rules.micro_batch_tokens, max(tokens, default=0))
+    longest = max((max(sizes.rows[i]) for i in members), default=0)  # some rank has at least this many tokens
+    room, least, best = min(max(sum(tokens) // rules.ranks, longest), largest), math.inf, list[Unit]()
+    while room < least:
+        units = _split(groups, room, sizes, trees, rules)
+        load = max(sum(size for size, _ in hand) for hand in _hands(units, rules.ranks))
+        if load < least:
+            least, best = load, units
+        if room == largest:
+            break
+        room = min(room + room // 8 + 1, largest)
+    return best
+
+
+def _split(groups: dict[int, list[int]], room: int, sizes: _Sizes, trees: dict[int, int], rules: Rules) -> list[Unit]:
+    """Cut groups into units of at most `room` tokens, or of one sequence or pair."""
     units: list[Unit] = []
     for prompt, group in groups.items():
         if trees[prompt] <= room or rules.pairs and len(group) == 2:
@@ -273,15 +294,20 @@ def _shared_units(members: list[int], sizes: _Sizes, trees: dict[int, int], rule
     return units
 
 
-def _deal(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> list[MicroBatches]:
-    """Deal the units to ranks; return the micro-batches of each."""
-    hands: list[list[Unit]] = [[] for _ in range(rules.ranks)]
-    loads = [(0, rank) for rank in range(rules.ranks)]
+def _hands(units: list[Unit], ranks: int) -> list[list[Unit]]:
+    """Return each rank's units, largest first."""
+    hands: list[list[Unit]] = [[] for _ in range(ranks)]
+    loads = [(0, rank) for rank in range(ranks)]
     for unit in sorted(units, key=lambda unit: (-unit[0], unit[1][0])):
         load, rank = loads[0]
         heapq.heapreplace(loads, (load + unit[0], rank))
         hands[rank].append(unit)
-    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, rows, rules) for hand in hands]
+    return hands
+
+
+def _deal(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> list[MicroBatches]:
+    """Deal the units to ranks; return the micro-batches of each."""
+    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, rows, rules) for hand in _hands(units, rules.ranks)]
     most = max(map(len, dealt))
     return [cuts + [[] for _ in range(most - len(cuts))] for cuts in dealt]
 
