@@ -21,7 +21,7 @@ RAY_ON_LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # `ray start --add
 
 
 def pytest_configure(config):
-    for folder in (sysconfig.get_path("purelib"), *Path(sys.prefix).glob("verifiers/lib/*/site-packages")):
+    for folder in (sysconfig.get_path("purelib"), *Path(sys.prefix).glob("*/lib/*/site-packages")):
         network_guard.install(Path(folder))
     if GUARD not in os.environ:  # else this process has run the .pth file
         network_guard.watch()
