@@ -10,7 +10,7 @@ from typing import Self
 from megarl.algorithms.custom import own_function, own_functions
 from megarl.batch import Kept
 from megarl.config import Config
-from megarl.data.batches.batching import Update
+from megarl.data.batches.batching import Plan, Update
 from megarl.data.prompts import Splits
 from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement
@@ -56,6 +56,7 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
 
 def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
     trainer.begin(resume)
+    trainer.callbacks.raise_failure()
     for step in job.steps(trainer.save, trainer.source.profile):
         rollout = trainer.rollout(step)
         if job.stop.reason:
@@ -73,6 +74,7 @@ def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
         metrics |= trainer.evaluate_if_due(metrics)
         job.checkpoint_if_due()
         job.record(trainer.learner, updates, metrics, rollout)
+        trainer.callbacks.raise_failure()
     if not job.stop.reason:
         trainer.finish()
 
@@ -81,6 +83,7 @@ class Trainer:
     """The phases of a step. All are collective; samples exist on rank 0 only, and are None elsewhere."""
 
     learner: Learner
+    plan: Plan  # of the latest step
 
     def __init__(self, job: Job, state: TrainState, problems: Splits, sampler: type[Sampler] = Sampler) -> None:
         self.job, self.state, self.config, self.log = job, state, job.config, job.log
@@ -92,7 +95,7 @@ class Trainer:
             own_functions(self.config.recipe)
         elif self.config.recipe.token_objective and job.mesh.is_last_stage:
             own_function(self.config.recipe, "token_objective")  # by the first update, its file may have been edited
-        self.callbacks = CallbackRunner(job, state)
+        self.callbacks = CallbackRunner(job, state, problems)
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
         self.evidence = Evidence(job, self.source)
         self.guard = EngineGuard(job, self.source, self.evidence)
@@ -149,11 +152,13 @@ class Trainer:
         with self.evidence.of_errors(rollout, metrics := Metrics()):
             with self.log.phase("scatter"):
                 scattered = scatter(learner, batch, to_learn=True)
+            self.plan = scattered.plan
             if scattered.plan.oversized and not self._has_warned:
                 self._has_warned = True
                 self.log.say(
                     f"warning: an episode's branches take {scattered.plan.oversized:,} tokens without shared prefixes, "
-                    "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens"
+                    "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens or "
+                    "rollout.max_response_tokens"
                 )
             with self.log.phase("annotate"):
                 probe = Probe(config, learner, rollout, batch, scattered.plan, self.guard.judge, step)

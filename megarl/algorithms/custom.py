@@ -146,6 +146,8 @@ def _try_objective(recipe: Recipe, has_reference: bool) -> None:
     moved = {"logprobs": -noise[0].abs(), "log_ratio": 0.1 * noise[1], "entropy": noise[2].abs()}
     sequence = torch.repeat_interleave(torch.tensor(TRIED_LENGTHS))
     moved["log_ratio"][sequence >= 2] *= 1e-4  # within the clip range of a sequence's ratio
+    if recipe.old_policy != "rollout":
+        moved["log_ratio"][sequence == 3] = 0  # as in every step's first update
     columns = {name: values.requires_grad_() for name, values in moved.items()}
     columns["advantages"] = noise[3] if recipe.advantage else torch.tensor([0.5, -0.5, 2.0, -2.0])[sequence]
     columns |= {"ref_logprobs": -noise[4].abs()} if has_reference else {}
@@ -158,7 +160,10 @@ def _try_objective(recipe: Recipe, has_reference: bool) -> None:
     except RuntimeError as error:
         raise UserError(f"{function} fails in the backward pass: {str(error).splitlines()[0]:.200}") from None
     if not all(values.isfinite().all() for values in (total, *slopes)):
-        raise UserError(f"{function} gave a NaN or Inf value or gradient, on responses of {TRIED_LENGTHS} tokens")
+        raise UserError(
+            f"{function} gave a NaN or Inf value or gradient, on responses of {TRIED_LENGTHS} tokens; on-policy, "
+            "log_ratio is exactly 0"
+        )
     if not any(slope.any() for slope in slopes):
         raise UserError(
             f"{function} gives no learning signal: on one response, it must have a nonzero gradient with respect to "

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.preflight.model import check_model, check_reference
-from megarl.replay.source import Steps, check_models, find_steps, replay_config
+from megarl.replay.source import Steps, check_models, find_steps, replay_config, warn_of_edits
 from megarl.run.checkpoint_layout import check_layout
 from megarl.run.launcher import found_by_launch, launch
 from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
@@ -31,6 +31,7 @@ def replay(options: argparse.Namespace) -> None:
         check_model(config, "sft")  # a replay has no engines either
         check_reference(config)
         check_models(config, options.run)
+        warn_of_edits(config, options.run)
         check_layout(config, steps.checkpoint)
     if not is_rank:
         return _launch(config, options.arguments, (steps, out))

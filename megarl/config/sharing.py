@@ -39,3 +39,14 @@ def assumed_branches(task: Config) -> list[int]:
     limit = task.rollout.max_response_tokens
     left, each = (task.environment.max_tokens or 0) - limit, -(-limit // BRANCHES_PER_RESPONSE)
     return [min(each, left - done) for done in range(0, left, each)]
+
+
+def uncounted_branches(config: Config) -> list[str]:
+    """Return a line on what the memory budget of a run without shared prefixes leaves out, if it has an environment."""
+    counts = [len(assumed_branches(task)) for task in config.trained_tasks.values() if task.environment.setting]
+    if not counts:
+        return []
+    return [
+        f"Prefixes are not shared, and the budget covers {1 + max(counts)} full context(s) per episode. An agent that "
+        "rewrites its history, retries or calls sub-agents puts one for each branch into a single micro-batch."
+    ]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
+from megarl.data.prompts import Splits
 from megarl.loop.job import Job
 from megarl.loop.state import TrainState
 from megarl.rollout.callbacks import Callbacks, RunControl
@@ -12,38 +15,53 @@ from megarl.types import Metrics, Rollout, UserError
 class CallbackRunner:
     """Every method is collective, and returns the callbacks' metrics on rank 0."""
 
-    def __init__(self, job: Job, state: TrainState) -> None:
-        self._job, self._state = job, state
+    def __init__(self, job: Job, state: TrainState, problems: Splits) -> None:
+        self._job, self._state, self._problems = job, state, problems
+        self._failure = ""
         self._callbacks = Callbacks(job.config, state.callbacks) if job.mesh.rank == 0 else None
         self.is_trial = False  # then they can't stop the run
 
     def after_step(self, metrics: Metrics, rollout: Rollout | None, source: RolloutSource) -> Metrics:
         """Call this before the weight sync, which requests the first step that must lack the retired prompts."""
         found, retired = self._run(metrics, rollout)
-        if retired:
+        if rollout and retired:
+            sampled = {group.prompt.id for group in (*rollout.groups, *rollout.replaced)}
+            if unknown := [one for one in retired - sampled - source.retired.keys() if one not in self._row_ids]:
+                self._job.log.say(
+                    f"warning: run.retire got {min(unknown)!r}, which is no prompt of data.train; use row_ids"
+                )
             source.retired = dict.fromkeys(sorted(retired), self._job.done - 1) | source.retired
         return found
 
     def after_evaluation(self, evaluation: Metrics) -> Metrics:
         return self._run(evaluation, None)[0]
 
+    def raise_failure(self) -> None:
+        """Raise UserError if a callback has failed. Its step is completed and saved first, so a resume gets past it."""
+        if self._failure:
+            self._job.store.commit(wait=True)
+            raise UserError(self._failure)
+
+    @cached_property
+    def _row_ids(self) -> set[str]:
+        return {problem.id for problem in self._problems["train"]}
+
     def _run(self, metrics: Metrics, rollout: Rollout | None) -> tuple[Metrics, set[str]]:
-        job, found, failure = self._job, Metrics(), ""
+        job, found = self._job, Metrics()
         if not job.config.run.callbacks:
             return found, set()
         run = RunControl(job.log.folder, self.is_trial)
-        try:
-            if self._callbacks and rollout:
-                found = self._callbacks.after_step(run, job.done, metrics, rollout)
-            elif self._callbacks:
-                found = self._callbacks.after_evaluation(run, job.done, metrics)
-        except UserError as error:
-            failure = f"after step {job.done}, {error}"
+        if self._callbacks and rollout:
+            found = self._callbacks.after_step(run, job.done, metrics, rollout)
+        elif self._callbacks:
+            found = self._callbacks.after_evaluation(run, job.done, metrics)
+        failure = self._callbacks.failure if self._callbacks else ""
         failure, saves, stops = job.mesh.broadcast((failure, run.saves, run.stops and not self.is_trial))
         if failure:
-            job.store.commit(wait=True)
-            raise UserError(failure)
-        if saves:
+            self._failure = f"after step {job.done}, {failure}"
+            if job.done > job.start and not self.is_trial:
+                self._failure += "; the step is saved: --resume skips this call, and run.init_from allows edited code"
+        if saves or failure:
             job.save_at = job.done
         if stops and job.done < job.last_step:
             job.log.say(f"a callback ends the run after step {job.done}")

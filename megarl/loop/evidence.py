@@ -62,7 +62,9 @@ class Evidence:
             yield
         except (Diverged, Spike, MismatchError) as error:
             self._job.store.commit(wait=True)
-            raise type(error)(f"{error}{self.keep(rollout, str(error), metrics)}") from None
+            own = isinstance(error, Diverged) and self._job.config.recipe.token_objective
+            hint = f"; the gradient is that of recipe.token_objective={own}" if own else ""
+            raise type(error)(f"{error}{hint}{self.keep(rollout, str(error), metrics)}") from None
 
     def _write(self, rollout: Rollout, what: str, metrics: Metrics, spare: bool) -> str:
         job, run, step = self._job, self._job.log.folder, self._job.done

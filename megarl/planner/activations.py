@@ -45,7 +45,7 @@ def activations(
         transient = 0.0
     else:
         attention, mlp, transient = _bytes_per_token(config, arch)
-    if shares := _may_share(config, arch, own_layers):
+    if shares := may_share(config, arch, own_layers):
         exchanged, gathered = _tree_bytes(config, arch, width, local)
         attention, transient = attention + exchanged, max(transient, gathered - mlp)  # the MLP's are freed by then
     if learner.lora:  # of a block's two adapters, the first keeps its product for the tokens of all TP ranks
@@ -93,7 +93,7 @@ def activation_numbers(arch: Architecture, local: bool = False) -> tuple[int, in
     return arch.activation_numbers(local)
 
 
-def _may_share(config: Config, arch: Architecture, own_layers: bool) -> bool:
+def may_share(config: Config, arch: Architecture, own_layers: bool) -> bool:
     learner, teacher = config.learner, config.model.reference
     models = [arch, architecture(read_hf_config(teacher, dequantized=True))] if teacher else [arch]
     obstacles = [layout_obstacle(learner, one, not has_local_layers(config, one, own_layers)) for one in models]

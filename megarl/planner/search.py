@@ -26,9 +26,11 @@ from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
 from megarl.config.learner import LoraConfig
+from megarl.config.sharing import uncounted_branches
 from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
 from megarl.models.storage.quantization import refuse_quantized
+from megarl.planner.activations import may_share
 from megarl.planner.engine_advice import engine_advice
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
@@ -166,6 +168,8 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     alike = (one for one in found if one.refusal is None and one.name == fitting[0].name)
     by_size = {one.config.rollout.tensor_parallel_size: one.seconds["generation"] for one in alike}
     console.print("\n" + " ".join(engine_advice(fitting[0].config, arch, of, gpu, lengths, by_size)))
+    for line in () if may_share(fitting[0].config, arch, gpu.own_layers) else uncounted_branches(config):
+        console.print(f"\n{line}")
 
 
 def _lengths(options: argparse.Namespace, config: Config) -> Lengths:

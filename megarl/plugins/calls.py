@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
 from difflib import get_close_matches
 from functools import cache
 from inspect import Parameter, signature
@@ -72,7 +73,7 @@ class UserFunction:
         placed = [offered[name]() for name in self._ordered]
         named = {name: compute() for name, compute in offered.items() if self.takes(name)}
         try:
-            return self._function(*placed, **named, **self.settings)
+            return self._function(*placed, **named, **deepcopy(self.settings))
         except (Exception, SystemExit) as error:
             raise UserError(f"{self} fails: {type(error).__name__}{own_line(error)}: {first_line(error)}") from error
 

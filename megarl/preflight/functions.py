@@ -14,7 +14,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.plugins.loader import terms
 from megarl.rewards.references import CHECKED
 from megarl.rollout.callbacks import Callbacks, RunControl
-from megarl.rollout.selection import credit_step
+from megarl.rollout.selection import credit_step, make_up_terms
 from megarl.runtime.terminal import warn
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
@@ -44,12 +44,15 @@ def try_functions(config: Config, prompts: list[Prompt]) -> None:
     _warn_of_blind_filter(config, prompts)
     callbacks = Callbacks(config, {})
     rollout = Rollout([_group(config, prompt, place) for place, prompt in enumerate(prompts)])
+    make_up_terms(config, rollout.groups)
     try:
         credit_step(config, rollout, 0)
         with TemporaryDirectory(prefix="megarl-callbacks-") as folder:
             callbacks.after_evaluation(RunControl(Path(folder), is_trial=True), 0, {"eval/score": 0.5})
             for done in (1, 2):  # the second call gets the state of the first
                 callbacks.after_step(RunControl(Path(folder), is_trial=True), done, {"reward/mean": 0.5}, rollout)
+        if callbacks.failure:
+            raise UserError(callbacks.failure)
     except UserError as error:
         raise UserError(f"{error} (in a trial with made-up responses)") from None
 

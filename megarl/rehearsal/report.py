@@ -11,6 +11,7 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from megarl.config import Config
+from megarl.data.batches.batching import Plan
 from megarl.rehearsal.meter import PhaseUsage
 from megarl.rehearsal.plan import PHASES, Hardware, PhasePlan
 from megarl.rollout.journal import MOST_BYTES, MOST_STEPS
@@ -108,6 +109,21 @@ def conclusions(
     ]
     if sum(uses.values()) > free:
         lines.append("warning: the run may fill the disk; make room, or keep fewer checkpoints and exports")
+    return lines
+
+
+def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware) -> list[str]:
+    """Return what fuller micro-batches would add: sequences of full length leave gaps that shorter ones fill."""
+    limit = plan.config.learner.micro_batch_tokens
+    if step.fullest > 0.98 * limit or all(len(cuts) <= 1 for ranks in step.updates for cuts in ranks):
+        return []
+    more = plan.budget.activations * (1 - step.fullest / limit)
+    lines = [f"Micro-batches: up to {step.fullest:,} of {limit:,} tokens; full ones add a calculated {more:.1f} GiB."]
+    if plan.gpu and update.gpu + more > hardware.gpu_gib:
+        safe = max(step.fullest, plan.config.max_sample_tokens * (2 if plan.config.recipe.objective == "dpo" else 1))
+        lines.append(
+            f"warning: shorter responses may fill them and cause an OOM; set learner.micro_batch_tokens={safe}"
+        )
     return lines
 
 

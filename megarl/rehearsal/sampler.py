@@ -15,6 +15,7 @@ from megarl.data.prompts import stable_hash
 from megarl.rollout.engines.messages import FIRST, Request, Sampling
 from megarl.rollout.journal import record_of
 from megarl.rollout.sampler import Sampler
+from megarl.rollout.selection import make_up_terms
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 
@@ -57,6 +58,7 @@ class WorstCaseSampler(Sampler):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
             groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
+        make_up_terms(self.config, groups)
         of_tasks = {name: assumed_branches(task) for name, task in self.config.of_tasks.items()}
         for group in groups if due != FIRST else ():
             if branches := of_tasks[group.prompt.task]:

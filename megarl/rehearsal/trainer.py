@@ -10,6 +10,7 @@ import torch
 
 from megarl.batch import Credit, Kept
 from megarl.config import Config
+from megarl.config.sharing import uncounted_branches
 from megarl.data.batches.batching import Update
 from megarl.data.prompts import Splits
 from megarl.loop.job import Job
@@ -17,7 +18,7 @@ from megarl.loop.state import TrainState
 from megarl.rehearsal.diagnosis import PHASE, RehearsalFailed, exhausted, out_of_memory
 from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
-from megarl.rehearsal.report import conclusions, phase_table
+from megarl.rehearsal.report import conclusions, phase_table, unfilled
 from megarl.rehearsal.sampler import WorstCaseSampler
 from megarl.rollout.engines.replica import RolloutError
 from megarl.run.stopping import Reason, Stop
@@ -50,8 +51,11 @@ def rehearse(config: Config, problems: Splits) -> None:
         if of_ranks := job.mesh.collect(dict(meter.usage)):
             usage = {name: _highest([of[name] for of in of_ranks]) for name in of_ranks[0]}
             hardware, steps = Hardware.of_job(config), [row for row in job.log.recorded() if row["step"]]
-            job.log.show(phase_table(usage, PhasePlan(config, trainer.learner.arch, hardware), hardware))
+            plan = PhasePlan(config, trainer.learner.arch, hardware)
+            job.log.show(phase_table(usage, plan, hardware))
             lines = conclusions(config, usage, steps, job.log.folder, trainer.journal_bytes)
+            lines += unfilled(plan, trainer.plan, usage["update"], hardware)
+            lines += [] if trainer.learner.share_prompts else uncounted_branches(config)
             job.log.say("\n".join([*lines, "The rehearsal passed."]))
 
 

@@ -10,7 +10,7 @@ from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
 from megarl.models.storage.hub import is_read
 from megarl.rollout import journal
 from megarl.rollout.graded import files_of
-from megarl.run.fingerprints import has_same_adapter
+from megarl.run.fingerprints import edited_functions, has_same_adapter
 from megarl.run.incidents import Incident, checkpoint_of, incidents_of
 from megarl.run.metrics_file import read_metrics
 from megarl.run.models import with_models
@@ -18,6 +18,7 @@ from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, recorded_con
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import fingerprint, read_json
 from megarl.runtime.records import config_file
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 FREE = ("model.path", "model.reference", "model.base", *(key for key in CHANGEABLE if key.startswith("learner.")))
@@ -102,3 +103,10 @@ def check_models(config: Config, run: Path) -> None:
         folder = getattr(config.model, key.removeprefix("model.")) if key in FREE[:2] and is_read(file) else None
         if folder and not (Path(folder, file).is_file() and fingerprint(Path(folder, file)) == expected):
             raise UserError(f"{run} began with another {file} than {key}={folder} has; name the run's own model")
+
+
+def warn_of_edits(config: Config, run: Path) -> None:
+    """An edited function is allowed, since a replay is the way to try its fix."""
+    for field in edited_functions(config, read_json(run / "inputs.json")):
+        name = f"recipe.{field}={config.recipe.functions[field]}"
+        warn(f"{name} has changed since {run} began; the replay uses the new code", f"recipe.{field}")

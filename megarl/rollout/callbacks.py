@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -50,6 +51,7 @@ class Callbacks:
     def __init__(self, config: Config, states: dict[str, dict[str, Any]]) -> None:
         self._config, self._states, settings = config, states, config.run.callback_arguments
         self._functions = [UserFunction("run.callbacks", name, ARGUMENTS, settings) for name in config.run.callbacks]
+        self.failure = ""  # of the first call that failed, whose state and requests are discarded
         check_settings(self._functions, settings)
         for function in self._functions:
             if "evaluation" in function.asks and not config.eval_sets:
@@ -68,18 +70,26 @@ class Callbacks:
         is_evaluation, metrics = "evaluation" in offered, Metrics()
         for function in self._functions:
             if ("evaluation" in function.asks) == is_evaluation:
-                metrics |= self._call_one(function, run, offered)
-            if is_evaluation and run.retired:  # later steps are being sampled by now, so timing would decide
-                raise UserError(f"{function} retires prompts after an evaluation; do that in a callback of steps")
+                try:
+                    metrics |= self._call_one(function, run, offered)
+                except UserError as error:
+                    self.failure = self.failure or str(error)
         return metrics
 
     def _call_one(self, function: UserFunction, run: RunControl, offered: Offered) -> Metrics:
-        state = self._states.get(function.name, {})
-        metrics = function.metrics(function({"run": lambda: run, "state": lambda: state, **offered}))
+        state, own = deepcopy(self._states.get(function.name, {})), RunControl(run.folder, run.is_trial)
+        metrics = function.metrics(function({"run": lambda: own, "state": lambda: state, **offered}))
+        if "evaluation" in offered and own.retired:  # later steps are being sampled by now, so timing would decide
+            raise UserError(f"{function} retires prompts after an evaluation; do that in a callback of steps")
         with suppress(TypeError, ValueError):
             # The next call gets what a resumed run would read: no defaultdict, no list that two keys share.
-            self._states[function.name] = json.loads(json.dumps(state))
-            if self._states[function.name] == state:
+            if (stored := json.loads(json.dumps(state))) == state:
+                self._states[function.name] = stored
+                run.saves, run.stops, run.retired = (
+                    run.saves | own.saves,
+                    run.stops | own.stops,
+                    run.retired | own.retired,
+                )
                 return metrics
         raise UserError(
             f"{function} left something in its state that a checkpoint can't hold; use lists, dicts with string keys, "

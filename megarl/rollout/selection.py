@@ -56,6 +56,15 @@ def passes_filter(config: Config, group: SampleGroup, step: int) -> bool:
     return any(group.passed)
 
 
+def make_up_terms(config: Config, groups: Sequence[SampleGroup]) -> None:
+    """Give the samples of a trial or a rehearsal a score for each term of their reward, as grading would."""
+    for group in groups:
+        names = terms(config.of_tasks[group.prompt.task].reward.name)
+        for sample in group.samples:
+            if len(names) > 1 and sample.status in FINISHED:
+                sample.parts = dict.fromkeys(names, sample.reward)
+
+
 def sample_arguments(config: Config, groups: Sequence[SampleGroup], step: int) -> dict[str, Callable[[], Any]]:
     """Return what a function may ask for about these groups' samples. It gets copies, which it is free to change."""
     pairs = [(group.prompt, sample) for group in groups for sample in group.samples]

@@ -71,6 +71,16 @@ def has_same_adapter(adapter: str | Path | None, record: Mapping[str, Any]) -> b
     return found == {name: value for name, value in record.items() if name.startswith(ADAPTER)}
 
 
+def edited_functions(config: Config, record: Mapping[str, Any]) -> list[str]:
+    """Return the recipe's fields whose functions have other files now than in this record."""
+    return [
+        field
+        for field, name in config.recipe.functions.items()
+        if (recorded := {value for key, value in record.items() if key.startswith(f"recipe.{field}/")})
+        and recorded != {*map(fingerprint, files_of(name))}
+    ]
+
+
 def compared(now: Mapping[str, Any], record: Mapping[str, Any]) -> list[str]:
     """Return the names of the fingerprints that must be the same now as in an earlier record."""
     names = [*now, *record.keys() - now.keys() - {"command"}]

@@ -13,6 +13,7 @@ from megarl.study.published import TABLES
 
 Settings = dict[str, RunSetting]  # "section.key" -> value
 MAPPINGS = ("data.train", "data.eval", "data.chat_template_kwargs")  # values with keys that the user chooses
+ARGUMENTS = ("recipe.arguments.", "run.callback_arguments.")  # each of these reaches a function whole
 CLAIMED = ("avg", "early", "entropy", "kl")  # the quantities of claims.CLAIMS
 
 
@@ -106,5 +107,6 @@ def flatten(values: dict[str, Any], prefix: str = "") -> Settings:
     flat: Settings = {}
     for key, value in values.items():
         name = f"{prefix}{key}"
-        flat |= flatten(value, f"{name}.") if isinstance(value, dict) and name not in MAPPINGS else {name: value}
+        is_section = isinstance(value, dict) and not name.endswith(MAPPINGS) and not name.startswith(ARGUMENTS)
+        flat |= flatten(value, f"{name}.") if is_section else {name: value}
     return flat

@@ -12,6 +12,7 @@ import pytest
 from small_runs import metrics_of, rows_of
 
 from megarl.commands.prove_resume import compare
+from megarl.replay.source import warn_of_edits
 from megarl.run.resume import recorded_config
 
 pytestmark = pytest.mark.processes
@@ -33,11 +34,11 @@ rollout: {max_response_tokens: 24}
 """
 
 
-def megarl(folder, arguments, failpoint=""):
+def megarl(folder, arguments, failpoint="", fails=False):
     command, variables = [sys.executable, "-m", "megarl.cli", *arguments.split()], {"MEGARL_FAILPOINT": failpoint}
     done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=600)
-    assert bool(done.returncode) == bool(failpoint), done.stdout + done.stderr
-    return done.stdout
+    assert bool(done.returncode) == bool(failpoint or fails), done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +76,8 @@ def test_a_curriculum_resumes_bit_for_bit_and_its_steps_replay(folder, run):
     assert json.loads((folder / "killed/checkpoints/step_000004/state.json").read_text())["unevaluated"]
     megarl(folder, "train run.yaml run.dir=killed --resume", failpoint="rank 0 update 2")
     norm = re.escape(f"{metrics_of(run)[5]['optim/grad_norm_max']:.6g}")
-    assert re.search(rf"{norm}\W+{norm}", megarl(folder, "replay killed --step 5"))
+    printed = megarl(folder, "replay killed --step 5")
+    assert re.search(rf"{norm}\W+{norm}", printed) and "has changed" not in printed
     megarl(folder, "train run.yaml run.dir=killed --resume")
     found = compare(recorded_config(run), run, folder / "killed")
     assert found == dict.fromkeys(("prompts", "samples", "metrics", "weights and optimizer"))
@@ -106,3 +108,28 @@ def test_all_ranks_keep_an_objective_whose_file_is_edited_before_the_first_updat
     megarl(tmp_path, f"train quickstart run.dir=run run.steps=1 data.eval_limit=2 schedule.prompts_per_step=8 {own}")
     assert (tmp_path / "edited.py").read_text() != EDITED
     assert metrics_of(tmp_path / "run")[1]["optim/grad_norm_max"] > 0
+
+
+FAULTY = """
+def keep(correct):
+    return True
+
+def watch(run, step, metrics):
+    run.retire("mistaken")
+    return {"seen": metrics["absent"] if step == 2 else step}
+"""
+
+
+@pytest.mark.full
+def test_a_failing_callback_loses_no_step_and_mistakes_get_warnings(tmp_path, monkeypatch, capsys):
+    (tmp_path / "faulty.py").write_text(FAULTY)
+    own = "recipe.filter=faulty:keep run.callbacks=[faulty:watch]"
+    train = f"train quickstart run.dir=run run.steps=3 data.eval=null schedule.prompts_per_step=8 {own} --resume"
+    printed = megarl(tmp_path, train, fails=True)
+    assert "after step 2, run.callbacks=faulty:watch fails: KeyError" in printed and printed.count("'mistaken'") == 1
+    megarl(tmp_path, train)
+    assert [row.get("custom/watch/seen") for row in metrics_of(tmp_path / "run") if row["step"]] == [1, None, 3]
+    (tmp_path / "faulty.py").write_text(FAULTY.replace("True", "False"))
+    monkeypatch.chdir(tmp_path)
+    warn_of_edits(recorded_config(Path("run")), Path("run"))
+    assert "recipe.filter=faulty:keep has changed" in capsys.readouterr().err

@@ -23,6 +23,8 @@ print(megarl.__file__)
 main(["init", "quickstart"])
 for config in ("quickstart", "quickstart.yaml"):
     check_run(load_config(config), "train", resume=False)
+own = "recipe=grpo recipe.filter=mine:mixed recipe.advantage=mine:gdpo recipe.token_objective=mine:gspo"
+check_run(load_config("quickstart", [*own.split(), "run.callbacks=[mine:curriculum]"]), "train", resume=False)
 main(["train", "nowhere"])
 """
 
@@ -32,6 +34,7 @@ main(["train", "nowhere"])
 def test_the_wheel_has_configs_model_and_tools_and_checks_the_quick_start_from_any_folder(tmp_path):
     source, installed, elsewhere = tmp_path / "source", tmp_path / "installed", tmp_path / "elsewhere"
     elsewhere.mkdir()
+    shutil.copy(ROOT / "examples/own_algorithm/mine.py", elsewhere)
     shutil.copytree(ROOT / "megarl", source / "megarl", symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copytree(ROOT / "configs", source / "configs")
     for name in ("pyproject.toml", "README.md", "LICENSE"):

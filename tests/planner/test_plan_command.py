@@ -187,3 +187,10 @@ def test_without_mean_lengths_the_plan_also_gives_the_range_for_shorter_ones(tmp
     said = re.search(r"(\d+)-(\d+) s at a quarter", " ".join(capsys.readouterr().out.split()))
     given = planned(capsys, *arguments, "--prompt-tokens", 256, "--response-tokens", 768)[0]
     assert [*map(int, said.groups())] == pytest.approx(given["step_seconds_range"], rel=0.1)
+
+
+@pytest.mark.parametrize("share", ["auto", "false"])
+def test_a_plan_for_unshared_episodes_says_how_many_contexts_it_covers(share, tmp_path, capsys):
+    settings = f"model.path={model('qwen3_4b', tmp_path)} environment.name=agent:play learner.share_prompts={share}"
+    main(["plan", "qwen3_4b", *settings.split(), "--gpus", "1", "--gpu", "h200"])
+    assert ("covers 1 full context" in " ".join(capsys.readouterr().out.split())) == (share == "false")

@@ -18,7 +18,7 @@ from megarl.rehearsal.diagnosis import PHASE, RehearsalFailed, exhausted, neares
 from megarl.rehearsal.folder import MARKER, rehearsal_folder
 from megarl.rehearsal.meter import PhaseMeter, PhaseUsage
 from megarl.rehearsal.plan import Hardware, PhasePlan
-from megarl.rehearsal.report import journal_steps, phase_table, projected_bytes, projected_seconds
+from megarl.rehearsal.report import journal_steps, phase_table, projected_bytes, projected_seconds, unfilled
 from megarl.run.launcher import RunFailed
 from megarl.runtime.cgroups import memory_kills
 from megarl.runtime.processes import describe_exit
@@ -242,3 +242,14 @@ def test_on_known_gpus_memory_and_time_stand_beside_the_plans(shipped):
     update, export = zip(*(column.cells for column in table.columns), strict=True)
     assert update == ("update", "60.0", "63.9", "90.0", "0.0", "500.0", f"{plan.seconds()['update']:,.1f}")
     assert export[0] == "export" and export[-2:] == ("3.0", "")
+
+
+def test_gaps_in_the_micro_batches_are_reported_and_warned_of_where_full_ones_would_not_fit(shipped):
+    lengths = "data.max_prompt_tokens=4096", "rollout.max_response_tokens=1024"
+    plan = PhasePlan(*shipped("qwen3_4b", *lengths), NODE)
+    more, step = 0.4 * plan.budget.activations, MagicMock(fullest=12_288, updates=[[[[0], [1]]]])
+    (line,) = unfilled(plan, step, PhaseUsage(gpu=79 - more), NODE)
+    assert "12,288 of 20,480" in line and f"{more:.1f} GiB" in line
+    setting = unfilled(plan, step, PhaseUsage(gpu=80 - more), NODE)[1].rpartition(" ")[2]
+    assert not unfilled(PhasePlan(*shipped("qwen3_4b", *lengths, setting), NODE), step, FULL, NODE)
+    assert not unfilled(plan, MagicMock(fullest=12_288, updates=[[[[0]]]]), FULL, NODE), "a rank has no more tokens"

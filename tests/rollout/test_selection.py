@@ -16,9 +16,11 @@ from megarl.algorithms.custom import check_own
 from megarl.batch import Kept
 from megarl.config import parse_config
 from megarl.preflight.functions import check_turn_rewards, try_functions
+from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.graded import read_graded, write_graded
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.selection import credit_step, journaled_arguments, sample_arguments
+from megarl.study.section import flatten
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
 EXAMPLE = Path(__file__).parents[2] / "examples/own_algorithm/mine.py"
@@ -157,6 +159,7 @@ def test_arguments_go_by_name_and_to_functions_of_earlier_releases_by_position(c
         ("advantage", "lambda terms, prompts, row, lengths: lengths", "has the parameter row"),
         ("token_objective", "lambda logprobs: logprobs.sum()", r"returned \(\)"),
         ("token_objective", "lambda logprobs: logprobs.log()", "NaN or Inf"),
+        ("token_objective", "lambda log_ratio: log_ratio - log_ratio.square().mean().sqrt()", "NaN or Inf"),
         ("token_objective", "lambda logprobs: logprobs.exp().add_(1)", "fails in the backward pass"),
         ("token_objective", "lambda logprobs, ref_logprobs: logprobs", "set run.track_kl=true"),
         ("callbacks", "lambda state: state.update({1: 2})", "a checkpoint can't hold"),
@@ -226,3 +229,31 @@ def test_turn_rewards_need_no_critic_if_an_own_advantage_takes_them():
     assert credit_step(config, rollout, 0).token_advantages[0].tolist() == [0, 2, 0, -1]
     with pytest.raises(UserError, match="mine:gdpo would ignore them"):
         check_turn_rewards(config_of(environment, advantage="mine:gdpo"))
+
+
+def test_the_trial_scores_every_term_of_a_sum():
+    reward = {"name": "math + mine:brief", "correct_term": "math"}
+    advantage = function("lambda terms: terms['math'] + terms['mine:brief']")
+    try_functions(config_of({"reward": reward | {"grade_truncated": True}}, advantage=advantage), [prompt()])
+    with pytest.raises(UserError, match="gave nan"):  # as it would for the run's first truncated response
+        try_functions(config_of({"reward": reward}, advantage=advantage), [prompt()])
+
+
+def test_a_function_cannot_change_its_settings():
+    config = config_of(advantage=function("lambda rewards, *, by: rewards * by.pop()"), arguments={"by": [1, 2]})
+    assert [credit_step(config, rollout_of([sample("correct")]), step).advantages.item() for step in (0, 1)] == [2, 2]
+
+
+@pytest.mark.parametrize("key", ["recipe.arguments.weights", "run.callback_arguments.weights", "tasks.a.data.train"])
+@pytest.mark.parametrize("value", [{"my.file": 0.2}, {}])
+def test_a_study_keeps_a_mapping_of_the_users_whole(key, value):
+    assert flatten({key: value}) == {key: value}
+
+
+def test_a_failed_callback_changes_nothing_and_the_others_run():
+    failing = function("lambda run, state: (state['seen'].append({1}), run.stop(), run.retire('other'), 1 / 0)")
+    config = config_of({"run": {"callbacks": [failing, "mine:curriculum"], "callback_arguments": {"times": 1}}})
+    callbacks = Callbacks(config, states := {failing: {"seen": []}})
+    callbacks.after_step(run := RunControl(Path()), 1, {}, rollout_of([sample("correct")]))
+    assert "written:f fails: ZeroDivisionError" in callbacks.failure
+    assert states == {failing: {"seen": []}, "mine:curriculum": {"id": 1}} and run == RunControl(Path(), retired={"id"})
