@@ -85,11 +85,9 @@ class Callbacks:
             # The next call gets what a resumed run would read: no defaultdict, no list that two keys share.
             if (stored := json.loads(json.dumps(state))) == state:
                 self._states[function.name] = stored
-                run.saves, run.stops, run.retired = (
-                    run.saves | own.saves,
-                    run.stops | own.stops,
-                    run.retired | own.retired,
-                )
+                run.saves |= own.saves
+                run.stops |= own.stops
+                run.retired |= own.retired
                 return metrics
         raise UserError(
             f"{function} left something in its state that a checkpoint can't hold; use lists, dicts with string keys, "
