@@ -155,3 +155,14 @@ def test_the_published_verdicts_follow_from_the_stored_runs(monkeypatch, tmp_pat
     count = tally(judgements)
     for page in ("README.md", "docs/results/learning.md"):
         assert f"{count['supports']} supported, {count['contradicts']} contradicted" in Path(page).read_text()
+
+
+@pytest.mark.slow
+def test_the_confirmatory_table_follows_from_the_stored_runs(monkeypatch, tmp_path):
+    monkeypatch.chdir(Path(__file__).parents[2])
+    results = read_results(load_study("examples/chains/confirmation.yaml", overrides=[f"study.dir={tmp_path}"]))
+    tested = [one for one in judge_all(results) if one.p is not None]
+    assert len(tested) == 3
+    for one in tested:
+        interval = f"{one.observed.mean:+.3f} [{one.observed.low:+.3f}, {one.observed.high:+.3f}]"
+        assert f"| {interval} | {one.p_holm:.3f} | {one.verdict} |" in Path("docs/results/learning.md").read_text()
