@@ -73,7 +73,7 @@ def gain(run, metric):
 
 def test_the_model_learns_what_an_own_reward_asks_for():
     follow("own_data")
-    assert gain("runs/sums", "eval/part/my_reward.shows_work") > 0.2
+    assert gain("runs/sums", "eval/part/my_reward.shows_work") > 0.2 and gain("runs/sums", "eval/part/math") > 0.15
     assert Path("runs/sums/hf/model.safetensors").is_file()
 
 
