@@ -58,7 +58,7 @@ def test_what_train_warns_of_is_a_finding_with_its_key_and_other_output_is_none(
     check_run(load_config("quickstart", overrides), "train", resume=False)
     printed = capsys.readouterr().err.splitlines()
     assert len(printed) == 2 and all(line.startswith("megarl: warning: ") for line in printed)
-    monkeypatch.setattr("megarl.preflight.check_own", lambda _: print("megarl: no finding", file=sys.stderr))
+    monkeypatch.setattr("megarl.preflight.check_own", lambda *_: print("megarl: no finding", file=sys.stderr))
     works, found = findings(capsys, "quickstart", overrides)
     assert works and (found["config"].severity, found["config"].key) == ("warning", "optim.lr rollout.temperature")
     assert [f"megarl: {line}" for line in found["config"].message.splitlines()] == printed
