@@ -102,3 +102,24 @@ def test_an_earlier_runs_stacks_are_removed_and_a_users_files_beside_them_stay(t
     Watchdog(tmp_path, seconds=600).close()
     left = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*.txt")}
     assert left == {"stalled/mine.txt", "stalled/notes/rank_0.txt"}
+
+
+LATE = """
+import sys, time
+from pathlib import Path
+from megarl.runtime.distributed import watchdog
+clock = time.monotonic
+time.monotonic = lambda: clock() + 3600  # as after an hour's download
+looks, silence = [], watchdog.silence
+watchdog.silence = lambda: looks.append(1) or silence()
+watching = watchdog.Watchdog(Path(sys.argv[1]), seconds=600)
+while not looks:
+    time.sleep(0.05)
+watching.close()
+"""
+
+
+def test_the_time_before_the_watchdog_starts_is_no_stall(tmp_path):
+    command = [sys.executable, "-c", LATE, str(tmp_path)]
+    done = subprocess.run(command, env=os.environ | python_path(), capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr

@@ -41,6 +41,7 @@ class Watchdog:
                 logs.mkdir(parents=True, exist_ok=True)
             remove_own(self._folder, STACKS)  # of an earlier run
         self._heartbeats = Heartbeats(self._rank, self._ranks)
+        get_on()  # downloads, the preflight or a standby's wait may have taken longer than `seconds`
         self._thread = threading.Thread(target=self._look, name="watchdog", daemon=True)
         self._thread.start()
 

@@ -23,7 +23,6 @@ from typing import Any, NoReturn
 from megarl.runtime.distributed.rank import end_with_parent
 from megarl.runtime.imports import importing
 from megarl.runtime.memfd import memfd_create
-from megarl.runtime.phases import get_on
 
 STREAMS = 3  # standard input, output and error
 _waiting: list[Standby] = []
@@ -151,7 +150,6 @@ def _stand_by(
 
 def _run(module: str, arguments: list[str]) -> NoReturn:
     gc.enable()  # the fork may have happened during the parent's own imports
-    get_on()  # the wait was no stall
     if random := sys.modules.get("numpy.random"):  # Python reseeds only its own generator in a fork
         random.seed()
     main = sys.modules["__main__"] = importlib.import_module(module)  # which multiprocessing's children import
