@@ -11,14 +11,14 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, groupby
 
 import torch
 from torch import Tensor
 
 from megarl.batch import Batch, Sequences
-from megarl.data.batches.prefix_tree import PrefixTree
+from megarl.data.batches.tree_sizes import TreeSizes, unshared_rows
 
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
 Weigh = Callable[[Tensor, Tensor], Tensor]  # (response tokens, prompts) i64[S] of an update -> token weights f64[S]
@@ -171,9 +171,9 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
     A unit is a sequence, a pair, or sequences of a group that share prefixes. Units go, largest first, to the rank with
     the fewest tokens, then fill its micro-batches. Ranks with fewer micro-batches than others get empty ones.
     """
-    sizes = _Sizes(sequences, rules)
-    idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sizes.prompts))).tolist()
+    idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sequences.lengths))).tolist()
     run = [i for i in range(len(idle)) if not idle[i]]
+    sizes = _Sizes(sequences, run, rules)
     unshared = sum(sum(sizes.rows[i]) for i in run)
     branched = [unit for unit in _units(run, sizes, rules) if any(len(sizes.rows[i]) > 1 for i in unit[1])]
     largest = max((tokens for tokens, _ in branched), default=0)
@@ -208,17 +208,15 @@ def _updates(prompts: Tensor, rules: Rules) -> list[list[int]]:
 class _Sizes:
     """The tokens that sequences take in a micro-batch."""
 
-    def __init__(self, sequences: Sequences, rules: Rules) -> None:
-        self._sequences, self._rules = sequences, rules
+    def __init__(self, sequences: Sequences, run: list[int], rules: Rules) -> None:
+        self._sequences, self._run, self._rules = sequences, run, rules
         self.prompts = sequences.prompt_index.tolist()
         self._single_turn = sequences.single_turn.tolist()
         self._responses = (sequences.lengths - sequences.prompt_lengths).tolist()
         # Unshared, a sequence has a row for each branch. A row of L tokens gives L - 1 predictions.
         self.rows: list[tuple[int, ...]] = list(zip((sequences.lengths - 1).tolist()))
         for i in sequences.branches.nonzero().flatten().tolist():
-            tree = PrefixTree(share=False)
-            tree.add(sequences.contexts(i))
-            self.rows[i] = tuple(tree.segments().rows.tolist())
+            self.rows[i] = unshared_rows(sequences.contexts(i))
 
     def groups(self, members: Iterable[int]) -> dict[int, list[int]]:
         groups: dict[int, list[int]] = {}
@@ -239,8 +237,11 @@ class _Sizes:
         """Yield the tokens that each sequence of a group adds to the prefix tree of those before it."""
         if all(self._single_turn[i] for i in group):  # the tree's count, without reading tokens
             return chain(self.rows[group[0]], (self._responses[i] for i in group[1:]))
-        tree = PrefixTree()
-        return (tree.add(self._sequences.contexts(i)) for i in group)
+        return self._trees.added(group)
+
+    @cached_property
+    def _trees(self) -> TreeSizes:
+        return TreeSizes(self._sequences, self._run)
 
 
 Unit = tuple[int, list[int]]  # tokens, sequences

@@ -37,11 +37,33 @@ class Segments(NamedTuple):
         return (lengths + before(lengths, self.prefix))[self.leaves]
 
 
+class Branch(NamedTuple):
+    """Tokens of a sequence, of which the first follows `parent` and each other one the token before it."""
+
+    first: int
+    end: int
+    parent: int
+
+
+def branches_of(sequence: Contexts) -> list[Branch]:
+    """Return the tokens that are predicted: all but the first of each context."""
+    read, parents, trained = sequence
+    assert not trained[:1].any(), "a token in the loss has no context"
+    if parents is None:
+        return [Branch(1, len(read), 0)] if len(read) > 1 else []
+    firsts = np.flatnonzero((parents[:-1] < 0) | (parents[1:] != np.arange(len(read) - 1))) + 1
+    behind = parents[firsts]
+    assert not trained[firsts[behind < 0]].any(), "a token in the loss has no context"
+    assert parents[0] < 0 and (behind < firsts).all(), "a token precedes its parent"
+    found = zip(pairwise([*firsts.tolist(), len(read)]), behind.tolist(), strict=True)
+    return [Branch(first, end, parent) for (first, end), parent in found if parent >= 0]
+
+
 class PrefixTree:
     """Gives sequences their slots, one sequence after the other. Without `share`, every prediction gets one.
 
     The first slot that has read some tokens is their node. Nodes lie in chains of consecutive slots, which are compared
-    as arrays: Python's work grows with turns and branches, not with tokens.
+    as arrays: Python's work grows with branches, not with tokens.
     """
 
     def __init__(self, share: bool = True) -> None:
@@ -59,34 +81,38 @@ class PrefixTree:
 
     def add(self, sequence: Contexts, start: int = 0) -> int:
         """Add a sequence whose first token has the index `start`; return the number of slots that it needs."""
-        read, parents, trained = sequence
-        count, had = len(read), self.slots
-        if parents is None:
-            parents = np.arange(-1, count - 1)
-        roots = parents < 0
-        assert not (roots & trained).any(), "a token in the loss has no context"
-        assert (parents < np.arange(count)).all(), "a token precedes its parent"
-        cuts = roots[:-1] | (parents[1:] != np.arange(count - 1)) | (trained[1:] != trained[:-1])
-        slots, nodes = np.full((2, count), -1)
-        for first, end in pairwise([*(np.flatnonzero(cuts) + 1).tolist(), count]):
-            if (parent := int(parents[first])) < 0:
+        had = self.slots
+        self.place(sequence, start)
+        return self.slots - had
+
+    def place(self, sequence: Contexts, start: int = 0) -> np.ndarray:
+        """Add a sequence likewise; return i64[L], the node that predicts each token, or -1 for a context's first."""
+        read, _, trained = sequence
+        slots, nodes = np.full((2, len(read)), -1)
+
+        def give_slots(first: int, end: int, behind: int) -> None:
+            self._runs.append((start + first, end - first, int(slots[behind])))
+            slots[first:end] = np.arange(self.slots, self.slots + end - first)
+            self.slots += end - first
+
+        for first, end, parent in branches_of(sequence):
+            if not self._share:
+                give_slots(first, end, parent)
                 continue
             inputs = np.concatenate([read[parent : parent + 1], read[first : end - 1]])
-            node, known = int(nodes[parent]), 0
-            if self._share:
-                node, known = self._follow(node, inputs, nodes[first:end])
-            own = first if trained[first] else first + known  # from here on, the run has slots of its own
-            slots[first:own] = nodes[first:own]
-            if own < end:
-                self._runs.append((start + own, end - own, int(slots[parent if own == first else own - 1])))
-                slots[own:end] = np.arange(self.slots, self.slots + end - own)
-                self.slots += end - own
-            if self._share and (new := first + known) < end:
-                nodes[new:end] = slots[new:end]
+            node, known = self._follow(int(nodes[parent]), inputs, nodes[first:end])
+            new = first + known
+            slots[first:new] = nodes[first:new]
+            if np.count_nonzero(repeated := trained[first:new]):
+                for low, high in np.flatnonzero(np.diff(repeated, prepend=False, append=False)).reshape(-1, 2).tolist():
+                    give_slots(first + low, first + high, first + low - 1 if low else parent)
+            if new < end:
                 self._branches[node, int(inputs[known])] = len(self._chains)
-                self._firsts.append(int(slots[new]))
+                self._firsts.append(self.slots)
                 self._chains.append(inputs[known:])
-        return self.slots - had
+                give_slots(new, end, new - 1 if known else parent)
+                nodes[new:end] = slots[new:end]
+        return nodes if self._share else slots
 
     def _follow(self, node: int, inputs: np.ndarray, found: np.ndarray) -> tuple[int, int]:
         """Write the nodes that read `inputs` behind `node` to `found`; return the last of them and their number."""
@@ -101,8 +127,8 @@ class PrefixTree:
             else:
                 break
             theirs = self._chains[chain][offset : offset + len(inputs) - known]
-            differ = np.flatnonzero(theirs != inputs[known : known + len(theirs)])
-            if not (same := int(differ[0]) if len(differ) else len(theirs)):
+            differ = theirs != inputs[known : known + len(theirs)]
+            if not (same := int(differ.argmax()) if np.count_nonzero(differ) else len(theirs)):
                 break
             first = self._firsts[chain] + offset
             found[known : known + same] = np.arange(first, first + same)
