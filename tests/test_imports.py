@@ -57,6 +57,7 @@ KNOWN = {  # to the parts that train.py puts together, of each other
         "data.prompts",
         "data.served",
         "data.templates",
+        "data.turn_frame",
         "rewards",
     ],
 }

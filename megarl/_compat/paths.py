@@ -93,6 +93,11 @@ RESTORED = {
         "minibatches": ADAPTERS,
     },
     "megarl.data.columns": {"turns_of": ADAPTERS},
+    "megarl.data.templates": dict.fromkeys(
+        ("CALL_ID", "OPENINGS", "Frame", "frame", "closing_tokens", "role_tokens")
+        + ("probe_call", "ends_of_turn", "messages_behind", "check_opens_turn", "special_ids"),
+        "megarl.data.turn_frame",
+    ),
     "megarl.learner.agreement": {"probe_agreement": ADAPTERS},
     "megarl.learner.checkpoints.checkpoint": dict.fromkeys(
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"

@@ -17,20 +17,9 @@ from megarl.data.conversations import Turn
 from megarl.data.image_processor import image_processor
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import Split, load_problems, load_prompts
-from megarl.data.templates import (
-    ANSWER,
-    Unwritable,
-    calls_of,
-    chat_of,
-    check_written,
-    closing_tokens,
-    frame,
-    reasoning_of,
-    render,
-    role_tokens,
-    shape_of,
-)
+from megarl.data.templates import ANSWER, Unwritable, calls_of, chat_of, check_written, reasoning_of, render, shape_of
 from megarl.data.token_counts import TokenCounter, is_overlong
+from megarl.data.turn_frame import closing_tokens, frame, role_tokens
 from megarl.plugins.images import images_of
 from megarl.runtime.files import read_json
 from megarl.types import Image, Prompt, UserError

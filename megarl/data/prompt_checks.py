@@ -16,18 +16,9 @@ from megarl.data.conversations import Turn
 from megarl.data.demonstrations import targets_for
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts, prompt_texts
-from megarl.data.templates import (
-    CLOCK,
-    LOST_TOOLS,
-    QUESTION,
-    chat_of,
-    check_opens_turn,
-    check_written,
-    closing_tokens,
-    shape_of,
-    special_ids,
-)
+from megarl.data.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of
 from megarl.data.token_counts import is_overlong
+from megarl.data.turn_frame import check_opens_turn, closing_tokens, special_ids
 from megarl.types import IMAGE_MARK, UserError
 
 SPREAD = 32  # rows spread over the set

@@ -1,21 +1,18 @@
-"""Render conversations with a model's chat template, and find out by probing it how it frames the assistant's turn."""
+"""Render conversations with a model's chat template, and check that the template writes every message."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from os.path import commonprefix
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from megarl.config import DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.placeholders import filled
 from megarl.data.served import in_harmony, is_harmony, served_tool
-from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.plugins.images import IMAGE_FILES, in_parts, placed
 from megarl.types import Image, UserError
 
@@ -24,14 +21,11 @@ Tools = Sequence[dict[str, Any]]  # JSON schemas of functions, as in OpenAI's AP
 CLOCK = datetime(2024, 7, 26)  # the date that chat templates write: Llama 3's own default without a clock
 ANSWER = "4megarl2"  # placeholder for an assistant's answer
 REASONING = ("reasoning_content", "reasoning", "thinking")  # what templates and data sets call the same field
-# Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
-OPENINGS = re.compile(r"(?:(?:<(?!(?:assistant|model|bot|ai|gpt|s|bos)>)[A-Za-z]\w*>|\\f?box(?:ed)?\{)\s*)+\Z")
 EXPORTED_DEFAULT = re.compile(r"\{%- set (\w+) = \1 if \1 is defined else (.+) %\}")  # as with_defaults writes it
 LOST_TOOLS = "this model's chat template drops `tools`; describe them in a message, or use a template that has tools"
 
 # Probes: what a template makes of them shows how it writes real messages.
 QUESTION: Turn = {"role": "user", "content": "1"}
-CALL_ID = "a1b2c3d4e"  # Mistral's templates require nine letters or digits
 TOOL_NAME = "megarl_probe"
 _SCHEMA = {"type": "object", "properties": {"text": {"type": "string", "description": "A text."}}, "required": ["text"]}
 TOOL = {"type": "function", "function": {"name": TOOL_NAME, "description": "A tool.", "parameters": _SCHEMA}}
@@ -40,13 +34,6 @@ _ONLY_PARTS: dict[str, bool] = {}  # by template
 
 class Unwritable(UserError):
     """A chat template rejects or drops a message."""
-
-
-class Frame(NamedTuple):
-    """What a prompt has already written of the response, and what ends the assistant's turn after it."""
-
-    opened: str
-    closing: str
 
 
 def chat_of(
@@ -146,11 +133,11 @@ def render(
         named = f"none named default, but {', '.join(templates)}" if templates else "no chat template"
         raise UserError(f"data.chat_template=true but this model's tokenizer has {named}; use false, or add one")
     try:
-        return _rendered(data, tokenizer, chat, add_generation_prompt, tools)
+        return render_unchecked(data, tokenizer, chat, add_generation_prompt, tools)
     except Exception as error:  # a template is a program: it raises jinja's errors, Python's and its own
         on, fix = _culprit(data, tokenizer, chat, add_generation_prompt, tools)
         at = f"{where}: " if where else ""
-        raise Unwritable(f"{at}this model's chat template fails{on}: {_reason(error)}; {fix}") from None
+        raise Unwritable(f"{at}this model's chat template fails{on}: {reason_of(error)}; {fix}") from None
 
 
 def render_all(
@@ -197,33 +184,35 @@ def _apply(data: DataConfig, tokenizer: Any, chat: list[Any], add_generation_pro
     return [in_harmony(one, own, tools) for one, own in zip(text, chat, strict=True)]
 
 
-def _rendered(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
+def render_unchecked(
+    data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()
+) -> str:
     as_parts = _reads_only_parts(tokenizer)
     return _apply(data, tokenizer, [_for_template(turn, as_parts) for turn in chat], generation, tools)
 
 
-def _attempt(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
+def try_render(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools = ()) -> str:
     """Return the text of a chat, or an empty one if the template fails."""
     try:
-        return _rendered(data, tokenizer, chat, generation, tools)
+        return render_unchecked(data, tokenizer, chat, generation, tools)
     except Exception:  # as in `render`
         return ""
 
 
-def _reason(error: Exception) -> str:
+def reason_of(error: Exception) -> str:
     return (str(error).splitlines() or [type(error).__name__])[0][:300]
 
 
 def _culprit(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], generation: bool, tools: Tools) -> tuple[str, str]:
     """Return what a template fails on, and the fix."""
-    if not _attempt(data, tokenizer, [QUESTION], True):
+    if not try_render(data, tokenizer, [QUESTION], True):
         return "", "use data.chat_template=false, or fix the template"
-    if tools and _attempt(data, tokenizer, chat, generation):
+    if tools and try_render(data, tokenizer, chat, generation):
         return " on the tools", "give each a name, a description and parameters"
-    if chat[0]["role"] == "system" and _attempt(data, tokenizer, chat[1:], generation):
+    if chat[0]["role"] == "system" and try_render(data, tokenizer, chat[1:], generation):
         return "", "put the system message (data.system_prompt) into data.prompt_template"
     first = int(chat[0]["role"] == "system" and len(chat) > 1)  # many templates can't render a system message alone
-    failing = (i for i in range(first, len(chat)) if not _attempt(data, tokenizer, chat[: i + 1], False))
+    failing = (i for i in range(first, len(chat)) if not try_render(data, tokenizer, chat[: i + 1], False))
     i = next(failing, len(chat) - 1)
     return f" on message {i + 1} (role {chat[i]['role']})", "change that message, or use another template"
 
@@ -241,7 +230,7 @@ def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where:
     be dropped: templates do that by design.
     """
     is_prompt = chat[-1]["role"] != "assistant"
-    marked, marks = _marked(chat)
+    marked, marks = with_marks(chat)
     render(data, tokenizer, chat, where, is_prompt, tools)  # so that an error is about the real messages
     text = render(data, tokenizer, marked, where, is_prompt, [TOOL] if tools else ())
     for mark, (i, what) in marks.items():
@@ -254,7 +243,7 @@ def check_written(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where:
     return not tools or TOOL_NAME in text
 
 
-def _marked(chat: Sequence[Turn]) -> tuple[list[Turn], dict[str, tuple[int, str]]]:
+def with_marks(chat: Sequence[Turn]) -> tuple[list[Turn], dict[str, tuple[int, str]]]:
     """Return the chat with a unique mark for each text and tool name, and mark -> (message number, which part).
 
     Marks survive trimming and JSON escaping, and unlike a short text they can't be found by accident.
@@ -272,148 +261,3 @@ def _marked(chat: Sequence[Turn]) -> tuple[list[Turn], dict[str, tuple[int, str]
             marks[mark] = i, ""
         marked.append(turn)
     return marked, marks
-
-
-def frame(data: DataConfig, tokenizer: Any) -> Frame:
-    """Return the frame of a response, from the prompt template or from how the chat template writes an answer."""
-    if not data.chat_template:
-        return Frame(_openings(data.prompt_template.rpartition("{problem}")[2]), "")
-    chat = chat_of(data, "1")
-    prompt = render(data, tokenizer, chat)
-    before, closing = _around_answer(data, tokenizer, chat)
-    if before and prompt.startswith(before.rstrip()):
-        return Frame(prompt[len(before.rstrip()) :].lstrip(), closing)
-    asked = render(data, tokenizer, chat, add_generation_prompt=False)
-    return Frame(_openings(prompt.removeprefix(asked)), closing)
-
-
-def closing_tokens(data: DataConfig, tokenizer: Any) -> set[int]:
-    """Return the special tokens with which the chat template ends an assistant's answer or tool call."""
-    if not data.chat_template:
-        return set()
-    special = special_ids(tokenizer)
-    if closing := special & {*_encoded(tokenizer, frame(data, tokenizer).closing)}:
-        return closing | special & {*_encoded(tokenizer, probe_call(data, tokenizer))[-1:]}
-    return {*role_tokens(data, tokenizer).values()}
-
-
-def role_tokens(data: DataConfig, tokenizer: Any) -> dict[str, int]:
-    """Return role -> the special token that opens its messages, if that token is what ends the assistant's turn.
-
-    That is so for templates without an end-of-turn token, such as GLM's. For all others the result is empty.
-    """
-    found: dict[str, int] = {}
-    if not frame(data, tokenizer).closing:
-        for role in ("user", "tool"):
-            with suppress(Unwritable):
-                first = messages_behind(data, tokenizer, [{"role": role, "content": "1"}])[0]
-                found |= {role: first} if first in special_ids(tokenizer) else {}
-    return found
-
-
-def probe_call(data: DataConfig, tokenizer: Any) -> str:
-    """Return the assistant's turn in which it calls TOOL with the text ANSWER; empty if the template writes none."""
-    prompt = _attempt(data, tokenizer, [QUESTION], True, [TOOL])
-    whole = _attempt(data, tokenizer, [QUESTION, _calling(TOOL_NAME)], False, [TOOL])
-    shared = commonprefix([prompt.removesuffix(frame(data, tokenizer).opened), whole])
-    return whole[len(shared) :].rstrip() if ANSWER in whole else ""
-
-
-def _calling(name: str) -> Turn:
-    call = {"id": CALL_ID, "type": "function", "function": {"name": name, "arguments": {"text": ANSWER}}}
-    return {"role": "assistant", "content": "", "tool_calls": [call]}
-
-
-def ends_of_turn(data: DataConfig, model: str | Path, tokenizer: Any) -> set[int]:
-    """Return the tokens that end the policy's turns: where transformers stops, the tokenizer's and the template's."""
-    ends = {tokenizer.eos_token_id, *closing_tokens(data, tokenizer), *stop_tokens(generation_settings(model))}
-    return ends - {None}
-
-
-def messages_behind(
-    data: DataConfig,
-    tokenizer: Any,
-    messages: Sequence[Turn],
-    last: int | None = None,
-    ends: Container[int] = (),
-    called: str = "tool",
-) -> list[int]:
-    """Return the tokens that the template writes behind an assistant's turn. Raises Unwritable, naming the role.
-
-    They are the end of that turn, these messages, and the opening of the next turn. The first is left out if the turn's
-    `last` token already is that one, or one of the `ends`. `called` is the tool that the turn has called.
-    """
-    messages = [{"tool_call_id": CALL_ID} | turn if turn["role"] == "tool" else turn for turn in messages]
-    try:
-        token_ids = _encoded(tokenizer, _behind(data, tokenizer, messages, called))
-    except Unwritable:
-        render(data, tokenizer, [QUESTION])  # the template may be missing or broken
-        for count in range(1, len(messages)):  # name the first message at fault
-            _behind(data, tokenizer, messages[:count], called)
-        raise
-    return token_ids[1:] if token_ids[:1] == [last] or last in ends else token_ids
-
-
-def _behind(data: DataConfig, tokenizer: Any, messages: Sequence[Turn], called: str) -> str:
-    """Render messages behind a stand-in for the policy's turn: an answer, or a tool call if the template needs one."""
-    marked, marks = _marked(messages)
-    role, fault = messages[-1]["role"], ""
-    stand_ins = [{"role": "assistant", "content": ANSWER}, _calling(called)][: 1 + (messages[0]["role"] == "tool")]
-    for turn in stand_ins:
-        try:
-            probed, text = (
-                _rendered(data, tokenizer, [QUESTION, turn, *turns], True).partition(ANSWER)[2]
-                for turns in (marked, messages)
-            )
-        except Exception as error:  # as in `render`
-            fault = fault or _reason(error)
-            continue
-        if all(mark in probed for mark in marks):
-            return text.removeprefix(_rest_of_call(data, tokenizer, turn) if "tool_calls" in turn else "")
-    does = f"fails on a message of role {role} ({fault})" if fault else f"drops a message of role {role}"
-    fix = "join it with the message before" if role == "user" else "send its text as role user"
-    raise Unwritable(f"this model's chat template {does} after the policy's turn; {fix}")
-
-
-def _rest_of_call(data: DataConfig, tokenizer: Any, turn: Turn) -> str:
-    """Return what a template writes between a call's last argument and the end of the turn."""
-    rest = _attempt(data, tokenizer, [QUESTION, turn], False).partition(ANSWER)[2].rstrip()
-    if not rest or not _around_answer(data, tokenizer, [QUESTION])[1]:
-        return rest
-    return rest.removesuffix(tokenizer.convert_ids_to_tokens(_encoded(tokenizer, rest)[-1]))
-
-
-def _encoded(tokenizer: Any, text: str) -> list[int]:
-    return list(tokenizer(text, add_special_tokens=False)["input_ids"])
-
-
-def check_opens_turn(data: DataConfig, tokenizer: Any, chat: Sequence[Turn], where: str) -> None:
-    """Raises UserError if a template ignores add_generation_prompt, unless an answer would begin right there anyway."""
-    asked = render(data, tokenizer, chat, where)
-    before, _ = _around_answer(data, tokenizer, chat)
-    if (
-        asked == render(data, tokenizer, chat, where, add_generation_prompt=False)
-        and before
-        and before.strip() != asked.strip()
-    ):
-        raise UserError(
-            f"{where}: this model's chat template ignores add_generation_prompt: {before.removeprefix(asked)!r} is "
-            "missing before a response; add it to the template, or use data.chat_template=false"
-        )
-
-
-def special_ids(tokenizer: Any) -> set[int]:
-    added = {i for i, token in tokenizer.added_tokens_decoder.items() if token.special}
-    return {*tokenizer.all_special_ids, *added}
-
-
-def _around_answer(data: DataConfig, tokenizer: Any, chat: Sequence[Turn]) -> tuple[str, str]:
-    """Return what the template writes before and behind an assistant's answer to a chat."""
-    whole = render(data, tokenizer, [*chat, {"role": "assistant", "content": ANSWER}], add_generation_prompt=False)
-    before, _, behind = whole.rpartition(ANSWER)
-    return before, behind if before else ""
-
-
-def _openings(text: str) -> str:
-    found = OPENINGS.search(text)
-    return found[0] if found else ""

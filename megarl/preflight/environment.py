@@ -10,8 +10,9 @@ from megarl.config import Config, RewardConfig
 from megarl.config.evaluation_sets import VERIFIERS
 from megarl.data.loading import Splits
 from megarl.data.prompts import checked_prompts
-from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, messages_behind, render
+from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, render
 from megarl.data.tokenizer import load_tokenizer
+from megarl.data.turn_frame import messages_behind
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.multi_turn.parsing import Parser

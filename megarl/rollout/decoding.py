@@ -9,7 +9,7 @@ import numpy as np
 
 from megarl.config import Config
 from megarl.data.image_processor import image_processor
-from megarl.data.templates import closing_tokens, ends_of_turn, frame
+from megarl.data.turn_frame import closing_tokens, ends_of_turn, frame
 from megarl.rewards import Reward, parts_of
 from megarl.types import UserError
 

@@ -10,8 +10,9 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.data.templates import CLOCK, ends_of_turn
+from megarl.data.templates import CLOCK
 from megarl.data.tokenizer import load_tokenizer
+from megarl.data.turn_frame import ends_of_turn
 from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.run.model_card import ModelCard, template_arguments

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config import Config, yaml12
-from megarl.data.templates import CLOCK, probe_call, template_defaults
+from megarl.data.templates import CLOCK, template_defaults
+from megarl.data.turn_frame import probe_call
 from megarl.models.adapters import RANKS, adapted_rows, trained_parts
 from megarl.models.family import architecture, config_corrections, read_hf_config
 from megarl.models.storage.find_model import published_name

@@ -12,7 +12,8 @@ from megarl.data.demonstrations import Demonstrations
 from megarl.data.problems import Problem
 from megarl.data.prompt_checks import check_prompts
 from megarl.data.prompts import load_problems
-from megarl.data.templates import CLOCK, closing_tokens
+from megarl.data.templates import CLOCK
+from megarl.data.turn_frame import closing_tokens
 from megarl.types import UserError
 
 WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")

@@ -3,7 +3,8 @@ from odd_tokenizers import CHATML, LLAMA_3, MISTRAL, THINKING, byte_level
 
 from megarl.config import DataConfig
 from megarl.data.prompts import Problem, encode_prompts
-from megarl.data.templates import frame, messages_behind, render
+from megarl.data.templates import render
+from megarl.data.turn_frame import frame, messages_behind
 from megarl.types import UserError
 
 DATA = DataConfig(train="x", chat_template=True)

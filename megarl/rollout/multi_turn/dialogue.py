@@ -10,16 +10,8 @@ from copy import copy
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
-from megarl.data.templates import (
-    LOST_TOOLS,
-    Tools,
-    Unwritable,
-    calls_of,
-    chat_of,
-    check_written,
-    messages_behind,
-    render,
-)
+from megarl.data.templates import LOST_TOOLS, Tools, Unwritable, calls_of, chat_of, check_written, render
+from megarl.data.turn_frame import messages_behind
 from megarl.environments.messages import Failed, Over, Rendered, Turn
 from megarl.plugins.images import images_of
 from megarl.rollout.decoding import Reader

@@ -22,10 +22,9 @@ from megarl.data.templates import (
     TOOL_NAME,
     Tools,
     check_written,
-    probe_call,
-    special_ids,
     template_defaults,
 )
+from megarl.data.turn_frame import probe_call, special_ids
 from megarl.environments.messages import Format, ReadRequest, WriteReply
 from megarl.rewards.pool import worker_count
 from megarl.rollout.decoding import Reader
