@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import queue
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import cache, partial
@@ -15,7 +16,7 @@ from typing import Any
 
 import torch
 from megatron.core.dist_checkpointing.strategies import filesystem_async
-from megatron.core.distributed import param_and_grad_buffer
+from megatron.core.distributed import DistributedDataParallel, param_and_grad_buffer
 from megatron.core.ssm.gated_delta_net import common, gdn
 from megatron.core.tensor_parallel import layers, random
 from megatron.core.transformer.moe import moe_utils
@@ -81,6 +82,14 @@ def has_apex() -> bool:
 def without_apex_check() -> AbstractContextManager[None]:
     """Let Megatron build its output layer with gradient accumulation fusion: that layer's GEMMs are never run."""
     return patched(layers, "_grad_accum_fusion_available", True)
+
+
+def weak_gradient_hooks() -> AbstractContextManager[None]:
+    """Have DDP's gradient hooks refer to it weakly. The optimizer's shards of a float32 parameter are views, which hold
+    its autograd node and hook in C++: the garbage collector can't see that cycle, and would never free the learner."""
+    target = "DistributedDataParallel._make_backward_post_hook"
+    make = original(DistributedDataParallel, target)
+    return patched(DistributedDataParallel, target, lambda ddp, param: make(weakref.proxy(ddp), param))
 
 
 def forget_routing(dispatcher: Any) -> None:

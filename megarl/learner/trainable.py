@@ -12,6 +12,7 @@ from megatron.core.optimizer.clip_grads import clip_grad_by_total_norm_fp32
 from torch import Tensor
 
 from megarl.config import LearnerConfig, OptimConfig
+from megarl.learner.megatron_patches import weak_gradient_hooks
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.optimizer_state import parts_of, prepare
 from megarl.learner.update_configs import ddp_config, optimizer_config
@@ -35,7 +36,8 @@ class Trainable:
         settings = ddp_config(learner, sharded)
         if settings.overlap_grad_reduce and module.chunks[-1].post_process and output_weight(module).requires_grad:
             self._output_node = _give_placeholder_grad(output_weight(module))
-        self.chunks = [DistributedDataParallel(module.config, settings, chunk) for chunk in module.chunks]
+        with weak_gradient_hooks():
+            self.chunks = [DistributedDataParallel(module.config, settings, chunk) for chunk in module.chunks]
         if settings.overlap_grad_reduce:  # the schedule reduces in the last micro-batch only
             no_sync = [chunk.no_sync for chunk in self.chunks]
             module.config.no_sync_func = no_sync if len(no_sync) > 1 else no_sync[0]

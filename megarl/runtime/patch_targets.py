@@ -46,6 +46,12 @@ TARGETS = {
         uses=(("ColumnParallelLinear.__init__", "not _grad_accum_fusion_available"),),
         always=True,
     ),
+    "DistributedDataParallel._make_backward_post_hook": megatron(
+        "distributed.distributed_data_parallel",
+        "self, param",
+        (("DistributedDataParallel.__init__", "register_hook(self._make_backward_post_hook(param))"),),
+        always=True,
+    ),
     "output_layer.forward": megatron(
         "models.gpt.gpt_model",
         uses=(("GPTModel._postprocess", "logits, _ = self.output_layer(hidden_states,"),),
