@@ -179,9 +179,11 @@ def _launch_all(shape: Shape) -> None:
         # The last tile of `linear_logprob` on the second of two ranks: the row stride is a multiple of 16, but the
         # vocabulary fills only a part.
         logits, grad = (array(1024, 8192, dtype=kind)[:, : shape.valid % 8192] for kind in (dtype, out))
-        kernels.logit_stats(logits, targets, shape.columns, 1.0)
-        for by_entropy in (None, value):
-            kernels.logit_grad(logits, targets, value, value, value, value, by_entropy, shape.columns, 1.0, grad)
+        for soft_cap in (None, 30.0):
+            kernels.logit_stats(logits, targets, shape.columns, 1.0, soft_cap=soft_cap)
+            for by_entropy in (None, value):
+                of_tokens = targets, value, value, value, value, by_entropy
+                kernels.logit_grad(logits, *of_tokens, shape.columns, 1.0, grad, soft_cap=soft_cap)
     for slices in (1, 5, 16):
         kernels.merge_stats(array(slices, tokens, 4), 1.0)
     for recipe, correction in itertools.product(shipped_recipes(), (None, value)):

@@ -15,11 +15,12 @@ Op = TypeVar("Op", bound=Callable[..., Any])
 
 def also_keep(op: Op) -> Op:
     """Let an op take its old arguments too. All are required, so their number tells the two forms apart."""
-    old, count = _OLD[op.__name__], len(inspect.signature(op).parameters)
+    old, count = _OLD[op.__name__], len(inspect.signature(op).parameters.keys() - {"soft_cap"})
 
     @wraps(op)
     def either(*arguments: Any, **named: Any) -> Any:
-        return old(op, *arguments, **named) if len(arguments) + len(named) > count else op(*arguments, **named)
+        is_old_form = len(arguments) + len(named.keys() - {"soft_cap"}) > count
+        return old(op, *arguments, **named) if is_old_form else op(*arguments, **named)
 
     return either  # type: ignore[return-value]
 

@@ -17,13 +17,7 @@ from megarl.models.architecture import Architecture
 from megarl.ops import implementation
 from megarl.types import UserError
 
-WIDE_FLASH = (
-    (8, 0),
-    (9, 0),
-    (10, 0),
-    (12, 0),
-)  # where flash-attn 2 takes heads of more than 192from megarl.types import UserError
-
+WIDE_FLASH = ((8, 0), (9, 0), (10, 0), (12, 0))  # where flash-attn 2 takes heads of more than 192
 SINK_HEADS = (64, 128, 256)  # for others cuDNN's gradient of the sinks is wrong before 9.26 (TransformerEngine#3249)
 
 

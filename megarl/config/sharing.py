@@ -18,7 +18,7 @@ def layout_obstacle(learner: LearnerConfig, arch: Architecture | None, fused: bo
     if arch is None:
         return None
     if not arch.shares_prompts:
-        return "gated delta nets start every sequence from an empty state"
+        return "recurrent layers start every sequence from an empty state"
     heads = arch.num_attention_heads // learner.tensor_model_parallel_size
     if fused and heads < learner.context_parallel_size:
         return f"learner.context_parallel_size={learner.context_parallel_size} exceeds a TP rank's {heads} head(s)"

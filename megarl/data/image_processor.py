@@ -191,7 +191,9 @@ class Tiles(ImageProcessor):
 
 PROCESSORS: dict[str, type[ImageProcessor]] = {  # by model_type
     "idefics3": Tiles,
+    "qwen2_5_vl": Patches,
     "qwen3_vl": Patches,
+    "qwen3_vl_moe": Patches,
     "qwen3_5": Patches,
     "qwen3_5_moe": Patches,
 }

@@ -59,6 +59,7 @@ def policy_head(
             "logits_dtype": dtype,
             "support": batch.support(micro.token.flatten()),
             "allowed": allowed,
+            "soft_cap": module.config.logit_soft_cap,
         }
         if loss:
             of_tile = loss(micro.token.flatten()[keep], hidden.device)

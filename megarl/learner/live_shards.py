@@ -30,7 +30,7 @@ class LiveShards:
         factors: Sequence[tuple[Weight, Tensor]] = (),
     ) -> None:
         self.device, self._value = mesh.device, value
-        self._arch = arch
+        self._arch, self._tp_rank, self._tp_size = arch, mesh.tp_rank, mesh.tp_size
         self.boxes: Shards = {}
         self._parameters: dict[str, dict[int, tuple[Weight, Tensor, int]]] = defaultdict(dict)  # by expert
         self._last: tuple[Weight, dict[int, list[Tensor]]] | None = None  # a row, and each expert's unpacked tensors
@@ -42,7 +42,7 @@ class LiveShards:
             if experts := self._parameters.get(section_of(name)[0]):
                 group = mesh.etp_group if "*" in name else mesh.tp_group
                 held = place.whole.along(EXPERTS, range(min(experts), max(experts) + 1))
-                if box := megatron_shard(place, held, group.rank(), group.size()):
+                if box := megatron_shard(place, held, group.rank(), group.size(), arch):
                     self.boxes[name] = box
 
     def read(self, name: str, box: Box) -> Tensor:
@@ -52,11 +52,17 @@ class LiveShards:
         weight = experts[held.experts.start][0]
         if not self._last or self._last[0] is not weight:
             self.forget()
-            self._last = weight, {i: weight.layout.unpack(self._value(experts[i][1]), self._arch) for i in held.experts}
+            self._last = weight, {i: self._unpacked(weight, experts[i][1]) for i in held.experts}
         parts = [self._last[1][expert][experts[expert][2]] for expert in box.experts]
         if section is not None:
             parts = [weight.layout.sections_of(part)[section] for part in parts]
         return read_box([*map(as_matrix, parts)], held.along(EXPERTS, box.experts), box)
+
+    def _unpacked(self, weight: Weight, param: Tensor) -> list[Tensor]:
+        """Return this rank's part of each Hugging Face tensor of a parameter."""
+        if rows := weight.layout.unequal_rows(self._tp_rank, self._tp_size, self._arch):
+            return list(self._value(param).split([len(span) for span in rows]))
+        return weight.layout.unpack(self._value(param), self._arch)
 
     def forget(self) -> None:
         """Drop the parameter that was read last: it may be a copy, which an update would outdate."""

@@ -189,7 +189,7 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
     config = megatron_config(learner, "megatron", fields, builder.config_class)
     config.with_transformer_engine = with_transformer_engine
     config.rotary_inv_freq, config.rotary_inv_freq_of_windows = inv_freq, inv_freq_of_windows
-    config.rotary_scale = rotary_scale
+    config.rotary_scale, config.logit_soft_cap = rotary_scale, arch.logit_soft_cap
     config.router_aux_loss, config.layers_with_experts = learner.router_aux_loss, with_experts
     return config
 

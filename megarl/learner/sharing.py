@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from megatron.core.transformer.utils import is_layer_window_attention
 from torch import Tensor
 
 from megarl.config import LearnerConfig
@@ -21,6 +20,7 @@ from megarl.learner.modules.layers import RotaryAttention, exchanged_heads
 from megarl.learner.modules.packed import PackedSequences
 from megarl.learner.modules.shared_prompts import attend_locally
 from megarl.models.architecture import Architecture
+from megarl.models.layouts import AttentionShape
 from megarl.runtime.patches import patched
 
 # (tokens, the segment that they continue). Behind the short root, one key too many or too few changes much. The long
@@ -46,12 +46,10 @@ def tree_attention_fault(stage: Stage, arch: Architecture, mesh: Mesh) -> str | 
 
     It makes no collective call, so a failure on one rank leaves no other waiting.
     """
-    config = stage.config
-    has_window = partial(is_layer_window_attention, config.window_size, config.window_attn_skip_freq)
-    kinds = {bool(has_window(layer.layer_number)): layer.self_attention.core_attention for layer in stage.layers}
-    for windowed, core in kinds.items():
+    kinds = {shape: layer for layer in stage.layers if (shape := arch.attention_of(layer.layer_number - 1))}
+    for shape, layer in kinds.items():
         try:
-            errors = _errors(core, arch, mesh, (arch.window or 0) * windowed)
+            errors = _errors(layer.self_attention.core_attention, shape, mesh)
         except Exception as error:
             said = str(error).strip().partition("\n")[0][:200]
             return f"tree attention failed its start-up check with {type(error).__name__}: {said}"
@@ -61,17 +59,17 @@ def tree_attention_fault(stage: Stage, arch: Architecture, mesh: Mesh) -> str | 
     return None
 
 
-def _errors(core: Any, arch: Architecture, mesh: Mesh, window: int) -> dict[str, float]:
+def _errors(core: Any, shape: AttentionShape, mesh: Mesh) -> dict[str, float]:
     lengths, prefix = torch.tensor(SEGMENTS).T.contiguous()
-    lengths[0] += window
+    lengths[0] += shape.window or 0
     ends, contexts = F.pad(lengths.cumsum(0), (1, 0)), F.pad((lengths + before(lengths, prefix)).cumsum(0), (1, 0))
     unrolled = paths(ends, prefix, torch.arange(len(lengths))).to(mesh.device)
     own = torch.arange(int(ends[-1])) + (contexts - ends)[1:].repeat_interleave(lengths)  # places in `unrolled`
 
-    heads, groups = (max(count // mesh.tp_size, 1) for count in (arch.num_attention_heads, arch.num_query_groups))
+    heads, groups = (max(count // mesh.tp_size, 1) for count in (shape.num_attention_heads, shape.num_query_groups))
     heads, groups = (exchanged_heads(count, heads, mesh.cp_size)[0] for count in (heads, groups))
     random = partial(torch.randn, generator=torch.Generator().manual_seed(0))
-    *inputs, noise = (random(len(own), n, arch.head_dim).to(mesh.device) for n in (heads, groups, groups, heads))
+    *inputs, noise = (random(len(own), n, shape.head_dim).to(mesh.device) for n in (heads, groups, groups, heads))
     names = ("query gradient", "key gradient", "value gradient")
     leaves = {name: x.requires_grad_() for name, x in zip(names, inputs, strict=True)}
     if core.softmax_offset is not None and core.softmax_offset.requires_grad:
@@ -86,7 +84,7 @@ def _errors(core: Any, arch: Architecture, mesh: Mesh, window: int) -> dict[str,
         PackedSequences.of(ends.int(), prefix, mesh.device),
         PackedSequences.of(contexts.int(), None, mesh.device),
     )
-    with torch.enable_grad(), _local_attention(core, heads, arch.head_dim) as attend:
+    with torch.enable_grad(), _local_attention(core, heads, shape.head_dim) as attend:
         found = results(attend(*(x.to(dtype) for x in inputs), tree))
         expected = results(attend(*(x[unrolled].to(dtype) for x in inputs), rows)[own.to(mesh.device)])
     return dict(zip(("output", *leaves), map(_largest_error, found, expected), strict=True))

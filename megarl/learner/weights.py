@@ -25,6 +25,7 @@ from megarl.runtime.phases import get_on
 from megarl.types import UserError
 
 BUCKET_BYTES = 256 * 2**20
+STORED_BUFFERS = ("expert_bias", "layer_scalar")  # weights that are never trained
 LAYER = re.compile(r"decoder\.layers\.(\d+)\.")
 EXPERT = re.compile(r"(?<=\.local_experts\.)\d+")
 GROUPED_EXPERT = re.compile(r"(?<=\.experts\.)(linear_fc\d\.[a-z]+)(\d+)$")  # in Transformer Engine's grouped GEMM
@@ -51,14 +52,14 @@ def load_hf_weights(
 
 
 def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor]]:
-    """Return this rank's parameters and routers' biases with their rows of the weight table, in the model's order.
+    """Return this rank's parameters and stored buffers with their rows of the weight table, in the model's order.
 
     A critic's value head and adapters are left out. Unknown names raise.
     """
     tensors: dict[str, Tensor] = {}
     for place, module in model.named_modules():
-        biases = [(name, buffer) for name, buffer in module.named_buffers(recurse=False) if name == "expert_bias"]
-        tensors |= {f"{place}.{name}": tensor for name, tensor in [*module.named_parameters(recurse=False), *biases]}
+        stored = [(name, buffer) for name, buffer in module.named_buffers(recurse=False) if name in STORED_BUFFERS]
+        tensors |= {f"{place}.{name}": tensor for name, tensor in [*module.named_parameters(recurse=False), *stored]}
     fused_norms = any(name.endswith("layer_norm_weight") for name in tensors)
     table = {weight.megatron: weight for weight in weight_table(arch, fused_norms)}
     return [

@@ -7,13 +7,15 @@ in its `Family`; its Megatron side is in learner/families.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
 from megarl.models.keys import Experts, Family, check_rope, check_sizes
-from megarl.models.layouts import Layout, Shape, Weight
+from megarl.models.layouts import AttentionShape, Layout, QueryGroups, Shape, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -42,11 +44,14 @@ class Architecture:
     window: int | None = None  # tokens that the `windowed` layers see
     windowed: tuple[bool, ...] = ()  # for each layer; empty: all layers see every token
     gemma: bool = False  # only selects a subclass, see __new__
+    logit_soft_cap: float | None = None  # the logits become cap * tanh(logits / cap)
 
     fits_transformer_engine: ClassVar[bool] = True  # False: megarl's own layers on GPUs too
     shares_prompts: ClassVar[bool] = True  # several responses can continue one pass over their prompt
     recurrent: ClassVar[bool] = False  # some layers keep a state in place of keys and values
     stacks_experts: ClassVar[bool] = False  # exports hold a layer's experts as gate_up_proj and down_proj, [E, O, I]
+    splits_kv_heads: ClassVar[bool] = True  # the learner's tensor-parallel ranks may outnumber the key-value heads
+    final_norm: ClassVar[str] = "model.norm"
 
     def __new__(cls, *_: Any, **fields: Any) -> Architecture:
         """Programs that pass sinks=True or gemma=True get the subclass that has this default."""
@@ -100,8 +105,34 @@ class Architecture:
         found: Any = Glm4MoeRotaryEmbedding(hf_config)
         return found.inv_freq.float(), found.attention_scaling, None
 
+    # What each layer consists of. A family whose layers differ overrides the first three.
+
+    def attention_of(self, layer: int) -> AttentionShape | None:
+        """Return the shape of a layer's attention; None if it has no attention."""
+        window = self.window if self.windowed and self.windowed[layer] else None
+        return AttentionShape(self.num_attention_heads, self.num_query_groups, self.head_dim, window)
+
     def has_experts(self, layer: int) -> bool:
         return self.experts is not None and layer >= self.experts.first_layer
+
+    def dense_features(self, layer: int) -> int:
+        """Return the features of a layer's MLP; 0 if it has experts instead, or no MLP."""
+        return 0 if self.has_experts(layer) else self.ffn_hidden_size
+
+    @cached_property
+    def attentions(self) -> tuple[AttentionShape, ...]:
+        """The shapes of all layers that have attention."""
+        return tuple(filter(None, map(self.attention_of, range(self.num_layers))))
+
+    @cached_property
+    def layer_kinds(self) -> dict[int, int]:
+        """The first layer of each kind, and how many layers are like it."""
+        kinds = [(self.attention_of(i), self.has_experts(i), self.dense_features(i)) for i in range(self.num_layers)]
+        return {kinds.index(kind): count for kind, count in Counter(kinds).items()}
+
+    @property
+    def expert_layers(self) -> int:
+        return sum(count for layer, count in self.layer_kinds.items() if self.has_experts(layer))
 
     def padded_vocab_size(self, tensor_model_parallel_size: int) -> int:
         return -(-self.vocab_size // tensor_model_parallel_size) * tensor_model_parallel_size
@@ -109,23 +140,43 @@ class Architecture:
     # The weight table. Names are relative to a layer; `fused_norms` is as in `weight_table`.
 
     def layer_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
-        mlp = self.moe_weights() if self.has_experts(layer) else self.mlp_weights("mlp.", "mlp.", self.ffn_hidden_size)
+        features = self.dense_features(layer)
+        mlp = self.mlp_weights("mlp.", "mlp.", features) if features else self.moe_weights()
         return [*self.attention_weights(layer, fused_norms), self.mlp_norm(layer, fused_norms), *mlp]
 
     def attention_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
         """Return the rows of a layer's attention and of the norm before it."""
-        hidden, queries = self.hidden_size, self.num_attention_heads * self.head_dim
-        outputs = {"q_proj": queries} | dict.fromkeys(("k_proj", "v_proj"), self.num_query_groups * self.head_dim)
+        shape, hidden = self.attention_of(layer), self.hidden_size
+        assert shape, "this layer has no attention"
+        parts = zip(shape.projections, shape.group_rows, strict=True)
+        outputs = {f"{part}_proj": shape.num_query_groups * rows for part, rows in parts}
+        layout = self._qkv_layout(shape)
         rows = [
-            Weight.of("linear_qkv.weight", {f"{n}.weight": (size, hidden) for n, size in outputs.items()}, Layout.QKV),
-            Weight.of("linear_proj.weight", {"o_proj.weight": (hidden, queries)}, Layout.ROW),
+            Weight.of("linear_qkv.weight", {f"{n}.weight": (size, hidden) for n, size in outputs.items()}, layout),
+            Weight.of("linear_proj.weight", {"o_proj.weight": (hidden, outputs["q_proj"])}, Layout.ROW),
         ]
-        if self.qk_norm:
-            rows += [Weight.of(f"{x}_layernorm.weight", {f"{x}_norm.weight": (self.head_dim,)}) for x in "qk"]
+        for part in shape.projections[:2] if self.qk_norm else "":
+            rows += [Weight.of(f"{part}_layernorm.weight", {f"{part}_norm.weight": (shape.head_dim,)})]
         if self.qkv_bias:
-            rows += [Weight.of("linear_qkv.bias", {f"{n}.bias": (size,) for n, size in outputs.items()}, Layout.QKV)]
+            rows += [Weight.of("linear_qkv.bias", {f"{n}.bias": (size,) for n, size in outputs.items()}, layout)]
         norm = "self_attention.linear_qkv.layer_norm_weight" if fused_norms else "input_layernorm.weight"
         return [self.norm(norm, "input_layernorm"), *(row.under("self_attention.", "self_attn.") for row in rows)]
+
+    def _qkv_layout(self, shape: AttentionShape) -> Layout:
+        usual = AttentionShape(self.num_attention_heads, self.num_query_groups, self.head_dim, shape.window)
+        return Layout.QKV if shape == usual else QueryGroups(shape=shape)
+
+    def embedding_weights(self) -> list[Weight]:
+        """Return the rows, under their whole names, of what the first stage holds besides the embedding."""
+        return []
+
+    def is_unused(self, name: str) -> bool:
+        """Return whether published files may hold this tensor although the model doesn't read it."""
+        return name.startswith(tuple(f"model.layers.{self.num_layers + i}." for i in range(self.draft_layers)))
+
+    def weight_aliases(self) -> dict[str, str]:
+        """Return the weights that only vLLM has, each with the Hugging Face tensor that it copies into them."""
+        return {}
 
     def mlp_norm(self, layer: int, fused_norms: bool) -> Weight:
         fused = fused_norms and not self.has_experts(layer)
@@ -167,9 +218,14 @@ class Architecture:
     def sharded_sizes(self) -> dict[str, int]:
         """Return the sizes that the tensor-parallel size must divide, by their names in a message."""
         widths = {self.experts.ffn_hidden_size, self.experts.shared_ffn_hidden_size} if self.experts else set()
-        widths |= set() if self.has_experts(0) else {self.ffn_hidden_size}
-        heads = {"query heads": self.num_attention_heads, "key-value heads": self.num_query_groups}
-        return heads | {"MLP features": math.gcd(*widths)}
+        widths |= {self.dense_features(layer) for layer in self.layer_kinds}
+        groups = math.gcd(*(shape.num_query_groups for shape in self.attentions))
+        return {"query heads": self.num_attention_heads, "key-value heads": groups, "MLP features": math.gcd(*widths)}
+
+    def _fits_kv_heads(self, size: int) -> bool:
+        """Return whether each of `size` ranks gets whole key-value heads, or shares one with its neighbours."""
+        counts = {shape.num_query_groups for shape in self.attentions}
+        return all(count % size == 0 or size % count == 0 for count in counts)
 
     def check_layout(
         self,
@@ -181,11 +237,14 @@ class Architecture:
         """Raises UserError, naming the sizes that this model allows, if a parallel size doesn't divide it."""
         tp, pp, ep = tensor_model_parallel_size, pipeline_model_parallel_size, expert_model_parallel_size
         chunks, sizes = virtual_pipeline_model_parallel_size, self.sharded_sizes()
-        if (common := math.gcd(*sizes.values())) % tp:
+        divided = [size for name, size in sizes.items() if name != "key-value heads" or not self.splits_kv_heads]
+        common = math.gcd(*divided, *(shape.features for shape in set(self.attentions)))
+        allowed = [size for size in _divisors(common) if self._fits_kv_heads(size)]
+        if tp not in allowed:
             raise UserError(
                 f"learner.tensor_model_parallel_size={tp} does not divide this model's "
                 f"{_listed([f'{size} {name}' for name, size in sizes.items()], 'and')}; "
-                f"it allows {_listed(_divisors(common))}"
+                f"it allows {_listed(allowed)}"
             )
         if self.num_layers < pp * chunks:
             times = f" x virtual_pipeline_model_parallel_size={chunks}" * (chunks > 1)
@@ -205,11 +264,11 @@ class Architecture:
     def check_engine_layout(self, size: int, expert_parallel: bool) -> None:
         """Raises UserError if vLLM can't shard this model `size` ways. It replicates key-value heads as needed."""
         sizes = self.sharded_sizes()
-        shared = sizes.pop("key-value heads", 1)
+        sizes.pop("key-value heads", None)
         sizes.pop("latent features", None)  # replicated too
         if expert_parallel:
             sizes.pop("MLP features", None)
-        allowed = [n for n in _divisors(math.gcd(*sizes.values())) if shared % n == 0 or n % shared == 0]
+        allowed = [n for n in _divisors(math.gcd(*sizes.values())) if self._fits_kv_heads(n)]
         if size not in allowed:
             nearest = max(n for n in allowed if n < size)
             raise UserError(
@@ -227,17 +286,24 @@ class Architecture:
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         """Raises UserError for options with which vLLM can't serve this model, on GPUs or on CPUs."""
 
-    # The planner's estimates. Where layers differ, those of one layer are the mean.
+    # The planner's estimates
 
     @property
     def global_layers(self) -> int:
         """The number of layers whose attention sees the whole sequence."""
-        return self.num_layers - sum(self.windowed)
+        return sum(shape.window is None for shape in self.attentions)
 
     @property
     def pair_products(self) -> int:
-        """The multiplications of a layer for a token and one that it sees: with its key, and with its value."""
-        return 2 * self.num_attention_heads * self.head_dim
+        """The multiplications for a token and one that it sees, with its key and its value, in a global layer."""
+        return self.all_pair_products(windowed=False) // max(self.global_layers, 1)
+
+    def all_pair_products(self, windowed: bool) -> int:
+        """Return the sum of `pair_products` over the layers with a window, or over those without."""
+        return sum(self._pair_products(shape) for shape in self.attentions if bool(shape.window) == windowed)
+
+    def _pair_products(self, shape: AttentionShape) -> int:
+        return 2 * shape.num_attention_heads * shape.head_dim
 
     @property
     def mlp_features(self) -> int:
@@ -248,7 +314,15 @@ class Architecture:
 
     def cached_numbers(self, tensor_parallel_size: int) -> float:
         """Return the values per token in the KV cache of one of an engine's workers, without layers with a window."""
-        return 2 * self.global_layers * max(self.num_query_groups / tensor_parallel_size, 1) * self.head_dim
+        return self._cached_numbers(tensor_parallel_size, windowed=False)
+
+    def windowed_numbers(self, tensor_parallel_size: int) -> float:
+        """Return `cached_numbers` for the layers with a window, which keep only a sequence's last tokens."""
+        return self._cached_numbers(tensor_parallel_size, windowed=True)
+
+    def _cached_numbers(self, workers: int, windowed: bool) -> float:
+        shapes = (shape for shape in self.attentions if bool(shape.window) == windowed and shape.projections != "q")
+        return sum(2 * max(shape.num_query_groups / workers, 1) * shape.head_dim for shape in shapes)
 
     def state_bytes(self, width: int) -> int:
         """Return the bytes that an engine keeps for a sequence of any length; `width`: those of an activation."""
@@ -259,6 +333,16 @@ class Architecture:
         return 0
 
     def activation_numbers(self, local: bool = False) -> tuple[int, int]:
+        """Return the mean of `layer_activations` over the layers."""
+        numbers = [self.layer_activations(layer, local) for layer in range(self.num_layers)]
+        attention, mlp = (sum(of_layers) // self.num_layers for of_layers in zip(*numbers, strict=True))
+        return attention, mlp
+
+    def active_features(self, layer: int) -> int:
+        """Return the features of a layer's MLP, or of all its experts, that a token goes through."""
+        return self.mlp_features if self.has_experts(layer) else self.dense_features(layer)
+
+    def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
         """Return how many values per token the backward pass of a layer needs: (for attention, for the MLP).
 
         Attention: inputs and outputs of both norms, queries, keys, values, the attention output, and the inputs of the
@@ -267,10 +351,11 @@ class Architecture:
         `local`: for megarl's own layers (float32 and CPUs) instead of Transformer Engine's. They also keep the values
         that a norm scales, the attention output as the next product takes it, and the steps of an unfused SwiGLU.
         """
-        queries, keys = self.num_attention_heads * self.head_dim, self.num_query_groups * self.head_dim
+        shape = self.attention_of(layer) or AttentionShape(0, 0, 0)
+        queries, keys = shape.num_attention_heads * shape.head_dim, shape.num_query_groups * shape.head_dim
         of_features, more = (5, 1) if local else (3, 0)
-        mlp = of_features * self.mlp_features
-        if self.experts:  # they get copies of the tokens
+        mlp = of_features * self.active_features(layer)
+        if self.experts and self.has_experts(layer):  # they get copies of the tokens
             mlp += (1 + more) * self.experts.per_token * self.hidden_size
         attention = (4 + 2 * more) * self.hidden_size + (2 + more) * queries + 2 * keys
         return attention + (1 + more) * (queries + keys) * self.qk_norm, mlp

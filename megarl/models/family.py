@@ -14,11 +14,13 @@ from megarl.models.architecture import Architecture as Architecture
 from megarl.models.families import (
     deepseek_v3,
     gemma3,
+    gemma4,
     glm4_moe,
     glm4_moe_lite,
     gpt_oss,
     llama,
     mistral,
+    nemotron_h,
     qwen2,
     qwen3,
     qwen3_5,
@@ -46,6 +48,8 @@ MODULES = (
     qwen3_5,
     qwen3_5_moe,
     glm4_moe_lite,
+    gemma4,
+    nemotron_h,
 )
 FAMILIES = {module.FAMILY.model_type: module.FAMILY for module in MODULES}
 _ALIASES = {alias: family for family in FAMILIES.values() for alias in family.aliases}

@@ -142,6 +142,10 @@ class Family:
     implied: Mapping[str, Any] = field(default_factory=dict)  # what transformers assumes, and vLLM must be told
     remote_classes: tuple[str, ...] = ()  # in published auto_maps: transformers' own classes compute the same
     aliases: tuple[str, ...] = ()  # other published model_types of this model, which vLLM knows and transformers not
+    rope_types: Mapping[str, set[str]] = field(default_factory=dict)  # beside those of ROPE, with their keys
+    stored_prefixes: Mapping[str, str] = field(default_factory=dict)  # of tensors in a causal LM -> in published files
+    # Settings with which every release of transformers computes what vLLM and the learner do.
+    in_transformers: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.sinks or self.gemma:
@@ -152,6 +156,11 @@ class Family:
         """Return whether transformers' own classes stand in for all the remote code that an auto_map names."""
         names = auto_map.values() if isinstance(auto_map, dict) else [None]
         return all(str(name).rpartition("--")[2] in self.remote_classes for name in names)  # after any ORG/NAME--
+
+    def stored_name(self, name: str) -> str:
+        """Return the published name of a tensor."""
+        prefix = next((prefix for prefix in self.stored_prefixes if name.startswith(prefix)), None)
+        return name if prefix is None else self.stored_prefixes[prefix] + name.removeprefix(prefix)
 
     def ropes(self, hf_config: Any) -> list[Mapping[str, Any]]:
         """Return a configuration's sets of rotary parameters."""
@@ -185,19 +194,19 @@ def check_values(config: Mapping[str, Any], family: Family) -> None:
 
 def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
     """Raises UserError for rotary parameters, as transformers reads them, that change more than the frequencies."""
-    kind = parameters.get("rope_type", "default")
+    kind, kinds = parameters.get("rope_type", "default"), ROPE | dict(family.rope_types)
     # YaRN's factor applies to whole queries and keys: also to dimensions that aren't rotated, and in layers whose
     # frequencies aren't scaled.
     if kind == "yarn" and ("partial_rotary_factor" in family.read or family.rope_per_layer_type):
-        _refuse(family, "rope_type", kind, ROPE.keys() - {"yarn"})
-    if kind not in list(ROPE):  # a list, for the value may not be hashable
-        _refuse(family, "rope_type", kind, ROPE)
+        _refuse(family, "rope_type", kind, kinds.keys() - {"yarn"})
+    if kind not in list(kinds):  # a list, for the value may not be hashable
+        _refuse(family, "rope_type", kind, kinds)
     for key, value in parameters.items():
-        if key in ROPE[kind]:
+        if key in kinds[kind]:
             if not isinstance(value, int | float) or not 0 < value < float("inf"):
                 raise UserError(f"config.json: {key}={_shown(value)} of rope_type {kind} is not a number above 0")
         elif key not in ("rope_type", "type", *family.read) and value not in (None, 1):
-            instead = f"understood: {', '.join(sorted(ROPE[kind]))}"
+            instead = f"understood: {', '.join(sorted(kinds[kind]))}"
             if key == "attn_factor":  # in DeepSeek-R1-0528-Qwen3-8B
                 instead = 'if it undoes yarn\'s own factor, write "attention_factor": 1 in its place'
             raise UserError(f"config.json: {key}={_shown(value)} is an unknown key for rope_type {kind}; {instead}")

@@ -31,6 +31,28 @@ class ModelDims(Protocol):
 
 
 @dataclass(frozen=True)
+class AttentionShape:
+    """The attention of one layer."""
+
+    num_attention_heads: int
+    num_query_groups: int
+    head_dim: int
+    window: int | None = None  # tokens that a query sees; None: all
+    projections: str = "qkv"  # "qk": values come from the keys' projection; "q": keys and values from another layer
+
+    @property
+    def group_rows(self) -> list[int]:
+        """The rows that one query group has in each projection."""
+        queries = self.num_attention_heads // self.num_query_groups * self.head_dim
+        return [queries, self.head_dim, self.head_dim][: len(self.projections)]
+
+    @property
+    def features(self) -> int:
+        """The outputs of all projections."""
+        return self.num_query_groups * sum(self.group_rows)
+
+
+@dataclass(frozen=True)
 class Layout:
     """A parameter that is one Hugging Face tensor, as it is."""
 
@@ -70,6 +92,10 @@ class Layout:
         if self.sections:
             tensors[0] = _in_turns([self.sections_of(part) for part in tensors[0].chunk(len(shards))])
         return tensors
+
+    def unequal_rows(self, rank: int, size: int, arch: ModelDims) -> list[range] | None:
+        """Return the rows of each tensor whose concatenation is a rank's shard; None if ranks hold equal parts."""
+        return None
 
     def sections_of(self, first: Tensor) -> Sequence[Tensor]:
         """Return the sections of the row's first tensor, or of a rank's part of it."""
@@ -118,13 +144,20 @@ class Concatenated(Layout):
 
 @dataclass(frozen=True)
 class QueryGroups(Layout):
-    """Group after group: its query heads, its key, its value."""
+    """Group after group: its query heads, its key, its value.
+
+    With more ranks than groups, Megatron cuts through the groups, and all-gathers the layer's outputs.
+    """
 
     axis: int | None = 0
+    shape: AttentionShape | None = None  # None: that of the model's own fields
+
+    def shape_in(self, arch: ModelDims) -> AttentionShape:
+        return self.shape or AttentionShape(arch.num_attention_heads, arch.num_query_groups, arch.head_dim)
 
     def rows(self, arch: ModelDims) -> list[int]:
         """Return the rows that one group has in each tensor."""
-        return [arch.num_attention_heads // arch.num_query_groups * arch.head_dim, arch.head_dim, arch.head_dim]
+        return self.shape_in(arch).group_rows
 
     def pack(self, parts: Sequence[Tensor], arch: ModelDims) -> Tensor:
         groups = [part.unflatten(0, (-1, rows)) for part, rows in zip(parts, self.rows(arch), strict=True)]
@@ -134,8 +167,27 @@ class QueryGroups(Layout):
         rows = self.rows(arch)
         return [part.flatten(0, 1) for part in shard.unflatten(0, (-1, sum(rows))).split(rows, dim=1)]
 
+    def split(self, tensors: Sequence[Tensor], arch: ModelDims, tp: int) -> list[Tensor]:
+        return list(self.pack(tensors, arch).chunk(tp))
+
+    def join(self, shards: Sequence[Tensor], arch: ModelDims) -> list[Tensor]:
+        return self.unpack(shards[0] if len(shards) == 1 else torch.cat(list(shards)), arch)
+
+    def unequal_rows(self, rank: int, size: int, arch: ModelDims) -> list[range] | None:
+        ranks_per_group = size // self.shape_in(arch).num_query_groups
+        if ranks_per_group <= 1:
+            return None
+        group, part = divmod(rank, ranks_per_group)
+        length = sum(self.rows(arch)) // ranks_per_group
+        start, held = part * length, []
+        for rows in self.rows(arch):
+            held.append(range(group * rows, (group + 1) * rows)[max(start, 0) : max(start + length, 0)])
+            start -= rows
+        return held
+
     def engine_part(self, index: int, rank: int, size: int, arch: ModelDims) -> tuple[int, int] | None:
-        parts = min(size, arch.num_query_groups) if index else size  # with few KV heads, neighbours have the same one
+        groups = self.shape_in(arch).num_query_groups
+        parts = min(size, groups) if index else size  # with few KV heads, neighbours have the same one
         return rank * parts // size, parts
 
 

@@ -85,15 +85,19 @@ def mrope_axes(folder: str | Path, frequencies: int) -> Tensor | None:
 
     Raises UserError where transformers and vLLM would assume different things.
     """
-    if not _wrapper(folder).has_mrope:
+    if not (wrapper := _wrapper(folder)).has_mrope:
         return None
     rope = whole_config(folder).text_config.rope_parameters
     sections = rope.get("mrope_section")
-    if not (rope.get("mrope_interleaved") and sections and len(sections) == 3 and sum(sections) == frequencies):
+    is_published_order = bool(rope.get("mrope_interleaved")) == wrapper.interleaves_mrope
+    if not (is_published_order and sections and len(sections) == 3 and sum(sections) == frequencies):
         raise UserError(
-            f"model.path={folder}: images need mrope_interleaved=true, and an mrope_section of three numbers that add "
-            f"up to {frequencies}, in config.json's RoPE parameters; restore the published ones"
+            f"model.path={folder}: images need mrope_interleaved={str(wrapper.interleaves_mrope).lower()}, and an "
+            f"mrope_section of three numbers that add up to {frequencies}, in config.json's RoPE parameters; restore "
+            "the published ones"
         )
+    if not wrapper.interleaves_mrope:
+        return torch.repeat_interleave(torch.tensor(sections))
     axes = torch.zeros(frequencies, dtype=torch.int64)
     for axis in (1, 2):
         axes[axis : 3 * sections[axis] : 3] = axis

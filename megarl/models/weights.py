@@ -44,12 +44,13 @@ def weight_table(arch: Architecture, fused_norms: bool = False) -> list[Weight]:
     head = embedding if arch.tied_embeddings else "lm_head.weight"
     return [
         Weight.of("embedding.word_embeddings.weight", {embedding: vocabulary}, Layout.VOCAB),
+        *arch.embedding_weights(),
         *(
             weight.under(f"decoder.layers.{layer}.", f"model.layers.{layer}.")
             for layer in range(arch.num_layers)
             for weight in arch.layer_weights(layer, fused_norms)
         ),
-        arch.norm("decoder.final_layernorm.weight", "model.norm"),
+        arch.norm("decoder.final_layernorm.weight", arch.final_norm),
         Weight.of("output_layer.weight", {head: vocabulary}, Layout.VOCAB),
     ]
 
@@ -110,10 +111,12 @@ def stored_shapes(arch: Architecture) -> dict[str, tuple[int, ...]]:
     return shapes
 
 
-def to_store(tensors: Iterable[tuple[str, Tensor]], arch: Architecture) -> Iterator[tuple[str, Tensor]]:
-    """Yield the same tensors in the form in which a checkpoint holds them."""
+def to_store(
+    tensors: Iterable[tuple[str, Tensor]], arch: Architecture, stacks_experts: bool = False
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the same tensors in the form in which a checkpoint holds them; `stacks_experts` as in `Architecture`."""
     parts: dict[str, dict[int, Tensor]] = defaultdict(dict)
-    for name, tensor in _gate_with_up(tensors) if arch.stacks_experts else tensors:
+    for name, tensor in _gate_with_up(tensors) if stacks_experts or arch.stacks_experts else tensors:
         stored, place = stored_as(name)
         if place is None:
             yield name, tensor

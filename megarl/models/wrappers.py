@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,10 @@ class Wrapper:
     has_deepstack: bool = False
     in_memory: str = IN_MEMORY
     as_family: Callable[[dict[str, Any]], dict[str, Any]] = dict  # text_config -> the keys that its family reads
+    has_own_rope: bool = False  # `as_family` changes the rotary parameters, so engines must be given the new ones
+    interleaves_mrope: bool = True  # else the frequencies of time, rows and columns are three consecutive sections
+    transposes_experts: bool = False  # published files stack a layer's experts as [experts, inputs, outputs]
+    may_be_flat: bool = False  # the text model's keys may stand beside the others, in place of text_config
 
     def stored_name(self, name: str) -> str:
         """Return the published name of a tensor of the text model."""
@@ -55,7 +59,7 @@ class Wrapper:
     def text_keys(self, keys: Mapping[str, Any]) -> dict[str, Any]:
         """Return the config.json that the text model would have by itself, from the wrapper's corrected one."""
         outer = {key: keys[key] for key in _TOKENS if keys.get(key) is not None}
-        own = self.as_family(_text(keys))
+        own = self.as_family(self._text(keys))
         return own | outer | {"model_type": self.text_type, "architectures": [self.text_architecture]}
 
     def tie_corrections(self, keys: Mapping[str, Any], has_own_head: Callable[[], bool]) -> dict[str, Any]:
@@ -65,33 +69,51 @@ class Wrapper:
         """
         from transformers import CONFIG_MAPPING
 
-        text = _text(keys)
+        text = self._text(keys)
         outer, inner = (CONFIG_MAPPING[kind]().tie_word_embeddings for kind in (self.model_type, self.text_type))
         tied = bool(keys.get(TIE, text.get(TIE, outer))) and not has_own_head()
         changes: dict[str, Any] = {} if keys.get(TIE, outer) == tied else {TIE: tied}
-        return changes if text.get(TIE, inner) == tied else changes | {TEXT: text | {TIE: tied}}
+        return changes if TEXT not in keys or text.get(TIE, inner) == tied else changes | {TEXT: text | {TIE: tied}}
 
     def check_outer_keys(self, keys: Mapping[str, Any], text_config: Any, family: Family) -> None:
         """Raises UserError for a key beside text_config that is unknown, or that the text model would never see."""
+        if TEXT not in keys:  # all others are checked as the text model's
+            return
+        inner = {*READ, *family.read} - {"architectures", "model_type", "transformers_weights", TIE}
+        for key in sorted(inner & keys.keys()):
+            if keys[key] != self._text(keys).get(key, getattr(text_config, key, None)):
+                raise UserError(f"config.json: {key} has no effect outside {TEXT}; move it there, or remove it")
+        check_keys(keys, Family(self.model_type, self.architecture, silent=(*self._outer_keys(), *inner)))
+
+    def _outer_keys(self) -> set[str]:
+        """Return the keys that only the multimodal model has."""
         from transformers import CONFIG_MAPPING, PreTrainedConfig
 
         kind = CONFIG_MAPPING[self.model_type]
-        own = {*kind().to_dict().keys() - PreTrainedConfig().to_dict().keys(), *kind.attribute_map}
-        inner = {*READ, *family.read} - {"architectures", "model_type", "transformers_weights", TIE}
-        for key in sorted(inner & keys.keys()):
-            if keys[key] != _text(keys).get(key, getattr(text_config, key, None)):
-                raise UserError(f"config.json: {key} has no effect outside {TEXT}; move it there, or remove it")
-        check_keys(keys, Family(self.model_type, self.architecture, silent=(*own, *inner, *self.silent)))
+        return {*kind().to_dict().keys() - PreTrainedConfig().to_dict().keys(), *kind.attribute_map, *self.silent}
+
+    def _text(self, keys: Mapping[str, Any]) -> dict[str, Any]:
+        if self.may_be_flat and TEXT not in keys:
+            outer = self._outer_keys() - {TIE}
+            return {key: value for key, value in keys.items() if key not in outer}
+        if not isinstance(text := keys.get(TEXT), dict):
+            raise UserError(f"a {keys.get('model_type')} model needs {TEXT}, an object with the text model's keys")
+        return text
 
 
-def _as_qwen3(text: dict[str, Any]) -> dict[str, Any]:
-    """Qwen3-VL's text model is Qwen3 with other defaults. For text, the three positions of M-RoPE are the same."""
-    from transformers import Qwen3VLTextConfig
+def _without_mrope(config_class: str, text: dict[str, Any], defaults: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Return the keys of a Qwen-VL's text model as its family's: for text, the three positions of M-RoPE are the same.
 
-    own = Qwen3VLTextConfig(**deepcopy(text))
-    rope = {key: value for key, value in dict(own.rope_parameters or {}).items() if not key.startswith("mrope_")}
+    `defaults`: further keys that transformers' `config_class` fills in differently than the family's class.
+    """
+    import transformers
+
+    config = getattr(transformers, config_class)(**deepcopy(text))
+    rope = dict(config.rope_parameters or {})
+    rope = {key: value for key, value in rope.items() if not key.startswith("mrope_") and value != "mrope"}
     others = {key: value for key, value in text.items() if key not in ("rope_scaling", "rope_theta")}
-    return others | {"rope_parameters": rope, "max_position_embeddings": own.max_position_embeddings}
+    filled = {key: getattr(config, key) for key in ("max_position_embeddings", *defaults)}
+    return others | filled | {"rope_parameters": rope}
 
 
 def _as_llama(text: dict[str, Any]) -> dict[str, Any]:
@@ -102,6 +124,51 @@ def _as_llama(text: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in text.items() if key not in unread}
 
 
+def _as_qwen3_moe(text: dict[str, Any]) -> dict[str, Any]:
+    """Qwen3-VL MoE always normalises its experts' weights, and has other defaults than Qwen3 MoE."""
+    sizes = ("num_hidden_layers", "num_attention_heads", "num_key_value_heads", "intermediate_size")
+    routing = ("hidden_size", "moe_intermediate_size", "num_experts_per_tok", "num_local_experts")
+    keys = _without_mrope("Qwen3VLMoeTextConfig", text, (*sizes, *routing))
+    keys.pop("num_experts", None)  # another name for num_local_experts
+    if not keys.setdefault("norm_topk_prob", True):
+        raise UserError("transformers ignores this model's norm_topk_prob=false, and vLLM doesn't; only true")
+    if keys["hidden_size"] in (keys["moe_intermediate_size"], 2 * keys["moe_intermediate_size"]):
+        raise UserError(
+            f"moe_intermediate_size={keys['moe_intermediate_size']} makes stacked experts square, which transformers "
+            "and vLLM read differently; use a size other than hidden_size and half of it"
+        )
+    return keys
+
+
+def _as_gemma4(text: dict[str, Any]) -> dict[str, Any]:
+    """The text model of Gemma 4 12B has a class of its own, without per-layer embeddings, and other defaults."""
+    return {"hidden_size_per_layer_input": 0, "sliding_window": 1024, "max_position_embeddings": 262144} | text
+
+
+_GEMMA4 = Wrapper(
+    "gemma4",
+    "Gemma4ForConditionalGeneration",
+    "gemma4_text",
+    "Gemma4ForCausalLM",
+    decoder=IN_MEMORY,
+    head="lm_head.",
+    carried=("vision_tower", "vision_embedder", "audio_tower", "embed_vision", "embed_audio"),
+    silent=("eoa_token_id", "vision_soft_tokens_per_image"),
+)
+_QWEN3_VL = Wrapper(
+    "qwen3_vl",
+    "Qwen3VLForConditionalGeneration",
+    "qwen3",
+    "Qwen3ForCausalLM",
+    decoder=IN_MEMORY,
+    head="lm_head.",
+    carried=("visual",),
+    encoder=("visual",),
+    has_mrope=True,
+    has_deepstack=True,
+    as_family=partial(_without_mrope, "Qwen3VLTextConfig"),
+    has_own_rope=True,
+)
 _QWEN3_5 = IN_MEMORY, "lm_head.", ("visual", "mtp"), ("language_model_only",), ("visual",), True
 WRAPPERS = {
     wrapper.model_type: wrapper
@@ -119,18 +186,38 @@ WRAPPERS = {
         Wrapper(
             "qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration", "qwen3_5_moe_text", "Qwen3_5MoeForCausalLM", *_QWEN3_5
         ),
+        _GEMMA4,
+        replace(
+            _GEMMA4,
+            model_type="gemma4_unified",
+            architecture="Gemma4UnifiedForConditionalGeneration",
+            as_family=_as_gemma4,
+        ),
+        _QWEN3_VL,
+        replace(
+            _QWEN3_VL,
+            model_type="qwen3_vl_moe",
+            architecture="Qwen3VLMoeForConditionalGeneration",
+            text_type="qwen3_moe",
+            text_architecture="Qwen3MoeForCausalLM",
+            as_family=_as_qwen3_moe,
+            transposes_experts=True,
+        ),
         Wrapper(
-            "qwen3_vl",
-            "Qwen3VLForConditionalGeneration",
-            "qwen3",
-            "Qwen3ForCausalLM",
-            decoder=IN_MEMORY,
+            "qwen2_5_vl",
+            "Qwen2_5_VLForConditionalGeneration",
+            "qwen2",
+            "Qwen2ForCausalLM",
+            decoder="model.",
             head="lm_head.",
             carried=("visual",),
+            silent=("vision_token_id",),
             encoder=("visual",),
             has_mrope=True,
-            has_deepstack=True,
-            as_family=_as_qwen3,
+            as_family=partial(_without_mrope, "Qwen2_5_VLTextConfig", defaults=("rms_norm_eps",)),
+            has_own_rope=True,
+            interleaves_mrope=False,
+            may_be_flat=True,
         ),
         Wrapper(
             "idefics3",
@@ -167,7 +254,7 @@ def engine_overrides(folder: str | Path, changes: dict[str, Any]) -> dict[str, A
     keys = {TIE: CONFIG_MAPPING[wrapper.text_type]().tie_word_embeddings}  # Qwen3-VL's own class has no such key
     keys |= wrapper.text_keys(read_json(Path(folder) / "config.json") | changes)
     further = {key: value for key, value in changes.items() if key != TEXT}
-    rope = ("rope_parameters",) if wrapper.as_family is _as_qwen3 else ()
+    rope = ("rope_parameters",) if wrapper.has_own_rope else ()
     named = ("architectures", TIE, *_TOKENS, *rope)
     return partial(_unwrap, further | {key: keys[key] for key in named if key in keys})
 
@@ -176,9 +263,3 @@ def _unwrap(changes: dict[str, Any], hf_config: Any) -> Any:
     text_config = hf_config.get_text_config()
     text_config.update(changes)
     return text_config
-
-
-def _text(keys: Mapping[str, Any]) -> dict[str, Any]:
-    if not isinstance(text := keys.get(TEXT), dict):
-        raise UserError(f"a {keys.get('model_type')} model needs {TEXT}, an object with the text model's keys")
-    return text

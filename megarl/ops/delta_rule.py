@@ -25,15 +25,16 @@ def l2norm(x: Tensor, eps: float = 1e-6) -> Tensor:
 def causal_conv1d(
     x: Tensor,
     weight: Tensor,
-    bias: None = None,
+    bias: Tensor | None = None,
     activation: str = "silu",
     initial_state: None = None,
     output_final_state: bool = False,
     cu_seqlens: Tensor | None = None,
 ) -> tuple[Tensor, None]:
     """Convolve each channel with its last W tokens, then apply SiLU: x [B, T, D], weight [D, W] -> [B, T, D]."""
-    assert bias is None and activation in ("silu", "swish") and initial_state is None and not output_final_state
-    return F.silu(_of_each_sequence(partial(_convolve, weight.float()), [x], cu_seqlens)).to(x.dtype), None
+    assert activation in ("silu", "swish") and initial_state is None and not output_final_state
+    convolved = of_each_sequence(partial(_convolve, weight.float()), [x], cu_seqlens)
+    return F.silu(convolved if bias is None else convolved + bias).to(x.dtype), None
 
 
 def chunk_gated_delta_rule(
@@ -53,10 +54,10 @@ def chunk_gated_delta_rule(
     towards v, S <- S + beta k (v - S^T k)^T, and reads S^T q / sqrt(K).
     """
     assert initial_state is None and not output_final_state and not use_qk_l2norm_in_kernel
-    return _of_each_sequence(_delta_rule, [q, k, v, g, beta], cu_seqlens).to(v.dtype), None
+    return of_each_sequence(_delta_rule, [q, k, v, g, beta], cu_seqlens).to(v.dtype), None
 
 
-def _of_each_sequence(function: Callable[..., Tensor], tensors: list[Tensor], cu_seqlens: Tensor | None) -> Tensor:
+def of_each_sequence(function: Callable[..., Tensor], tensors: list[Tensor], cu_seqlens: Tensor | None) -> Tensor:
     """Apply a function of tensors [B, T, ...] to each packed sequence, in float32."""
     lengths = [tensors[0].size(1)] if cu_seqlens is None else cu_seqlens.diff().tolist()
     sequences = zip(*(tensor.float().split(lengths, dim=1) for tensor in tensors), strict=True)

@@ -57,7 +57,16 @@ def _sums(x, axis: tl.constexpr, inv_temperature):
 
 
 @triton.jit
-def logit_stats_kernel(X, TARGETS, STATS, stride, columns, start, inv_temperature, BLOCK_V: tl.constexpr):
+def _soft_cap(x, soft_cap):
+    """Return soft_cap * tanh(x / soft_cap) and its slope. A masked logit stays -inf, and has slope 0."""
+    tanh = 1.0 - 2.0 / (tl.exp(x * (2.0 / soft_cap)) + 1.0)
+    return tl.where(x == float("-inf"), x, soft_cap * tanh), 1.0 - tanh * tanh
+
+
+@triton.jit
+def logit_stats_kernel(
+    X, TARGETS, STATS, stride, columns, start, inv_temperature, soft_cap, HAS_CAP: tl.constexpr, BLOCK_V: tl.constexpr
+):
     """One program per token: X [T, v] -> STATS [T, 4], in one pass over the row."""
     row = tl.program_id(0).to(tl.int64)
     m = float("-inf")
@@ -66,11 +75,15 @@ def logit_stats_kernel(X, TARGETS, STATS, stride, columns, start, inv_temperatur
     for first in range(0, columns, BLOCK_V):
         column = first + tl.arange(0, BLOCK_V)
         x = tl.load(X + row * stride + column, mask=column < columns, other=float("-inf")).to(tl.float32)
+        if HAS_CAP:
+            x, _ = _soft_cap(x, soft_cap)
         m1, s1, t1 = _sums(x, 0, inv_temperature)
         m, s, t = _add(m, s, t, m1, s1, t1, inv_temperature)
     local = tl.load(TARGETS + row) - start
     here = (local >= 0) & (local < columns)
     z = tl.load(X + row * stride + local, mask=here, other=float("-inf")).to(tl.float32)
+    if HAS_CAP:
+        z, _ = _soft_cap(z, soft_cap)
     tl.store(STATS + row * 4, m)
     tl.store(STATS + row * 4 + 1, s)
     tl.store(STATS + row * 4 + 2, t)
@@ -115,7 +128,9 @@ def logit_grad_kernel(
     columns,
     start,
     inv_temperature,
+    soft_cap,
     HAS_ENTROPY: tl.constexpr,
+    HAS_CAP: tl.constexpr,
     BLOCK_V: tl.constexpr,
 ):
     """One program per token and BLOCK_V columns. Each column is read before it is written, so OUT may be X."""
@@ -123,12 +138,16 @@ def logit_grad_kernel(
     column = tl.program_id(1) * BLOCK_V + tl.arange(0, BLOCK_V)
     inside = column < columns
     x = tl.load(X + row * stride + column, mask=inside, other=float("-inf")).to(tl.float32)
+    if HAS_CAP:
+        x, slope = _soft_cap(x, soft_cap)
     log_p = (x - tl.load(M + row)) * inv_temperature - tl.load(LOG_S + row)
     p = tl.exp(log_p)
     target = column == tl.load(TARGETS + row) - start
     grad = tl.load(BY_LOGPROB + row) * (tl.where(target, 1.0, 0.0) - p)
     if HAS_ENTROPY:
         grad -= tl.load(BY_ENTROPY + row) * tl.where(p == 0, 0.0, p * (log_p + tl.load(ENTROPY + row)))
+    if HAS_CAP:
+        grad *= slope
     tl.store(OUT + row * out_stride + column, grad * inv_temperature, mask=inside)
 
 
@@ -202,7 +221,9 @@ def policy_epilogue_kernel(
 
 
 @also_keep
-def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: float) -> Tensor:
+def logit_stats(
+    logits: Tensor, targets: Tensor, start: int, inv_temperature: float, *, soft_cap: float | None = None
+) -> Tensor:
     assert logits.stride(1) == 1, "rows must be contiguous"
     stats = torch.empty(len(logits), 4, dtype=torch.float32, device=logits.device)
     logit_stats_kernel[(len(logits),)](
@@ -213,6 +234,8 @@ def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: fl
         logits.size(1),
         start,
         inv_temperature,
+        float(soft_cap or 0),
+        HAS_CAP=soft_cap is not None,
         **tuned("logit_stats"),
     )
     return stats
@@ -239,6 +262,8 @@ def logit_grad(
     start: int,
     inv_temperature: float,
     out: Tensor,
+    *,
+    soft_cap: float | None = None,
 ) -> Tensor:
     assert logits.stride(1) == out.stride(1) == 1, "rows must be contiguous"
     count, columns = logits.shape
@@ -257,7 +282,9 @@ def logit_grad(
         columns,
         start,
         inv_temperature,
+        float(soft_cap or 0),
         HAS_ENTROPY=by_entropy is not None,
+        HAS_CAP=soft_cap is not None,
         **options,
     )
     return out

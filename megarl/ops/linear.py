@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megarl.ops.implementation import implementation
+from megarl.ops.reference import soft_cap_slope, soft_capped
 from megarl.ops.sampling_masks import Bitmasks, Entries, masking
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile
@@ -32,6 +33,7 @@ def linear_logprob(
     logits_dtype: torch.dtype = torch.float32,
     support: tuple[Tensor, Tensor] | None = None,
     allowed: tuple[Tensor, Tensor] | None = None,
+    soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return (log-probs, entropies), each f32[T], in nats, of softmax(hidden @ weight.T / temperature).
 
@@ -53,6 +55,7 @@ def linear_logprob(
             renormalised over its ids, which include its target. `keep` must then be on the CPU too.
         allowed: grammar masks, likewise: i64[T] rows of a u8[M, V / 8] with a bit for each token id, whose first row
             allows all. With `support`, which lies within them, they are not needed.
+        soft_cap: the logits become soft_cap * tanh(logits / soft_cap), before temperature and masks apply.
 
     All products of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, if
     the matrix product computes the same bits for a row wherever it stands.
@@ -68,6 +71,7 @@ def linear_logprob(
         logits_dtype=logits_dtype,
         support=support,
         allowed=allowed,
+        soft_cap=soft_cap,
     )[:2]
 
 
@@ -84,6 +88,7 @@ def listed_logprobs(
     support: tuple[Tensor, Tensor] | None = None,
     listed: Tensor | None = None,
     allowed: tuple[Tensor, Tensor] | None = None,
+    soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the results of `linear_logprob`, and f32[T, K], the log-probs of the `listed` tokens of each row.
 
@@ -98,7 +103,7 @@ def listed_logprobs(
         else Entries((torch.arange(len(listed)).repeat_interleave(count), listed.flatten()), *own)
     )
     logprob, entropy, above = _LinearLogprob.apply(
-        hidden, weight, targets, keep, slice_, 1.0 / temperature, logits_dtype, masks, wanted, count
+        hidden, weight, targets, keep, slice_, (1.0 / temperature, soft_cap), logits_dtype, masks, wanted, count
     )
     return logprob, entropy, logprob[:, None] + above if count else above
 
@@ -127,10 +132,11 @@ class VocabularySlice:
 
 
 class _LinearLogprob(torch.autograd.Function):
-    """Its third result, the listed tokens' log-probs less the target's, is linear in the logits."""
+    """Its third result, the listed tokens' log-probs less the target's, is linear in the capped logits."""
 
     @staticmethod
-    def forward(ctx: Any, hidden, weight, targets, keep, slice_, inv_temperature, logits_dtype, masks, listed, count):  # type: ignore[no-untyped-def]
+    def forward(ctx: Any, hidden, weight, targets, keep, slice_, scaling, logits_dtype, masks, listed, count):  # type: ignore[no-untyped-def]
+        inv_temperature, soft_cap = scaling
         rows = None if keep is None else upload(keep.nonzero().flatten(), hidden.device)
         chosen, ids = _at(hidden, rows), _at(targets, rows)
         logits_dtype = torch.promote_types(logits_dtype, hidden.dtype)
@@ -148,10 +154,11 @@ class _LinearLogprob(torch.autograd.Function):
             part, wanted, found = _padded(chosen[cut], height), _padded(ids[cut], height), []
             for column in columns:
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
-                found.append(ops.logit_stats(logits, wanted, slice_.start + column.start, inv_temperature))
+                start = slice_.start + column.start
+                found.append(ops.logit_stats(logits, wanted, start, inv_temperature, soft_cap=soft_cap))
                 if find:
                     index, numbers = find(cut.start, column.start)
-                    above.view(-1)[numbers] = logits[index].to(exact)
+                    above.view(-1)[numbers] = soft_capped(logits[index], soft_cap).to(exact)
             stats[:, cut] = torch.stack(found)[:, : cut.stop - cut.start]
         merged = slice_.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
         logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
@@ -159,7 +166,7 @@ class _LinearLogprob(torch.autograd.Function):
             of_rows = (_at(slice_.sum(above), rows) - merged[:, :1]) * inv_temperature - (log_s + logprob)[:, None]
             above = spread(of_rows, rows, len(hidden))
 
-        ctx.listed = listed
+        ctx.listed, ctx.soft_cap = listed, soft_cap
         ctx.save_for_backward(hidden, weight, ids, rows, merged[:, 0].clone(), log_s, entropy)
         ctx.slice, ctx.inv_temperature, ctx.logits_dtype, ctx.masks = slice_, inv_temperature, logits_dtype, masks
         ctx.set_materialize_grads(False)
@@ -190,6 +197,13 @@ class _LinearLogprob(torch.autograd.Function):
             for cut in cuts(len(chosen), height):
                 part, of_tokens = chosen[cut], (x[cut] for x in (m, log_s, entropy, by_logprob))
                 logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
+                if find:  # first, as the gradient may overwrite the logits
+                    index, numbers = find(cut.start, column.start)
+                    of_listed = by_logits[numbers] * soft_cap_slope(logits[index], ctx.soft_cap)
+                    place = ids[cut] - slice_.start - column.start
+                    of_target = by_target[cut] * ((place >= 0) & (place < logits.size(1)))
+                    place = place.clamp(0, logits.size(1) - 1)[:, None]
+                    of_target = of_target[:, None] * soft_cap_slope(logits.gather(1, place), ctx.soft_cap)
                 grad = ops.logit_grad(
                     logits,
                     ids[cut],
@@ -198,13 +212,11 @@ class _LinearLogprob(torch.autograd.Function):
                     slice_.start + column.start,
                     ctx.inv_temperature,
                     out_space[: len(logits), : logits.size(1)],
+                    soft_cap=ctx.soft_cap,
                 )
                 if find:
-                    index, numbers = find(cut.start, column.start)
-                    grad.index_put_(index, by_logits[numbers].to(grad.dtype), accumulate=True)
-                    place = ids[cut] - slice_.start - column.start
-                    of_target = by_target[cut] * ((place >= 0) & (place < grad.size(1)))
-                    grad.scatter_add_(1, place.clamp(0, grad.size(1) - 1)[:, None], of_target[:, None].to(grad.dtype))
+                    grad.index_put_(index, of_listed.to(grad.dtype), accumulate=True)
+                    grad.scatter_add_(1, place, of_target.to(grad.dtype))
                 add_product(of_hidden[cut], grad, weight[column])
                 if of_weight is not None:
                     add_product(of_weight[column], grad.t(), part)

@@ -36,6 +36,7 @@ def linear_loss(
     logits_dtype: torch.dtype = torch.float32,
     support: tuple[Tensor, Tensor] | None = None,
     allowed: tuple[Tensor, Tensor] | None = None,
+    soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the results of `linear_logprob`, without gradients, and the differentiable sum of `loss` over all tiles.
 
@@ -59,7 +60,7 @@ def linear_loss(
     chosen, ids = hidden.detach()[rows].contiguous(), targets[rows]
 
     most = whole_rows(len(weight), height, tile("loss", device))  # the same on all ranks
-    logits = _Tile(min(most, len(rows)), weight.detach(), slice_, logits_dtype, 1.0 / temperature)
+    logits = _Tile(min(most, len(rows)), weight.detach(), slice_, logits_dtype, 1.0 / temperature, soft_cap)
     scale = torch.ones((), dtype=logits.exact, device=device) if scale is None else scale
     of_weight = main_grad = getattr(weight, "main_grad", None) if weight.requires_grad else None
     if main_grad is None and weight.requires_grad:
@@ -90,9 +91,15 @@ class _Tile:
     """
 
     def __init__(
-        self, rows: int, weight: Tensor, slice_: VocabularySlice, dtype: torch.dtype, inv_temperature: float
+        self,
+        rows: int,
+        weight: Tensor,
+        slice_: VocabularySlice,
+        dtype: torch.dtype,
+        inv_temperature: float,
+        soft_cap: float | None = None,
     ) -> None:
-        self.weight, self.slice, self.inv_temperature = weight, slice_, inv_temperature
+        self.weight, self.slice, self.inv_temperature, self.soft_cap = weight, slice_, inv_temperature, soft_cap
         dtype = torch.promote_types(dtype, weight.dtype)
         self.ops, self.exact = implementation(weight), torch.promote_types(dtype, torch.float32)
         self.height, self.width = tile("forward", weight.device)
@@ -109,7 +116,8 @@ class _Tile:
             for first in range(cut.start, cut.stop, self.height):
                 rows, space = slice(first, first + self.height), self.logits[first - cut.start :, column]
                 block = mask(linear_logits(hidden[rows], self.weight[column], space), first, column.start)
-                found = self.ops.logit_stats(block, ids[rows], self.slice.start + column.start, self.inv_temperature)
+                start = self.slice.start + column.start
+                found = self.ops.logit_stats(block, ids[rows], start, self.inv_temperature, soft_cap=self.soft_cap)
                 stats.append(found[: cut.stop - first])
         own = self.ops.merge_stats(torch.cat(stats).view(len(columns), -1, 4), self.inv_temperature)
         return self.slice.merge(own, self.inv_temperature)
@@ -121,8 +129,8 @@ class _Tile:
         """
         logits, grad, valid = self.logits[: len(hidden)], self.grad[: len(hidden)], self.slice.valid
         for column in self._steps():
-            start = self.slice.start + column.start
-            self.ops.logit_grad(logits[:, column], *of_tokens, start, self.inv_temperature, grad[:, column])
+            start, out = self.slice.start + column.start, grad[:, column]
+            self.ops.logit_grad(logits[:, column], *of_tokens, start, self.inv_temperature, out, soft_cap=self.soft_cap)
         _, width = tile("backward", hidden.device)
         if hidden.is_cuda and hidden.dtype != self.exact:  # tensor cores take whole rows, but for an unaligned rest
             width = max(valid // 16 * 16, width)

@@ -9,8 +9,26 @@ from megarl._compat.ops import also_keep
 from megarl.ops.rules import Rule, clipped_objective, kl_estimate
 
 
+def soft_capped(logits: Tensor, soft_cap: float | None) -> Tensor:
+    """Return soft_cap * tanh(logits / soft_cap), in at least float32. A masked logit stays -inf."""
+    if soft_cap is None:
+        return logits
+    return torch.where(logits == -torch.inf, -torch.inf, soft_cap * _tanh(logits, soft_cap))
+
+
+def soft_cap_slope(logits: Tensor, soft_cap: float | None) -> Tensor | float:
+    """Return the derivative of `soft_capped` by each logit."""
+    return 1.0 if soft_cap is None else 1 - _tanh(logits, soft_cap).square()
+
+
+def _tanh(logits: Tensor, soft_cap: float) -> Tensor:
+    return (logits.to(torch.promote_types(logits.dtype, torch.float32)) / soft_cap).tanh()
+
+
 @also_keep
-def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: float) -> Tensor:
+def logit_stats(
+    logits: Tensor, targets: Tensor, start: int, inv_temperature: float, *, soft_cap: float | None = None
+) -> Tensor:
     """f[T, 4]: the statistics (m, s, t, z) of a slice of the vocabulary, for each token.
 
     m is the largest logit, s = sum e^u and t = sum e^u u with u = (x - m) / temperature, and z is the target's logit,
@@ -20,7 +38,9 @@ def logit_stats(logits: Tensor, targets: Tensor, start: int, inv_temperature: fl
         logits: [T, v], any float type; s and t are float32, or float64 if the logits are.
         targets: i64[T], global token ids.
         start: global id of the first column.
+        soft_cap: the statistics are those of the `soft_capped` logits.
     """
+    logits = soft_capped(logits, soft_cap)
     count, columns = logits.shape
     exact = torch.promote_types(logits.dtype, torch.float32)
     stats = torch.full((count, 4), -torch.inf, dtype=exact, device=logits.device)
@@ -68,13 +88,16 @@ def logit_grad(
     start: int,
     inv_temperature: float,
     out: Tensor,
+    *,
+    soft_cap: float | None = None,
 ) -> Tensor:
     """Write dL/dlogits of a slice to `out` ([T, v], any float type; may be `logits` itself), and return it.
 
-    It is (g (onehot - p) - g_H p (log p + H)) / temperature, with g = dL/dlogprob and g_H = dL/dentropy, f[T] each.
+    It is (g (onehot - p) - g_H p (log p + H)) / temperature, with g = dL/dlogprob and g_H = dL/dentropy, f[T] each,
+    times the slope of any soft cap.
     """
     columns = logits.size(1)
-    log_p = logits.to(log_s.dtype) - m.unsqueeze(-1)
+    log_p = soft_capped(logits, soft_cap).to(log_s.dtype) - m.unsqueeze(-1)
     _scale(log_p, inv_temperature).sub_(log_s.unsqueeze(-1))
     if by_entropy is None:
         grad = log_p.exp_().mul_(-by_logprob.unsqueeze(-1))
@@ -85,7 +108,7 @@ def logit_grad(
     local = targets - start
     here = (local >= 0) & (local < columns)
     grad.scatter_add_(-1, local.clamp(0, columns - 1).unsqueeze(-1), (by_logprob * here).unsqueeze(-1))
-    return torch.mul(grad, inv_temperature, out=out)
+    return torch.mul(grad, inv_temperature * soft_cap_slope(logits, soft_cap), out=out)
 
 
 def _scale(values: Tensor, factor: float) -> Tensor:

@@ -13,6 +13,7 @@ from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.sharing import assumed_branches, layout_obstacle, recipe_obstacle
 from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN
 from megarl.models.family import Architecture, architecture, layers_of_stages, read_hf_config
+from megarl.models.layouts import AttentionShape
 from megarl.ops.tuning import TILES, whole_rows
 
 TILE = math.prod(TILES["NVIDIA H100"]["backward"])  # logits in memory at a time, with their gradient
@@ -40,29 +41,42 @@ def activations(
     behind = stages - stage - 1
     in_flight = 1 + (behind if chunks == 1 else 2 * behind + (chunks - 1) * stages)
     layers = stage_layers(config, arch)[stage] / chunks * in_flight
-    if local:
-        attention, mlp = (float(width * numbers) for numbers in activation_numbers(arch, local))
-        transient = 0.0
-    else:
-        attention, mlp, transient = _bytes_per_token(config, arch)
-    if shares := may_share(config, arch, own_layers):
-        exchanged, gathered = _tree_bytes(config, arch, width, local)
-        attention, transient = attention + exchanged, max(transient, gathered - mlp)  # the MLP's are freed by then
-    if learner.lora:  # of a block's two adapters, the first keeps its product for the tokens of all TP ranks
-        products = width * learner.lora.rank * (learner.tensor_model_parallel_size + 1)
-        attention, mlp = attention + products, mlp + products * (not arch.experts)
-    residual = arch.hidden_size * width
-    kept, recomputed = {  # of each layer, and of the one that is in its backward pass
-        "none": (attention + mlp, 0.0),
-        "selective": (attention - residual * (not local and not arch.experts), mlp),  # a dense MLP has its norm fused
-        "full": (residual, attention + mlp),
-    }[learner.recompute]
+    shares, kept, in_backward = may_share(config, arch, own_layers), 0.0, 0.0
+    for layer, count in arch.layer_kinds.items():
+        of_layer = _layer_bytes(config, arch, layer, local, shares)
+        kept, in_backward = kept + of_layer[0] * count / arch.num_layers, max(in_backward, of_layer[1])
     tokens = max(learner.micro_batch_tokens, 0 if shares else _unrolled(config)) / learner.context_parallel_size
     own_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
     head = _head_bytes(config, arch, tokens, width, tile) * (behind == 0)
     head += MASK_BYTES * tokens * config.rollout.top_k * config.rollout.sampling_mask * (behind == 0)
-    in_a_layer = (recomputed + transient) * own_tokens
+    in_a_layer = in_backward * own_tokens
     return layers * kept * own_tokens + (in_a_layer + head if local else max(in_a_layer, head))
+
+
+def _layer_bytes(config: Config, arch: Architecture, layer: int, local: bool, shares: bool) -> tuple[float, float]:
+    """Return the bytes per token that a layer keeps for its backward pass, and those that this pass adds."""
+    learner, shape, has_experts = config.learner, arch.attention_of(layer), arch.has_experts(layer)
+    width, tp = 4 if config.model.precision == "fp32" else 2, learner.tensor_model_parallel_size
+    if local:
+        attention, mlp = (float(width * numbers) for numbers in arch.layer_activations(layer, local))
+        transient = 0.0
+    else:
+        attention, mlp, transient = _bytes_per_token(config, arch, layer)
+    if shape and shape.num_query_groups < tp:  # every rank keeps all outputs of the projections
+        attention += width * shape.features * (tp - 1)
+    if shape and shares:
+        exchanged, gathered = _tree_bytes(config, shape, width, local)
+        attention, transient = attention + exchanged, max(transient, gathered - mlp)  # the MLP's are freed by then
+    if learner.lora:  # of a block's two adapters, the first keeps its product for the tokens of all TP ranks
+        products = width * learner.lora.rank * (tp + 1)
+        attention, mlp = attention + products, mlp + products * (not has_experts)
+    residual = arch.hidden_size * width
+    kept, recomputed = {
+        "none": (attention + mlp, 0.0),
+        "selective": (attention - residual * (not local and not has_experts), mlp),  # a dense MLP has its norm fused
+        "full": (residual, attention + mlp),
+    }[learner.recompute]
+    return kept, recomputed + transient
 
 
 def _head_bytes(config: Config, arch: Architecture, tokens: float, width: int, tile: int) -> float:
@@ -110,31 +124,31 @@ def _unrolled(config: Config) -> int:
     return max(sizes, default=0) * (2 if config.recipe.objective == "dpo" else 1)
 
 
-def _tree_bytes(config: Config, arch: Architecture, width: int, local: bool) -> tuple[float, float]:
+def _tree_bytes(config: Config, shape: AttentionShape, width: int, local: bool) -> tuple[float, float]:
     """Return what else a layer keeps for a token of a prefix tree, and what its backward pass holds at most."""
     tp, cp = config.learner.tensor_model_parallel_size, config.learner.context_parallel_size
-    heads, groups = (max(count // tp, 1) for count in (arch.num_attention_heads, arch.num_query_groups))
-    repeated, size = heads if heads % cp else math.lcm(groups, cp), tp * arch.head_dim
+    heads, groups = (max(count // tp, 1) for count in (shape.num_attention_heads, shape.num_query_groups))
+    repeated, size = heads if heads % cp else math.lcm(groups, cp), tp * shape.head_dim
     exchanged = width * size * (heads + 2 * (repeated - groups)) * (cp > 1 and not local)  # the output is kept twice
     # Keys and values with their gradients, which kernels first compute for every query head; then float32 sums.
     return exchanged, 2 * size * (KEYS_PER_TOKEN * width * (2 * repeated + heads) + 8 * repeated)
 
 
-def _bytes_per_token(config: Config, arch: Architecture) -> tuple[float, float, float]:
+def _bytes_per_token(config: Config, arch: Architecture, layer: int) -> tuple[float, float, float]:
     """Return what one of Transformer Engine's layers keeps for attention and for the MLP, and what it holds briefly."""
-    learner, hidden, features = config.learner, arch.hidden_size, arch.mlp_features
+    learner, hidden, features = config.learner, arch.hidden_size, arch.active_features(layer)
     fp8 = config.model.precision == "fp8"
-    attention, mlp = (2.0 * numbers for numbers in activation_numbers(arch))
+    attention, mlp = (2.0 * numbers for numbers in arch.layer_activations(layer, local=False))
     if learner.megatron.get("bias_activation_fusion") is False:
         mlp += 2 * 2 * features
     transient = 2.0 * 2 * features  # gradients around the SwiGLU
     attention_inputs, mlp_inputs = 2 * hidden, features  # kept only for their GEMMs' weight gradients
-    if arch.experts:
+    if arch.experts and arch.has_experts(layer):
         routed = arch.experts.per_token * hidden * learner.expert_tp_size  # each shard of an expert gets its tokens
         mlp += 2 * (routed - arch.experts.per_token * hidden) + ROUTER_BYTES * arch.experts.count
         transient = 2 * routed * (3.75 + fp8 + 2 * (learner.expert_tp_size > 1))  # copies on the way there and back
         attention_inputs, mlp_inputs = hidden, features + routed  # the router keeps the second norm's output
     if learner.lora:  # adapters keep their inputs in bf16; experts have none
-        return attention, mlp - 2 * mlp_inputs * bool(arch.experts), transient
+        return attention, mlp - 2 * mlp_inputs * arch.has_experts(layer), transient
     saved = (2 - FP8_BYTES[learner.fp8_recipe]) * fp8
     return attention - saved * attention_inputs, mlp - saved * mlp_inputs, transient

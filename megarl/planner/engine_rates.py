@@ -73,6 +73,6 @@ def engine_rates(config: Config, arch: Architecture, of: Budget, gpu: Gpu) -> En
         routed=routed,
         computed_token=2 * count.active / flops,
         cached_token=token / bandwidth,
-        attended_pair=2 * arch.global_layers * arch.pair_products / flops,
+        attended_pair=2 * arch.all_pair_products(windowed=False) / flops,
         exchanged_token=2 * arch.num_layers * width * (arch.hidden_size * per_byte + queries / gpu.link),
     )

@@ -71,10 +71,8 @@ def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: 
     lengths, repeated = _segments(share)
     head = arch.vocab_size * arch.hidden_size
     layers = (parameters(arch).active - head) * float((lengths - repeated).sum())
-    windowed = sum(arch.windowed)
-    pairs = arch.global_layers * (_pairs(lengths) - _pairs(repeated))
-    pairs += windowed * (_pairs(lengths, arch.window) - _pairs(repeated, arch.window))
-    attention = pairs * arch.pair_products
+    attention = arch.all_pair_products(windowed=False) * (_pairs(lengths) - _pairs(repeated))
+    attention += arch.all_pair_products(windowed=True) * (_pairs(lengths, arch.window) - _pairs(repeated, arch.window))
     passes, models = 2 if frozen else 3, 2 if critic else 1
     return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(share.batch.mask.sum()))
 

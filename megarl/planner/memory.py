@@ -16,7 +16,7 @@ from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.mtp import head_parameters
 from megarl.models.vision import encoder_parameters
-from megarl.models.weights import hf_names, hf_shape
+from megarl.models.weights import Layout, hf_names, hf_shape
 from megarl.planner.activations import TILE as TILE
 from megarl.planner.activations import activation_numbers as activation_numbers
 from megarl.planner.activations import activations as activations
@@ -90,6 +90,7 @@ def parameters(arch: Architecture) -> Parameters:
     total, experts = sum(numbers.values()), sum(n for name, n in numbers.items() if ".experts." in name)
     idle = experts * (1 - arch.experts.per_token / arch.experts.count) if arch.experts else 0
     looked_up = 0 if arch.tied_embeddings else numbers["model.embed_tokens.weight"]
+    looked_up += sum(numbers[row.hf[0]] for row in arch.embedding_weights() if row.layout is Layout.VOCAB)
     return Parameters(total, experts, total - idle - looked_up)
 
 
@@ -222,8 +223,8 @@ def communicators(config: Config, arch: Architecture, ranks: int) -> int:
 def _converted_gib(config: Config, arch: Architecture) -> float:
     """Return the GiB of the largest layer that a weight sync converts: adapters are merged into it in float32, or an
     engine quantises it."""
-    dense = 2 * arch.ffn_hidden_size * arch.hidden_size * (not arch.has_experts(0))
-    largest = max(dense, (arch.num_attention_heads + 2 * arch.num_query_groups) * arch.head_dim * arch.hidden_size)
+    outputs = [2 * arch.dense_features(layer) for layer in arch.layer_kinds]
+    largest = max(*outputs, *(shape.features for shape in arch.attentions), 0) * arch.hidden_size
     merged = 12 * largest / config.learner.tensor_model_parallel_size * bool(config.learner.lora)
     if arch.experts:
         largest = max(largest, 3 * arch.experts.count * arch.experts.ffn_hidden_size * arch.hidden_size)
@@ -241,9 +242,11 @@ def cached_per_token(config: Config, arch: Architecture) -> float:
 
 
 def cached_per_sequence(config: Config, arch: Architecture, tokens: float) -> float:
-    """Bytes on each GPU of an engine for a sequence of so many tokens, with the state of its recurrent layers."""
-    state = arch.state_bytes(4 if config.model.precision == "fp32" else 2) / config.rollout.tensor_parallel_size
-    return cached_per_token(config, arch) * tokens + state
+    """Bytes on each GPU of an engine for a sequence of so many tokens, with its windows and recurrent states."""
+    width, workers = 4 if config.model.precision == "fp32" else 2, config.rollout.tensor_parallel_size
+    windows = arch.windowed_numbers(workers) * min(tokens, arch.window or 0)
+    windows *= 1 if config.rollout.kv_cache_dtype == "fp8" else width
+    return cached_per_token(config, arch) * tokens + windows + arch.state_bytes(width) / workers
 
 
 @cache

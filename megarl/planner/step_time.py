@@ -72,7 +72,9 @@ def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: 
     head = arch.vocab_size * hidden
     projections = projection_parameters(arch)
     mlps = count.active - experts - head - projections
-    attention = (arch.global_layers + sum(arch.windowed)) * arch.pair_products * lengths.sequence / 2  # causal
+    seen = lengths.sequence / 2  # by the mean token, as attention is causal
+    attention = arch.all_pair_products(windowed=False) * seen
+    attention += arch.all_pair_products(windowed=True) * min(seen, arch.window or 0)
     logits = head * lengths.response / lengths.sequence
     if not update:
         return Flop(2 * (projections + mlps + attention + logits), 2 * experts)
@@ -121,9 +123,11 @@ def _learner_seconds(config: Config, arch: Architecture, gpus: int, gpu: Gpu, le
     around_mlps = moved * 2 * (tp - 1) / tp / gpu.link
     if arch.experts:
         ep, etp = learner.expert_model_parallel_size, learner.expert_tp_size
-        routed = 2 * moved / tp * arch.experts.per_token  # to the experts and back
+        routed = (
+            2 * moved / tp * arch.experts.per_token * arch.expert_layers / arch.num_layers
+        )  # to the experts and back
         around_mlps = routed * ((ep > 1) / _link(ep * etp, gpu) + (etp - 1) / gpu.link)
-        around_mlps += updates * micro_batches * arch.num_layers / pp * arch.experts.count / ep * EXPERT
+        around_mlps += updates * micro_batches * arch.expert_layers / pp * arch.experts.count / ep * EXPERT
     forward, update = (tokens / gpus * executed_flop(config, arch, lengths, u).seconds(gpu) for u in (False, True))
     forward += around_attention + around_mlps
     update += around_attention * (3 + (learner.recompute == "full")) + around_mlps * (3 + (learner.recompute != "none"))

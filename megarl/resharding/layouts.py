@@ -31,13 +31,15 @@ class Place(NamedTuple):
         return ROWS + (self.row.layout.axis or 0) % len(self.row.shapes[self.number])
 
 
-def megatron_shard(place: Place, whole: Box, rank: int, size: int) -> Box | None:
+def megatron_shard(place: Place, whole: Box, rank: int, size: int, arch: Architecture | None = None) -> Box | None:
     """Return what a tensor-parallel rank sends of `whole`, some or all experts of a tensor. Replicated tensors come
-    from rank 0, as in an export."""
+    from rank 0, as in an export. `arch` is needed if the ranks outnumber the key-value heads."""
     if place.row.layout is Layout.VOCAB:
         return _vocabulary(whole, rank, size, size)
     if place.row.layout.axis is None:
         return None if rank else whole
+    if arch and (rows := place.row.layout.unequal_rows(rank, size, arch)):
+        return _unless_empty(whole.along(ROWS, rows[place.number]))
     return whole.part(place.axis, rank, size)
 
 
@@ -54,7 +56,7 @@ def learner_shards(arch: Architecture, learner: LearnerConfig, ranks: int) -> li
             stage = stage_of_layer[int(place.row.megatron.split(".")[2])]
         size, parts = (etp, ep) if "*" in name else (tp, 1)
         boxes = [
-            megatron_shard(place, place.whole.part(EXPERTS, part, parts), rank, size)
+            megatron_shard(place, place.whole.part(EXPERTS, part, parts), rank, size, arch)
             for part in range(parts)
             for rank in range(size)
         ]

@@ -180,6 +180,26 @@ TARGETS = {
         "self?, intermediate_parallel, bias_parallel, tokens_per_expert, permuted_probs",
         (("TEGroupedMLP", "self._apply_bias(output, output_bias, tokens_per_expert, permuted_probs)"),),
     ),
+    "MoELayer.forward": megatron(
+        "transformer.moe.moe_layer",
+        uses=(
+            ("MoELayer.forward", "self.shared_experts_compute(hidden_states)"),
+            ("MoELayer.forward", "self.route(hidden_states,"),
+            ("MoELayer.forward", "self.preprocess(hidden_states, probs, routing_map"),
+            ("MoELayer.forward", "self.postprocess(output, shared_expert_output)"),
+        ),
+    ),
+    # Megatron: Gemma 4.
+    "SelfAttention.get_query_key_value_tensors": megatron(
+        "transformer.attention", uses=(("Attention.forward", "self.get_query_key_value_tensors(hidden_states,"),)
+    ),
+    "TransformerBlock.forward": megatron(
+        "transformer.transformer_block",
+        uses=(
+            ("TransformerBlock.forward", "hidden_states, context = layer(hidden_states=hidden_states,"),
+            ("models.gpt.gpt_model:GPTModel.forward", "extra_block_kwargs or {}"),
+        ),
+    ),
     # Megatron: MLA.
     "MLASelfAttention._resolve_qk_norm_config": megatron(
         "transformer.multi_latent_attention",
@@ -324,6 +344,11 @@ TARGETS = {
     "UnquantizedFusedMoEMethod.moe_kernel": vllm(
         "model_executor.layers.fused_moe.unquantized_fused_moe_method",
         uses=(("UnquantizedFusedMoEMethod._setup_kernel", "self.moe_kernel is not None"),),
+    ),
+    "backend_to_kernel_cls": vllm(
+        "model_executor.layers.fused_moe.oracle.unquantized",
+        "backend",
+        (("select_unquantized_moe_backend", "in backend_to_kernel_cls(backend)"),),
     ),
     "strip_covered_mm_data": vllm(
         "v1.core.sched.output", uses=(("NewRequestData.from_request", "strip_covered_mm_data(request.mm_features,"),)

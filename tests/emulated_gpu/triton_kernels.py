@@ -43,13 +43,13 @@ def interpreted():
         yield
 
 
-def _filled(launcher, reference, *args):
-    results = launcher(*args)
+def _filled(launcher, reference, *args, **options):
+    results = launcher(*args, **options)
     access(launcher.__name__, torch.cuda.current_device(), [], tensors(results))
     outputs = tensors(results)
     count_bytes(launcher.__name__, [t for t in tensors(args) if all(t is not out for out in outputs)], outputs)
     if state.values and not Kernel.interpreted:
-        computed = reference(*(mapped(host, x) if tensors(x) else x for x in args))
+        computed = reference(*(mapped(host, x) if tensors(x) else x for x in args), **options)
         for out, value in zip(tensors(results), tensors(computed), strict=True):
             host(out).copy_(value)
     return results

@@ -19,6 +19,7 @@ from unittest.mock import patch
 
 import torch
 from dealing import collected, dealt, only_update
+from tiny_models import BUFFERS
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES, SFT
@@ -76,6 +77,7 @@ LAYOUTS = {  # ranks -> name -> layout
         "PP=3 VPP=2 recompute": Layout(pp=3, tokens=64, recompute="full", vpp=2),
     },
     4: {
+        "TP=4 SP": Layout(tp=4, sequence_parallel=True),  # more ranks than key-value heads
         "TP=2 SP PP=2": Layout(tp=2, pp=2, sequence_parallel=True),
         "TP=2 SP DP=2 recompute": Layout(2, 1, 200, False, "selective", False, True),
         "PP=2 DP=2": Layout(pp=2),
@@ -272,7 +274,7 @@ def gradients_of(trainable: Trainable, learner: Learner) -> dict:
     stream = WeightStream(
         trainable.module, learner.arch, learner.mesh, lambda tensor: getattr(tensor, "main_grad", tensor)
     )
-    return {name: tensor.clone() for name, tensor in stream.tensors() if not name.endswith("e_score_correction_bias")}
+    return {name: tensor.clone() for name, tensor in stream.tensors() if not name.endswith(BUFFERS)}
 
 
 def unsettle(critic, mesh: Mesh) -> None:  # noqa: ANN001

@@ -32,7 +32,8 @@ def test_every_part_puts_out_what_transformers_does(request, mesh, family):
     model, arch = make(folder, mesh)
     ours = read_by_megarl(model, arch, mesh, TOKENS)
     (theirs,) = read_by_transformers(folder, torch.float32, [TOKENS])
-    assert len(ours.parts) == 1 + 2 * arch.num_layers and ours.parts.keys() == theirs.parts.keys()
+    parts_per_layer = 1 if family.startswith("nemotron") else 2
+    assert len(ours.parts) == 1 + parts_per_layer * arch.num_layers and ours.parts.keys() == theirs.parts.keys()
     assert (ours.logprobs - theirs.logprobs).abs().max() < 1e-5
     assert first_parted(ours, theirs, torch.float32) is None
 

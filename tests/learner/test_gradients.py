@@ -7,6 +7,7 @@ from experts import as_saved
 from layout_ranks import config_for, gradients_of, make_batch, unsettle
 from model_families import DISTINCT
 from multimodal import unwrapped
+from oracle.network import unclamped
 from tiny_models import make_model
 from transformers import AutoModelForCausalLM
 from transformers.models.qwen3_moe.modeling_qwen3_moe import load_balancing_loss_func
@@ -24,7 +25,7 @@ TEMPERATURE = 0.8
 
 def by_transformers(folder, batch):
     """Gradients of -sum of advantage x log-prob x weight, by name."""
-    model = AutoModelForCausalLM.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder, **unclamped(folder))
     recipe = RECIPES["reinforce"]
     weights = sequence_weights(recipe, batch.response_tokens, batch.prompt_index, 40)
     scale = batch.advantages * weights[batch.sequence_of_token] * batch.mask

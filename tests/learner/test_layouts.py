@@ -13,6 +13,7 @@ import torch
 from grids import pairwise
 from layout_ranks import EXTRA, LAYOUTS, TESTED, legal, of_mesh
 from model_families import DISTINCT, FAMILIES
+from tiny_models import BUFFERS
 
 pytestmark = pytest.mark.processes
 PROGRAM = Path(__file__).parent / "layout_ranks.py"
@@ -27,6 +28,7 @@ NAMED = {name: layout for layouts in LAYOUTS.values() for name, layout in layout
 LEGAL = {name: layout for ranks in LAYOUTS for name, layout in legal(ranks).items()}
 RANKS = {name: ranks for ranks in LAYOUTS for name in LAYOUTS[ranks] | legal(ranks)}
 QUICK_LAYOUTS = {*LAYOUTS[1], *LAYOUTS[2], "PP=3 VPP=2"}
+NOT_ADAPTED = ("mixer.out_proj.weight", "latent_proj.weight")
 Case = tuple[str, str, str]  # model, layout, recipe or another of layout_ranks's
 
 
@@ -48,10 +50,22 @@ def layouts_of(model: str) -> list[str]:
     if family.hybrid:
         names |= {"padded", "TP=2 SP EP=2 ETP=1", "CP=2 EP=4 recompute"}
         names |= set() if family.experts else {"small micro-batches", "TP=2", "DP=2"}
+    if model.startswith("gemma4"):
+        names |= {
+            "padded",
+            "TP=2 SP CP=2",
+            "TP=2 SP DP=2 recompute",
+            "TP=2 SP EP=2 ETP=1",
+            "CP=2 EP=4 recompute",
+            "TP=2",
+        }
+    names |= {"TP=4 SP"} if model in (*DENSE, BIASED_EXPERTS, "gemma4_text", "gemma4_e") else set()
     return [name for name, layout in NAMED.items() if name in names and layout.vpp == 1 and fits(family, layout)]
 
 
 def fits(family, layout) -> bool:
+    if family.passes_on and (layout.pp > 1 or layout.recompute == "full"):
+        return False
     return layout.tp == 1 or layout.sequence_parallel if family.experts else layout.ep == 1
 
 
@@ -86,7 +100,15 @@ EVERY = [
     for i, (name, layout) in enumerate(LEGAL.items())
     for what in [OF_EACH_KIND[i % len(OF_EACH_KIND)]]
 ]
-TRAINED = [*DENSE, EXPERTS, BIASED_EXPERTS, "gemma3_text", "deep"]  # also by the optimizer
+TRAINED = [
+    *DENSE,
+    EXPERTS,
+    BIASED_EXPERTS,
+    "gemma3_text",
+    "deep",
+    "gemma4_moe",
+    "nemotron_latent",
+]  # also by the optimizer
 QUICK = covering([case for case in PAIRS if case[0] in TRAINED] + [case for case in RECIPES if case[2] in EXTRA])
 QUICK |= {(BIASED_EXPERTS, name, "reinforce") for name in ("TP=2 SP padded", "TP=2 SP EP=2 ETP=1")}
 QUICK |= {(DEEP["deep_hybrid"], name, "reinforce") for name in ("padded", "CP=2")}
@@ -196,7 +218,11 @@ def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layou
     expected, actual = results[model, "reference", what], results[model, layout, what]
     assert actual["grad_norm"] == pytest.approx(expected["grad_norm"], rel=1e-5)
     for name, reference in expected["gradients"].items():
-        if what == "lora" and (".experts." in name or not name.endswith("_proj.weight")):
+        if (
+            name.endswith(BUFFERS)
+            or what == "lora"
+            and (".experts." in name or not name.endswith("_proj.weight") or name.endswith(NOT_ADAPTED))
+        ):
             assert not reference.any() and not actual["gradients"][name].any(), name
             continue
         assert relative(actual["gradients"][name], reference) <= 1e-4, name  # the weights' own rounding

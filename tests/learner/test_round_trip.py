@@ -39,7 +39,9 @@ class Case(NamedTuple):
 
 
 GRID = pairwise(
-    lambda family, layout: layout == "one" or layout in FAMILIES[family].parallelism,
+    lambda family, layout, tying: (
+        layout in ("one", *FAMILIES[family].parallelism) and (tying == "untied" or FAMILIES[family].may_tie)
+    ),
     family=DISTINCT,
     command=("train", "sft"),
     tying=("tied", "untied"),
@@ -55,6 +57,8 @@ CASES += [
     Case("gemma3_text", "sft", "tied", "PP", "fp32", GATHERED, lora=True),
     Case("qwen3_5_text", "sft", "tied", "TP", "fp32", GATHERED, lora=True),
     Case("gemma3", "sft", "tied", "TP", "fp32", PER_RANK, lora=True),
+    Case("gemma4_text", "sft", "tied", "TP", "fp32", GATHERED, lora=True),
+    Case("nemotron_latent", "sft", "untied", "TP", "fp32", PER_RANK, lora=True),
 ]
 
 
@@ -114,7 +118,9 @@ def test_a_checkpoint_converts_to_the_runs_own_export(case, run_of, model_of, me
     convert("to-hf", find_model(str(run / "checkpoints")), tmp_path / "out", None, mesh, certify=True)
     assert_same_folders(tmp_path / "out", run / "hf")
     trained, begun = (HuggingFaceFiles(of) for of in (run / "hf", model_of(case.family, case.tying)))
-    name = "model.layers.3.self_attn.o_proj.weight"
+    name = (
+        "model.layers.0.mixer.in_proj.weight" if "nemotron" in case.family else "model.layers.3.self_attn.o_proj.weight"
+    )
     assert not torch.equal(trained[name], begun[name].to(trained[name].dtype))
     assert json.loads(certificate_of(tmp_path / "out").read_text())["tensors_rounded"] == 0
 

@@ -35,7 +35,7 @@ def _is_of_the_selection(item):
     if "width" in given:
         return given["width"] == WIDTHS[CASES.index(given["case"]) % len(WIDTHS)]
     if item.path.name == "test_linear.py" and "case" in given:
-        return given["case"] in ("all masked", "sampling masks")
+        return given["case"] in ("all masked", "sampling masks", "capped, sampling masks")
     return True
 
 

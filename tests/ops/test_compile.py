@@ -32,7 +32,7 @@ def test_everything_that_ships_compiles_without_spills():
     assert done.returncode == 0, done.stderr[-3000:]
     named = {line.split()[0] for line in done.stdout.splitlines()}
     assert named >= {"logit_stats", "logit_grad", "merge_stats", "policy_epilogue"}
-    for words in ("float32 to bfloat16 HAS_ENTROPY", "token ppo DUAL k3", "sequence ppo", "sapo"):
+    for words in ("float32 to bfloat16 HAS_ENTROPY HAS_CAP", "token ppo DUAL k3", "sequence ppo", "sapo"):
         assert words in done.stdout
 
 

@@ -22,6 +22,8 @@ CASES = {
     "sampling masks": {"support": 0.08, "keep": 3, "temperature": 0.6, "vocab_size": 50},  # this share of the tokens
     "grammar masks": {"allowed": [1.0, 0.9, 0.1], "keep": 3, "vocab_size": 50},  # each mask's share of the tokens
 }
+# The logits are about 3, so this cap changes them all. A mask that came before it would be undone.
+CASES |= {f"capped, {name}": CASES[name] | {"soft_cap": 2.0} for name in ("sampling masks", "grammar masks")}
 
 
 def make(rows=ROWS, width=WIDTH, vocabulary=VOCABULARY, dtype=torch.float32):
@@ -32,8 +34,12 @@ def make(rows=ROWS, width=WIDTH, vocabulary=VOCABULARY, dtype=torch.float32):
     return hidden.to(dtype), weight.to(dtype), torch.randint(0, min(vocabulary, 45), (rows,), generator=generator)
 
 
-def in_float64(hidden, weight, targets, support=None, allowed=None, **arguments):
-    logits = hidden.double() @ weight.double().T
+def capped(logits, soft_cap):
+    return soft_cap * torch.tanh(logits / soft_cap) if soft_cap else logits
+
+
+def in_float64(hidden, weight, targets, support=None, allowed=None, soft_cap=None, **arguments):
+    logits = capped(hidden.double() @ weight.double().T, soft_cap)
     if allowed is not None:
         bits = np.unpackbits(allowed[1][allowed[0]].numpy(), 1, len(weight), "little")
         logits = logits - 1e4 * torch.from_numpy(bits == 0).to(logits.device)
@@ -277,18 +283,19 @@ if __name__ == "__main__":
     check_on_a_rank()
 
 
-@pytest.mark.parametrize("count", [3, 50])
-def test_the_logprobs_of_listed_tokens_and_their_gradients_are_those_of_float64(count, ops, small_blocks):
+@pytest.mark.parametrize(("count", "soft_cap"), [(3, None), (50, None), (3, 2.0)])
+def test_the_logprobs_of_listed_tokens_and_their_gradients_are_those_of_float64(count, soft_cap, ops, small_blocks):
     hidden, weight, targets = make()
     listed, keep = torch.rand(ROWS, 50, generator=seeded(6)).argsort()[:, :count], torch.arange(ROWS) % 3 > 0
     factors, found = torch.randn(ROWS, count, generator=seeded(7)), []
 
     def ours(x, w):
         named = {"tp_group": None, "vocab_size": 50, "temperature": 0.7, "logits_dtype": torch.float32}
-        return listed_logprobs(x, w, targets, keep=keep.cpu(), listed=listed.cpu(), **named)[2]
+        return listed_logprobs(x, w, targets, keep=keep.cpu(), listed=listed.cpu(), soft_cap=soft_cap, **named)[2]
 
     def exact(x, w):
-        return (x.double() @ w.double()[:50].T / 0.7).log_softmax(-1).gather(1, listed) * keep[:, None]
+        logits = capped(x.double() @ w.double()[:50].T, soft_cap)
+        return (logits / 0.7).log_softmax(-1).gather(1, listed) * keep[:, None]
 
     for function in (ours, exact):
         inputs = hidden.clone().requires_grad_(), weight.clone().requires_grad_()

@@ -30,9 +30,12 @@ class Pass:
     position: Tensor | None = None  # i64[T]
     support: list[list[int]] = field(default_factory=list)  # of each of the N, with sampling masks
     allowed: list[list[int] | None] = field(default_factory=list)  # of each of the N, by a grammar
+    soft_cap: float | None = None
 
     def logprobs(self, weights: Weights, temperature: float) -> Tensor:  # [N, vocabulary]
         logits = self.hidden @ weights.get(HEAD, weights[EMBEDDING]).T
+        if self.soft_cap:
+            logits = (at_least_float32(logits) / self.soft_cap).tanh() * self.soft_cap
         is_forbidden = torch.zeros(logits.shape, dtype=torch.bool)
         for row, tokens in enumerate(self.allowed):
             if tokens:
@@ -52,7 +55,8 @@ class Network:
         model = load(folder)
         self.decoder, self.weights = model.get_decoder(), weights_of(model)
         self.config = self.decoder.config
-        self.decoder.embed_tokens.padding_idx = None  # a sampled padding token has a gradient like any other
+        for embedding in (module for module in self.decoder.children() if isinstance(module, torch.nn.Embedding)):
+            embedding.padding_idx = None  # a sampled padding token has a gradient like any other
         self._whole = model.model
         self._whole.config.image_token_id = IMAGE
         self.decoder.embed_tokens.register_forward_pre_hook(lambda _, inputs: (inputs[0].clamp(min=0),))
@@ -61,7 +65,7 @@ class Network:
         self._experts = 0
         for router in filter(is_router, self.decoder.modules()):
             router.register_forward_hook(self._note_router)
-            self._experts = len(router.weight)
+            self._experts = len(getattr(router, "proj", router).weight)
 
     def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
         """`routes`: those of another pass over the same responses, to follow; None: the responses' own, if any."""
@@ -87,6 +91,7 @@ class Network:
             *is_real.nonzero().T,
             support,
             allowed,
+            getattr(self.config, "final_logit_softcapping", None),
         )
 
     def _hidden(self, weights: Weights, inputs: Tensor, images: list[dict]) -> Tensor:
@@ -117,6 +122,8 @@ class Network:
         if hasattr(router, "e_score_correction_bias"):
             scores = logits.sigmoid()
             self._routers.append(scores / scores.sum(-1, keepdim=True))
+        elif hasattr(router, "per_expert_scale"):  # Gemma 4's returns probabilities
+            self._routers.append(logits)
         else:  # normalising it again would cancel its gradient's rounding error, which a replay is there to show
             self._routers.append(logits.softmax(-1))
 
@@ -174,7 +181,20 @@ def load(folder: Path):
     is_wrapped = hasattr(transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False), "text_config")
     auto = transformers.AutoModelForImageTextToText if is_wrapped else transformers.AutoModelForCausalLM
     options = {"attn_implementation": "eager", "experts_implementation": "eager", "trust_remote_code": False}
-    return auto.from_pretrained(folder, dtype=torch.float64, **options).eval()
+    model = auto.from_pretrained(folder, dtype=torch.float64, **options, **unclamped(folder)).eval()
+    if hasattr(decoder := model.get_decoder(), "embeddings"):  # Nemotron's, under every other model's name
+        decoder.embed_tokens = decoder._modules.pop("embeddings")
+        decoder.__class__ = type(type(decoder).__name__, (type(decoder),), {"embeddings": property(_embedding_of)})
+    return model
+
+
+def unclamped(folder: Path) -> dict[str, float]:
+    """What from_pretrained needs to compute as vLLM does: transformers 5.19 clamps Mamba's time steps."""
+    return {"time_step_min": 1e-30} if "time_step_min" in (Path(folder) / "config.json").read_text() else {}
+
+
+def _embedding_of(decoder):
+    return decoder.embed_tokens
 
 
 def weights_of(model) -> Weights:

@@ -23,7 +23,9 @@ class Family:
     model_type: str | None = None  # where that isn't the row's name
     experts: bool = False
     latent: bool = False  # MLA
-    hybrid: bool = False  # with gated delta nets
+    hybrid: bool = False  # with recurrent layers
+    passes_on: bool = False  # layers take more than hidden states, which rules out PP and full recomputation
+    may_tie: bool = True
     wraps: str | None = None  # of a multimodal checkpoint, the row of its text model
     served_in: str = "fp32"  # the most exact precision in which vLLM's CPU build runs it
     finish: Callable[[Path], object] | None = None  # makes the saved folder like a published one
@@ -31,7 +33,8 @@ class Family:
     @property
     def parallelism(self) -> tuple[str, ...]:
         """Those of TWO_RANKS that can shard its weights."""
-        return ("TP", "PP", "EP") if self.experts else ("TP", "PP")
+        kinds = {"TP": True, "PP": not self.passes_on, "EP": self.experts}
+        return tuple(kind for kind, is_possible in kinds.items() if is_possible)
 
 
 def with_mtp_layer(folder: Path) -> None:
@@ -41,6 +44,11 @@ def with_mtp_layer(folder: Path) -> None:
     file, layer = folder / "model.safetensors", f"model.layers.{AutoConfig.from_pretrained(folder).num_hidden_layers}."
     mtp = {layer + "eh_proj.weight": torch.randn(128, 256), layer + "shared_head.norm.weight": torch.randn(128)}
     save_file({name: t.clone() for name, t in load_file(file).items()} | mtp, file, metadata={"format": "pt"})
+
+
+def with_named_mtp_head(folder: Path) -> None:
+    file, head = folder / "model.safetensors", {"mtp.layers.0.eh_proj.weight": torch.randn(128, 256)}
+    save_file({name: t.clone() for name, t in load_file(file).items()} | head, file, metadata={"format": "pt"})
 
 
 def with_remote_code(folder: Path) -> None:
@@ -84,6 +92,21 @@ MROPE = {"mrope_interleaved": True, "mrope_section": [2, 1, 1]}
 QWEN3_5["rope_parameters"] = {"rope_type": "default", "rope_theta": 100.0} | MROPE
 QWEN3_5_MOE = QWEN3_5 | EXPERTS | {"shared_expert_intermediate_size": 96, "full_attention_interval": 2}
 QWEN3_5_MOE["intermediate_size"] = ...  # it has no such key
+# A window shorter than the sequences, wider heads and fewer groups in the global layers, and a cap that bends logits.
+GEMMA4 = {"head_dim": 32, "global_head_dim": 64, "sliding_window": 8, "final_logit_softcapping": 2.0}
+GEMMA4 |= {"layer_types": ["sliding_attention", "full_attention"] * 2, "hidden_size_per_layer_input": 0}
+GEMMA4 |= {"attention_k_eq_v": True, "num_global_key_value_heads": 1}
+GEMMA4_MOE = GEMMA4 | {"enable_moe_block": True, "num_experts": 4, "top_k_experts": 2, "moe_intermediate_size": 32}
+GEMMA4_E = GEMMA4 | {"attention_k_eq_v": False, "num_global_key_value_heads": None, "num_key_value_heads": 1}
+GEMMA4_E |= {"hidden_size_per_layer_input": 16, "vocab_size_per_layer_input": 51}
+GEMMA4_E |= {"num_kv_shared_layers": 2, "use_double_wide_mlp": True}
+NEMOTRON = {"head_dim": 32, "mamba_num_heads": 8, "mamba_head_dim": 32, "n_groups": 2, "ssm_state_size": 16}
+NEMOTRON |= {"num_hidden_layers": ..., "hybrid_override_pattern": "M-*M", "chunk_size": 16}
+NEMOTRON_MOE = NEMOTRON | {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+NEMOTRON_MOE |= {"moe_shared_expert_intermediate_size": 96, "routed_scaling_factor": 2.5}
+NEMOTRON_MOE["hybrid_override_pattern"] = "ME*EM"
+NEMOTRON_LATENT = NEMOTRON_MOE | {"moe_latent_size": 96, "num_key_value_heads": 1, "num_nextn_predict_layers": 1}
+NEMOTRON_LATENT["hybrid_override_pattern"] = "MEM*E"
 
 FAMILIES = {
     "llama": Family(tied=True),
@@ -103,7 +126,7 @@ FAMILIES = {
 
 def wrapped(text: str, finish: Callable[[Path], object] | None = None, **keys: Any) -> Family:
     """A text model beside a vision tower, whose own keys are in multimodal.OUTER."""
-    return replace(FAMILIES[text], wraps=text, keys=keys, finish=finish)
+    return replace(FAMILIES[text], wraps=text, model_type=None, keys=keys, finish=finish)
 
 
 FAMILIES |= {
@@ -112,7 +135,14 @@ FAMILIES |= {
     "qwen3_5": wrapped("qwen3_5_text"),
     "qwen3_5_moe": wrapped("qwen3_5_moe_text"),
     "glm4_moe_lite": Family(keys=GLM_FLASH, experts=True, latent=True, finish=with_mtp_layer),
+    "gemma4_text": Family(tied=True, keys=GEMMA4),
+    "gemma4_moe": Family(tied=True, keys=GEMMA4_MOE, model_type="gemma4_text", experts=True),
+    "gemma4_e": Family(tied=True, keys=GEMMA4_E, model_type="gemma4_text", passes_on=True),
+    "nemotron_h": (nemotron := Family(keys=NEMOTRON, model_type="nemotron_h", hybrid=True, may_tie=False)),
+    "nemotron_moe": replace(nemotron, keys=NEMOTRON_MOE, experts=True),
+    "nemotron_latent": replace(nemotron, keys=NEMOTRON_LATENT, experts=True, finish=with_named_mtp_head),
 }
+FAMILIES |= {"gemma4": wrapped("gemma4_e"), "gemma4_unified": wrapped("gemma4_text")}
 
 
 def families_with(**traits: bool) -> list[str]:
@@ -125,3 +155,4 @@ DISTINCT = [name for name, row in FAMILIES.items() if not row.wraps or row.keys]
 
 # The checkpoints that take images (vision_models.py), by the rows of their text models.
 WITH_IMAGES = {"llama": "idefics3", "qwen3": "qwen3_vl", "qwen3_5_text": "qwen3_5", "qwen3_5_moe_text": "qwen3_5_moe"}
+WITH_IMAGES |= {"qwen2": "qwen2_5_vl", "qwen3_moe": "qwen3_vl_moe"}

@@ -10,6 +10,9 @@ from safetensors.torch import load_file, save_file
 _QWEN_VISION = {"depth": 1, "hidden_size": 16, "intermediate_size": 24, "num_heads": 2, "patch_size": 4}
 _QWEN = {"vision_config": _QWEN_VISION | {"num_position_embeddings": 16, "out_hidden_size": 128}}
 _SIGLIP = {"hidden_size": 16, "intermediate_size": 24, "num_attention_heads": 2, "num_hidden_layers": 1}
+_WINDOWS = {"window_size": 16, "fullatt_block_indexes": [1]}
+_GEMMA4_VISION = {"num_key_value_heads": 2, "head_dim": 8, "patch_size": 4, "position_embedding_size": 16}
+_UNIFIED_VISION = {"mm_embed_dim": 16, "mm_posemb_size": 16, "output_proj_dims": 16, "patch_size": 4}
 OUTER = {
     "gemma3": {
         "vision_config": _SIGLIP | {"image_size": 16, "patch_size": 4, "vision_use_head": False},
@@ -18,9 +21,14 @@ OUTER = {
     "qwen3_5": _QWEN,
     "qwen3_5_moe": _QWEN,
     "qwen3_vl": {"vision_config": _QWEN["vision_config"] | {"depth": 4, "deepstack_visual_indexes": [0, 1, 2]}},
+    "qwen2_5_vl": {"vision_config": _QWEN_VISION | {"depth": 2, "out_hidden_size": 128} | _WINDOWS},
+    "gemma4": {"vision_config": _SIGLIP | _GEMMA4_VISION, "audio_config": None},
+    "gemma4_unified": {"vision_config": _UNIFIED_VISION, "audio_config": None},
     "idefics3": {"vision_config": _SIGLIP | {"image_size": 16, "patch_size": 4}, "pad_token_id": 0},
 }
-QWEN3_VL_ROPE = {"mrope_interleaved": True, "mrope_section": [6, 5, 5], "rope_theta": 100.0}
+OUTER["qwen3_vl_moe"] = OUTER["qwen3_vl"]
+MROPE = {"qwen2_5_vl": {"mrope_section": [6, 5, 5], "rope_theta": 100.0}}
+MROPE |= dict.fromkeys(("qwen3_vl", "qwen3_vl_moe"), MROPE["qwen2_5_vl"] | {"mrope_interleaved": True})
 PROCESSOR = "preprocessor_config.json"
 
 
@@ -31,9 +39,9 @@ def wrap(folder: Path, model_type: str) -> Path:
 
     text = AutoModelForCausalLM.from_pretrained(folder)
     keys = {key: value for key, value in text.config.to_diff_dict().items() if key != "architectures"}
-    if model_type == "qwen3_vl":
+    if model_type in (*MROPE, "gemma4_unified"):  # whose text models have a type of their own
         keys = {key: value for key, value in keys.items() if key != "model_type"}
-        keys["rope_parameters"] |= QWEN3_VL_ROPE
+        keys["rope_parameters"] |= MROPE.get(model_type, {})
     tied = text.config.tie_word_embeddings
     config = AutoConfig.for_model(model_type, text_config=keys, tie_word_embeddings=tied, **OUTER[model_type])
     model = AutoModelForImageTextToText.from_config(config)
@@ -67,11 +75,13 @@ def as_gemma_is_published(folder: Path) -> Path:
 
 def unwrapped(name: str) -> str:
     """A tensor's name in the text model by itself."""
+    name = re.sub(r"^backbone\.", "model.", name).replace("model.embeddings.", "model.embed_tokens.")
     return re.sub(r"model\.(language|text)_model\.", "model.", name).removeprefix("language_model.")
 
 
 def is_untrained(name: str) -> bool:
     modules = ("vision_tower.", "multi_modal_projector.", "visual.", "mtp.", "vision_model.", "connector.")
+    modules += ("embed_vision.", "vision_embedder.")
     return name.removeprefix("model.").startswith(modules)
 
 

@@ -8,6 +8,7 @@ from model_families import FAMILIES
 from multimodal import wrap
 
 VOCABULARY = 51  # odd, so that tensor-parallel shards are padded
+BUFFERS = ("e_score_correction_bias", "layer_scalar")  # stored, but never trained
 SHAPE = {
     "hidden_size": 128,  # heads of 32: the smallest that vLLM serves on a CPU
     "intermediate_size": 96,
@@ -52,10 +53,14 @@ def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> 
             param.add_(torch.randn_like(param) * 0.08)
             if name.endswith("A_log"):  # states that last for 5 to 25 tokens, so that a leak would show
                 param.uniform_(-3.5, -2)
+            elif name.endswith("mixer.dt_bias"):  # time steps from below time_step_min to about 1
+                param.copy_(torch.linspace(-8, 1, len(param)))
             elif name.endswith("out_proj.weight"):  # it has four times the inputs of o_proj
                 param.mul_(0.5)
         for name, buffer in model.named_buffers():
             if name.endswith("e_score_correction_bias"):
                 buffer.copy_(torch.randn_like(buffer) * 0.1)
+            elif name.endswith("layer_scalar"):
+                buffer.uniform_(0.6, 1.2)
     model.save_pretrained(folder)
     arithmetic.tokenizer().save_pretrained(folder)

@@ -31,7 +31,7 @@ TILE_TOKENS = ["<fake_token_around_image>", "<image>", "<global-img>", "<end_of_
 TILE_TOKENS += [f"<row_{row}_col_{column}>" for row in (1, 2) for column in (1, 2)]
 NORMALISED = {"image_mean": [0.5] * 3, "image_std": [0.5] * 3}
 PATCHES = NORMALISED | {"patch_size": 4, "merge_size": 2, "temporal_patch_size": 2}
-PATCHES |= {"size": {"shortest_edge": 64, "longest_edge": 1024}, "processor_class": "Qwen3VLProcessor"}
+PATCHES |= {"size": {"shortest_edge": 64, "longest_edge": 1024}}
 TILES = NORMALISED | {"max_image_size": {"longest_edge": 16}, "size": {"longest_edge": 32}}
 TILES |= {"image_processor_type": "Idefics3ImageProcessor", "processor_class": "Idefics3Processor"}
 
@@ -40,6 +40,8 @@ def make_vision_model(folder, model_type, seed=0, splits=True, **changes):
     """`splits`: whether SmolVLM's processor cuts images into tiles."""
     from transformers import AutoTokenizer
 
+    if model_type == "qwen3_vl_moe":  # experts that aren't square show whether they are transposed
+        changes = {"moe_intermediate_size": 32} | changes
     tokenizer = AutoTokenizer.from_pretrained(make_model(folder, TEXT_MODEL[model_type], seed, **changes))
     wrap(folder, model_type)
     if model_type == "idefics3":
@@ -53,9 +55,11 @@ def make_vision_model(folder, model_type, seed=0, splits=True, **changes):
     else:
         tokenizer.add_tokens([*QWEN_TOKENS.values()], special_tokens=True)
         named, placeholder = QWEN_TOKENS, "<|vision_start|><|image_pad|><|vision_end|>"
+        whole, video = ("Qwen2_5_VL", "Qwen2VL") if model_type == "qwen2_5_vl" else ("Qwen3VL", "Qwen3VL")
+        patches = PATCHES | {"processor_class": f"{whole}Processor"}
         files = {
-            PROCESSOR: PATCHES | {"image_processor_type": "Qwen2VLImageProcessorFast"},
-            "video_preprocessor_config.json": PATCHES | {"video_processor_type": "Qwen3VLVideoProcessor"},
+            PROCESSOR: patches | {"image_processor_type": "Qwen2VLImageProcessorFast"},
+            "video_preprocessor_config.json": patches | {"video_processor_type": f"{video}VideoProcessor"},
         }
     ids = {key: tokenizer.convert_tokens_to_ids(token) for key, token in named.items()}
     files["config.json"] = json.loads((folder / "config.json").read_text()) | ids

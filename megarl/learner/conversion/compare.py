@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from megatron.core.transformer.identity_op import IdentityOp
 from torch import Tensor
 
 from megarl.learner.families import builder_of
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.modules.layers import PackedSequences
-from megarl.models.family import Architecture, architecture, read_hf_config
+from megarl.models.family import FAMILIES, Architecture, architecture, read_hf_config
 from megarl.models.vision import whole_config
 from megarl.models.wrappers import wrapper_of
 from megarl.ops.linear import linear_logprob
@@ -39,14 +40,14 @@ def read_by_megarl(model: Stage, arch: Architecture, mesh: Mesh, tokens: Tensor)
     (whole,) = model.chunks
     parts = {"embedding": whole.embedding}
     for i, layer in enumerate(model.layers):
-        parts |= {f"attention of layer {i}": layer.self_attention, f"MLP of layer {i}": layer.mlp}
+        parts |= _named_parts(i, layer.self_attention, layer.mlp)
     tokens = tokens.to(mesh.device)
     packed = PackedSequences.of(torch.tensor([0, len(tokens)], dtype=torch.int32), None, mesh.device)
 
     def logprobs() -> Tensor:
         hidden = whole(tokens[None], None, None, packed_seq_params=packed).flatten(0, 1)
-        found, _ = linear_logprob(hidden[:-1], output_weight(model), tokens[1:], vocab_size=arch.vocab_size)
-        return found
+        weight, soft_cap = output_weight(model), arch.logit_soft_cap
+        return linear_logprob(hidden[:-1], weight, tokens[1:], vocab_size=arch.vocab_size, soft_cap=soft_cap)[0]
 
     return _read(parts, logprobs)
 
@@ -60,20 +61,27 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
     is_causal = wrapper_of(folder) is None or type(whole_config(folder)) in MODEL_FOR_CAUSAL_LM_MAPPING
     auto: Any = AutoModelForCausalLM if is_causal else AutoModelForImageTextToText
     hf_config = read_hf_config(folder)
+    hf_config.update(FAMILIES[hf_config.model_type].in_transformers)
     named = {} if wrapper_of(folder) else {"config": hf_config}  # transformers doesn't know a family's aliases
     with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
         model = auto.from_pretrained(folder, dtype=dtype, local_files_only=True, **named).eval()
     builder, decoder = builder_of(architecture(hf_config)), model.get_decoder()
-    parts = {"embedding": decoder.embed_tokens}
+    parts = {"embedding": decoder.get_input_embeddings()}
     for i, layer in enumerate(decoder.layers):
-        added = builder.compared_parts(layer)
-        parts |= {f"attention of layer {i}": added[0], f"MLP of layer {i}": added[1]}
+        parts |= _named_parts(i, *builder.compared_parts(layer))
 
     def logprobs(tokens: Tensor) -> Tensor:
         logits = model(tokens[None]).logits[0, :-1].float()
         return logits.log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1)
 
     return [_read(parts, partial(logprobs, tokens)) for tokens in sequences]
+
+
+def _named_parts(
+    layer: int, attention: torch.nn.Module | None, mlp: torch.nn.Module | None
+) -> dict[str, torch.nn.Module]:
+    parts = {f"attention of layer {layer}": attention, f"MLP of layer {layer}": mlp}
+    return {name: part for name, part in parts.items() if part is not None and not isinstance(part, IdentityOp)}
 
 
 @contextmanager

@@ -5,19 +5,25 @@ from __future__ import annotations
 from megarl.learner.families.builder import Builder
 from megarl.learner.families.deepseek_v3 import DeepseekV3Builder
 from megarl.learner.families.gemma3 import Gemma3Builder
+from megarl.learner.families.gemma4 import Gemma4Builder
 from megarl.learner.families.gpt_oss import GptOssBuilder
+from megarl.learner.families.nemotron_h import NemotronHBuilder
 from megarl.learner.families.qwen3_5 import Qwen3_5Builder
 from megarl.models.architecture import Architecture
 from megarl.models.families.deepseek_v3 import DeepseekV3
 from megarl.models.families.gemma3 import Gemma3
+from megarl.models.families.gemma4 import Gemma4
 from megarl.models.families.gpt_oss import GptOss
+from megarl.models.families.nemotron_h import NemotronH
 from megarl.models.families.qwen3_5 import Qwen3_5
 
 BUILDERS: dict[type[Architecture], type[Builder]] = {
     Architecture: Builder,
     DeepseekV3: DeepseekV3Builder,
     Gemma3: Gemma3Builder,
+    Gemma4: Gemma4Builder,
     GptOss: GptOssBuilder,
+    NemotronH: NemotronHBuilder,
     Qwen3_5: Qwen3_5Builder,
 }
 

@@ -49,6 +49,7 @@ class Builder:
         if model.config.with_transformer_engine and self.arch.shares_prompts:
             support_shared_prompts(model.decoder.layers)
 
-    def compared_parts(self, hf_layer: Any) -> tuple[torch.nn.Module, torch.nn.Module]:
-        """Return the modules of a transformers layer whose outputs are those of Megatron's self_attention and mlp."""
+    def compared_parts(self, hf_layer: Any) -> tuple[torch.nn.Module | None, torch.nn.Module | None]:
+        """Return the modules of a transformers layer whose outputs are those of Megatron's self_attention and mlp;
+        None for a part that the layer lacks."""
         return hf_layer.self_attn, hf_layer.mlp

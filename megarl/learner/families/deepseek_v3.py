@@ -17,7 +17,7 @@ from torch import Tensor
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.megatron_releases import allow_latent_attention_without_transformer_engine
-from megarl.learner.modules.layers import RMSNorm, RotaryAttention
+from megarl.learner.modules.layers import ReplicatedLinear, RMSNorm, RotaryAttention
 from megarl.learner.modules.packed import PackedSequences
 from megarl.models.families.deepseek_v3 import LATENT_EPS, DeepseekV3
 from megarl.ops.implementation import uses_transformer_engine
@@ -142,18 +142,6 @@ class LatentAttention(MLASelfAttention):
         if group.size() == 1:
             return packed.positions
         return packed.positions[packed.dealt.chunk(group.size())[group.rank()]]
-
-
-class ReplicatedLinear(torch.nn.Module):
-    """A projection of hidden states that is whole on every tensor-parallel rank, as with Transformer Engine."""
-
-    def __init__(self, config: TransformerConfig, outputs: int) -> None:
-        super().__init__()
-        self.weight = torch.nn.Parameter(torch.zeros(outputs, config.hidden_size, dtype=config.params_dtype))
-        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]  # Megatron sums grads
-
-    def forward(self, x: Tensor) -> tuple[Tensor, None]:
-        return torch.matmul(x, self.weight.t()), None
 
 
 def _rotate_pairs(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.modules.delta_net import DeltaNet, GatedNorm
-from megarl.learner.modules.layers import layer_numbers
+from megarl.learner.modules.layers import layer_numbers, with_recurrent_mixer
 from megarl.models.families.qwen3_5 import LINEAR_KEYS, Qwen3_5
 from megarl.types import UserError
 
@@ -52,10 +52,4 @@ def _with_delta_net(layer: ModuleSpec) -> ModuleSpec:
     """Return a layer's spec with a delta net for its attention, made of the same kinds of linear layers."""
     attention = layer.submodules.self_attention.submodules
     parts = GatedDeltaNetSubmodules(in_proj=attention.linear_qkv, out_norm=GatedNorm, out_proj=attention.linear_proj)
-    stored = {
-        own: to.replace("linear_qkv", "in_proj") for own, to in layer.submodules.sharded_state_dict_keys_map.items()
-    }
-    delta_net = ModuleSpec(DeltaNet, submodules=parts)
-    return replace(
-        layer, submodules=replace(layer.submodules, self_attention=delta_net, sharded_state_dict_keys_map=stored)
-    )
+    return with_recurrent_mixer(layer, ModuleSpec(DeltaNet, submodules=parts))

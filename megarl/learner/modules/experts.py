@@ -41,13 +41,19 @@ class GroupedExperts(SequentialMLP):
             bias = share_of_bias(torch.stack([layer.bias for layer in layers]), ranks)
             return (out + (share * of_expert) @ bias).to(out.dtype)
 
-        gate, up = linear(hidden, [expert.linear_fc1 for expert in self.local_experts]).chunk(2, dim=-1)
-        if (limit := self.config.activation_func_clamp_value) is not None:
-            gate, up = gate.clamp(max=limit), up.clamp(-limit, limit)
-        inner, share = self.config.activation_func(gate) * (up + self.config.glu_linear_offset), probs.unsqueeze(-1)
+        inner = self._activation(linear(hidden, [expert.linear_fc1 for expert in self.local_experts]))
+        share = probs.unsqueeze(-1)
         inner = (inner * share).to(inner.dtype)
         layers = [expert.linear_fc2 for expert in self.local_experts]
         return linear(inner, layers, share, self.config.expert_tensor_parallel_size), None
+
+    def _activation(self, features: Tensor) -> Tensor:
+        if not self.config.gated_linear_unit:
+            return self.config.activation_func(features)
+        gate, up = features.chunk(2, dim=-1)
+        if (limit := self.config.activation_func_clamp_value) is not None:
+            gate, up = gate.clamp(max=limit), up.clamp(-limit, limit)
+        return self.config.activation_func(gate) * (up + self.config.glu_linear_offset)
 
 
 def share_of_bias(bias: Tensor, ranks: int) -> Tensor:
@@ -88,6 +94,6 @@ class GroupedProduct(torch.autograd.Function):
 def group_experts(layers: Iterable[ModuleSpec]) -> None:
     """Make the layers of a block's spec use GroupedExperts."""
     for layer in layers:
-        inner = layer.submodules.mlp.keywords["submodules"]
+        inner = getattr(layer.submodules.mlp, "keywords", {}).get("submodules")  # a layer may have no MLP
         if experts := getattr(inner, "experts", None):
             inner.experts = partial(GroupedExperts, **experts.keywords)

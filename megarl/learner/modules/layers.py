@@ -6,6 +6,7 @@ Plain torch, so it runs on a CPU and, where Transformer Engine is missing, on a 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -27,6 +28,7 @@ from megarl.learner.modules.packed import Rectangle as Rectangle
 from megarl.ops.regather import Rows, SavedTensors
 from megarl.ops.transfer import upload
 
+FLASH_HEAD_DIM = 256  # the widest heads that torch's flash attention takes
 KernelArguments = tuple[Tensor, Tensor, Tensor, Tensor | None]  # query, key, value, additive mask
 
 
@@ -55,6 +57,14 @@ def _layer(config: TransformerConfig, experts: int | None) -> ModuleSpec:
         names = layer.submodules.sharded_state_dict_keys_map
         layer.submodules.sharded_state_dict_keys_map = {n: to for n, to in names.items() if n != "pre_mlp_layernorm."}
     return layer
+
+
+def with_recurrent_mixer(layer: ModuleSpec, mixer: ModuleSpec) -> ModuleSpec:
+    """Return a layer's spec with a mixer for its attention. The mixer's in_proj takes the place of linear_qkv."""
+    keys = layer.submodules.sharded_state_dict_keys_map
+    stored = {name: key.replace("linear_qkv", "in_proj") for name, key in keys.items()}
+    submodules = replace(layer.submodules, self_attention=mixer, sharded_state_dict_keys_map=stored)
+    return replace(layer, submodules=submodules)
 
 
 def exchanged_heads(count: int, heads: int, ranks: int) -> list[int]:
@@ -86,7 +96,14 @@ class ContextExchange:
 
     def of_own_heads(self, x: Tensor | None) -> Tensor | None:
         """[heads] -> [heads of this rank]"""
-        return x if x is None or self.ranks == 1 else x.split(self.shares)[self.group.rank()]
+        return None if x is None else self.own_share(x)
+
+    def own_share(self, x: Tensor) -> Tensor:
+        """[heads or groups, ...] -> those of this rank, as in `of_all_tokens`"""
+        if self.ranks == 1:
+            return x
+        shares = exchanged_heads(len(x), self.heads, self.ranks)
+        return x.repeat_interleave(sum(shares) // len(x), dim=0).split(shares)[self.group.rank()]
 
     def of_own_tokens(self, x: Tensor) -> Tensor:
         """Undo `of_all_tokens`: [S, heads of this rank, D] -> [S / ranks, heads, D]"""
@@ -151,7 +168,7 @@ class RotaryAttention(MegatronModule):
     ) -> Tensor:
         """Attend without other ranks: query [T, n, D], key and value [T, g, D], sinks [n] -> [T, n, D].
 
-        For a prefix tree, the backward pass makes each rectangle and its mask again, so every token is saved once.
+        With a prefix tree or a window, the backward pass rebuilds each rectangle and mask, so a token is saved once.
         """
         queries, keys, values = map(Rows, (query, key, value))
 
@@ -162,11 +179,12 @@ class RotaryAttention(MegatronModule):
             arguments = gather(r)
             with (saved := SavedTensors()):
                 padded = self._attend(arguments, r.query.size(1), query.size(-1))
-                if packed.prefix is not None:
+                if packed.prefix is not None or self.window:
                     saved.discard(arguments, partial(gather, r))
             return _rows(padded.flatten(0, 1), r.places)
 
-        return _rows(torch.cat([attend(r) for r in packed.rectangles]), packed.order)
+        rectangles, order = packed.tiling(self.window)
+        return _rows(torch.cat([attend(r) for r in rectangles]), order)
 
     def _seen(self, own: Tensor | None, keys: int, device: torch.device) -> Tensor | None:
         """Return which keys the queries at the places i64[B, S] see: bool[B, 1, S, K]; None: causal."""
@@ -183,8 +201,9 @@ class RotaryAttention(MegatronModule):
         """query [B, S, n, D], key and value [B, K, g, D], `own` as in Rectangle, sinks [n] -> what `_attend` takes"""
         seen = self._seen(own, key.size(1), key.device)
         query, key, value = (x.transpose(1, 2) for x in (query, key, value))
-        # On a GPU, grouped-query attention in float32 or with a mask keeps the whole matrix, so repeat the groups.
-        if query.is_cuda and query.size(1) and (seen is not None or query.dtype is torch.float32):
+        # On a GPU, grouped-query attention keeps the whole matrix except in flash attention, so repeat the groups.
+        is_flash = seen is None and query.dtype is not torch.float32 and query.size(-1) <= FLASH_HEAD_DIM
+        if query.is_cuda and query.size(1) and not is_flash:
             key, value = (x.repeat_interleave(query.size(1) // x.size(1), dim=1) for x in (key, value))
         if sinks is not None:
             query, key, value, seen = _with_sinks(query, key, value, seen, sinks / self._scale(query.size(-1)))
@@ -240,6 +259,18 @@ def _rotate(x: Tensor, positions: Tensor, inv_freq: Tensor) -> Tensor:
     half = len(inv_freq)
     first, second, rest = x.split([half, half, x.size(-1) - 2 * half], dim=-1)
     return torch.cat([first * cos - second * sin, second * cos + first * sin, rest], dim=-1)
+
+
+class ReplicatedLinear(torch.nn.Module):
+    """A linear layer that is whole on every tensor-parallel rank. By default its inputs are the hidden states."""
+
+    def __init__(self, config: TransformerConfig, outputs: int, inputs: int | None = None) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(outputs, inputs or config.hidden_size, dtype=config.params_dtype))
+        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]  # Megatron sums grads
+
+    def forward(self, x: Tensor) -> tuple[Tensor, None]:
+        return torch.matmul(x, self.weight.t()), None
 
 
 class RMSNorm(torch.nn.Module):

@@ -16,7 +16,7 @@ from megarl.data.batches.packing import context_parts, segment_positions
 from megarl.data.batches.prefix_tree import KEYS_PER_TOKEN, before, paths
 from megarl.ops.transfer import upload
 
-MASK_ROWS = 1024  # queries that megarl's own attention takes together behind a prefix; their mask is dense
+MASK_ROWS = 1024  # queries that megarl's own attention takes together under a dense mask: with a prefix or a window
 
 
 @dataclass
@@ -30,6 +30,7 @@ class PackedSequences(PackedSeqParams):
     # i64[N], where this rank's hidden states are of images; [N, 1 + DeepStack layers, H], the embeddings for there
     images: tuple[Tensor, Tensor] | None = None
     mrope: Tensor | None = None  # i64[T, D/2], each token's position for each rotary frequency; None: `positions`
+    tilings: dict[int | None, tuple[list[Rectangle], Tensor]] = field(default_factory=dict)  # by window; see `tiling`
 
     @classmethod
     def of(cls, cu_seqlens: Tensor, prefix: Tensor | None, device: torch.device) -> PackedSequences:
@@ -88,18 +89,40 @@ class PackedSequences(PackedSeqParams):
             calls.append(TreeCall(int(of_queries[-1]), tokens, sequences))
         return calls
 
-    @cached_property
+    @property
     def rectangles(self) -> list[Rectangle]:
-        """All segments, in rectangles of similar length (and prefix length), each of them less than half padding."""
+        return self.tiling(None)[0]
+
+    @property
+    def order(self) -> Tensor:
+        return self.tiling(None)[1]
+
+    def tiling(self, window: int | None) -> tuple[list[Rectangle], Tensor]:
+        """Return the rectangles for attention with this window, and i64[T]: the position of each token among the valid
+        tokens of all of them."""
+        if window not in self.tilings:
+            rectangles = self._rectangles(window)
+            tokens = torch.cat([rectangle.query.flatten()[rectangle.places] for rectangle in rectangles])
+            self.tilings[window] = rectangles, tokens.argsort()
+        return self.tilings[window]
+
+    def _rectangles(self, window: int | None) -> list[Rectangle]:
+        """Return all segments in rectangles of similar length (and prefix length), each less than half padding.
+
+        With a window, queries get only the keys that they can see, so that time and memory are linear in the tokens.
+        """
         whole = self.ends.diff()
         prefix = torch.full_like(whole, -1) if self.prefix is None else self.prefix
         tokens, contexts = paths(self.ends, prefix, torch.arange(len(whole))), whole + before(whole, prefix)
-        most = torch.where(prefix < 0, whole, MASK_ROWS)
+        most = torch.where((prefix < 0) & (window is None), whole, MASK_ROWS)
         pieces = -(-whole // most.clamp(min=1))
         segment = torch.repeat_interleave(pieces)
         skipped = segment_positions(F.pad(pieces.cumsum(0), (1, 0)), None) * MASK_ROWS
         starts, lengths = self.ends[segment] + skipped, (whole[segment] - skipped).minimum(most[segment])
         behind, path = (contexts - whole)[segment] + skipped, (contexts.cumsum(0) - contexts)[segment]
+        if window:
+            unseen = (behind - (window - 1)).clamp(min=0)
+            behind, path = behind - unseen, path + unseen
         size_class = torch.stack([(x.clamp(min=1) + (x > 0)).log2().floor() for x in (lengths, behind)])
         result, keys = [], behind + lengths
         for value in size_class.unique(dim=1).unbind(1):
@@ -115,11 +138,6 @@ class PackedSequences(PackedSeqParams):
                     own = self._upload((behind[rows, None] + columns) * valid)
                 result.append(Rectangle(query, self._upload(valid.flatten().nonzero().squeeze(-1)), key, own))
         return result
-
-    @cached_property
-    def order(self) -> Tensor:
-        """i64[T]: the position of each token among the valid tokens of all rectangles."""
-        return torch.cat([rectangle.query.flatten()[rectangle.places] for rectangle in self.rectangles]).argsort()
 
 
 @dataclass(frozen=True)

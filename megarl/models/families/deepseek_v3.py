@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from megarl.models.architecture import Architecture
 from megarl.models.families import glm4_moe
 from megarl.models.keys import Family
-from megarl.models.layouts import Layout, Weight
+from megarl.models.layouts import AttentionShape, Layout, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -105,17 +105,16 @@ class DeepseekV3(Architecture):
                 f"qk_rope_head_dim={CPU_SIZES[1]}, not {self.kv_rank} and {self.rotary_dim}; run the engines on GPUs"
             )
 
-    @property
-    def pair_products(self) -> int:
+    def _pair_products(self, shape: AttentionShape) -> int:
         return self.num_attention_heads * (self.head_dim + self.value_dim)
 
     def cached_numbers(self, tensor_parallel_size: int) -> float:
         """Every worker caches the whole latent."""
         return self.num_layers * self.cached_dim
 
-    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
+    def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
         """Megatron pads packed values to the size of keys, so the projection keeps a copy of the attention output."""
-        attention, mlp = super().activation_numbers(local)
+        attention, mlp = super().layer_activations(layer, local)
         latents = (2 + local) * (self.kv_rank + (self.query_rank or 0))  # around their norms
         return attention + latents + self.num_attention_heads * (self.value_dim - local * self.head_dim), mlp
 

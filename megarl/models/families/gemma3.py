@@ -34,8 +34,8 @@ class Gemma3(Architecture):
     def mlp_norm(self, layer: int, fused_norms: bool) -> Weight:
         return replace(super().mlp_norm(layer, fused_norms), hf=("pre_feedforward_layernorm.weight",))
 
-    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
-        attention, mlp = super().activation_numbers(local)
+    def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
+        attention, mlp = super().layer_activations(layer, local)
         return attention + (4 + 2 * local) * self.hidden_size, mlp  # two more norms
 
 

@@ -68,8 +68,8 @@ class GptOss(Architecture):
         ]
         return [row.under(megatron, hf) for row in rows]
 
-    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
-        attention, mlp = super().activation_numbers(local)
+    def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
+        attention, mlp = super().layer_activations(layer, local)
         return attention, mlp + 2 * self.mlp_features  # gate and up, before and after clamping
 
 

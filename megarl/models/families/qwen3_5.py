@@ -10,7 +10,7 @@ from torch import Tensor
 
 from megarl.models.architecture import Architecture
 from megarl.models.keys import Family, check_sizes
-from megarl.models.layouts import Concatenated, Layout, ModelDims, QueryGroups, Shape, Weight
+from megarl.models.layouts import AttentionShape, Concatenated, Layout, ModelDims, QueryGroups, Shape, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -62,6 +62,7 @@ class Qwen3_5(Architecture):
     shares_prompts = False  # Megatron's delta net starts every segment from an empty state
     recurrent = True
     stacks_experts = True
+    splits_kv_heads = False  # a rank would hold scattered rows of q_proj, which a weight sync can't send
 
     @classmethod
     def read(cls, hf_config: Any, family: Family) -> dict[str, Any]:
@@ -94,6 +95,9 @@ class Qwen3_5(Architecture):
         """The outputs of a delta net's input projections: also the output gate, the update rate and the decay."""
         heads = self.linear_num_value_heads
         return {"qkv": sum(self.convolved), "z": self.value_features, "b": heads, "a": heads}
+
+    def attention_of(self, layer: int) -> AttentionShape | None:
+        return None if self.linear[layer] else super().attention_of(layer)
 
     def attention_weights(self, layer: int, fused_norms: bool) -> list[Weight]:
         if self.linear[layer]:
@@ -152,10 +156,6 @@ class Qwen3_5(Architecture):
                 "gates vLLM would quantize too; use none"
             )
 
-    @property
-    def global_layers(self) -> int:
-        return self.num_layers - sum(self.linear)
-
     def state_bytes(self, width: int) -> int:
         """vLLM keeps the delta rule's state in float32, and the convolution's last inputs."""
         recurrent = 4 * self.linear_key_head_dim * self.value_features
@@ -166,17 +166,18 @@ class Qwen3_5(Architecture):
         recurrent = sum(self.linear)
         return recurrent and self.state_bytes(width) // recurrent * min(recurrent, self.global_layers or recurrent)
 
-    def activation_numbers(self, local: bool = False) -> tuple[int, int]:
+    def layer_activations(self, layer: int, local: bool) -> tuple[int, int]:
         """Attention also keeps its gate, and its output behind it. A delta net keeps its projections, the normalised
         queries and keys and their copies for each value head, the values, a matrix for each chunk, the gate, and the
         outputs of the delta rule and of the norm. In float32 torch keeps the steps between them, too."""
-        full, mlp = super().activation_numbers(local)
-        full += (3 + local) * self.num_attention_heads * self.head_dim
+        full, mlp = super().layer_activations(layer, local)
+        if not self.linear[layer]:
+            return full + (3 + local) * self.num_attention_heads * self.head_dim, mlp
         heads, values = self.linear_num_value_heads, self.value_features
         linear = (4 + 2 * local) * self.hidden_size + sum(self.projected.values()) + 2 * self.key_features
         linear += heads * (2 * self.linear_key_head_dim + CHUNK) + 4 * values
         linear += local * (2 * sum(self.convolved) + 7 * heads * CHUNK + 10 * values)
-        return (self.global_layers * full + sum(self.linear) * linear) // self.num_layers, mlp
+        return linear, mlp
 
 
 FAMILY = Family(

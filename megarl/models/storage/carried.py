@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 
 from megarl.models.family import read_hf_config
 from megarl.models.storage.export import save_tensors
-from megarl.models.storage.weight_files import Stored, stored_tensors, weight_files
+from megarl.models.storage.weight_files import MTP, Stored, stored_tensors, weight_files
 from megarl.models.wrappers import wrapper_of
 from megarl.runtime.files import NotWritten, read_json, refusal
 from megarl.types import UserError
@@ -38,7 +38,7 @@ def carried_tensors(folder: str | Path) -> dict[str, Stored]:
 
 
 def _draft_layers(folder: Path) -> dict[str, Stored]:
-    """Return a text model's MTP layers, which are numbered on from its own. It works, and is often saved, without."""
+    """Return a text model's MTP layers, which follow its own or are under MTP. Many checkpoints omit them."""
     keys = read_json(folder / "config.json") if (folder / "config.json").is_file() else {}
     if not (count := keys.get("num_nextn_predict_layers") or keys.get("num_mtp_layers")):
         return {}
@@ -47,7 +47,7 @@ def _draft_layers(folder: Path) -> dict[str, Stored]:
     files = [CARRIED] if [file.name for file in folder.glob("*.safetensors")] == [CARRIED] else []
     first, found = read_hf_config(folder).num_hidden_layers, stored_tensors(folder, files)
     drafts = tuple(f"model.layers.{first + i}." for i in range(count))
-    return {name: found[name] for name in sorted(found) if name.startswith(drafts)}
+    return {name: found[name] for name in sorted(found) if name.startswith((MTP, *drafts))}
 
 
 def save_carried(source: str | Path, folder: Path) -> list[Path]:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from megarl.models.buckets import bucketfuls
-from megarl.models.family import Architecture, config_corrections
+from megarl.models.family import Architecture, architecture, config_corrections, family_of, read_hf_config
 from megarl.models.storage.carried import carried_tensors
 from megarl.models.storage.export import exporting, remove_weights, save_tensors
 from megarl.models.storage.generation import generation_settings, stop_tokens
@@ -25,6 +25,7 @@ from megarl.models.storage.weight_files import (
     EMBEDDING,
     HEAD,
     INDEX,
+    MTP,
     NAMED_FILE,
     OTHER_WEIGHTS,
     SINGLE,
@@ -34,7 +35,7 @@ from megarl.models.storage.weight_files import (
     stored_tensors,
     weight_files,
 )
-from megarl.models.weights import hf_names, stored_as, stored_shapes
+from megarl.models.weights import hf_names, stored_as, stored_shapes, to_store
 from megarl.models.wrappers import TEXT, wrapper_of
 from megarl.runtime.files import read_json
 from megarl.runtime.phases import get_on
@@ -50,8 +51,15 @@ _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
 class StoredTensors:
     """Tensors in files, read one at a time under the weight table's names."""
 
-    def __init__(self, stored: dict[str, Stored]) -> None:
-        self._stored = stored
+    def __init__(self, stored: dict[str, Stored], may_be_transposed: bool = False) -> None:
+        """`may_be_transposed`: stacked experts are accepted as [experts, inputs, outputs] too."""
+        self._stored, self._may_be_transposed = stored, may_be_transposed
+
+    def _is_transposed(self, stacked: str) -> bool:
+        """Return whether a layer's stacked experts have their inputs first: then H lies between the two features."""
+        pair = [self._stored.get(f"{stacked.rpartition('.')[0]}.{part}_proj") for part in ("gate_up", "down")]
+        gate_up, down = (tensor.view.get_shape() if tensor else [] for tensor in pair)
+        return self._may_be_transposed and len(gate_up) == len(down) == 3 and gate_up[1] == down[2]
 
     def unlike(self, shapes: dict[str, tuple[int, ...]]) -> list[str]:
         """Return those of these tensors that are missing, have another shape or aren't stored as numbers."""
@@ -79,6 +87,7 @@ class StoredTensors:
         if fused := self._fused(name):
             stored, expert, part = fused
             matrix = self._stored[stored].view[expert]
+            matrix = matrix.t() if self._is_transposed(stored) else matrix
             return matrix if part == "down" else matrix.chunk(2)[part == "up"]
         if name == EMBEDDING and name not in self._stored:  # of tied tensors, either may be the one that is stored
             name = HEAD
@@ -96,7 +105,9 @@ class HuggingFaceFiles(StoredTensors):
     def __init__(self, folder: str | Path, adapter: str | Path | None = None) -> None:
         self._adapter = PeftAdapter(adapter) if adapter else None
         stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
-        super().__init__({name: one for name, one in stored.items() if not (wrapper and wrapper.carries(name))})
+        carried = {name for name in stored if wrapper.carries(name)} if wrapper else _named_mtp(folder, stored)
+        own = {name: tensor for name, tensor in stored.items() if name not in carried}
+        super().__init__(own, may_be_transposed=bool(wrapper and wrapper.transposes_experts))
         index, files = weight_files(Path(folder))
         present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
         beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
@@ -111,8 +122,7 @@ class HuggingFaceFiles(StoredTensors):
 
         Also if they are stored as a type that isn't a number's, or contradict the configuration.
         """
-        drafts = tuple(f"model.layers.{arch.num_layers + i}." for i in range(arch.draft_layers))
-        present = {name for name in self._stored if not _IGNORED.search(name) and not name.startswith(drafts)}
+        present = {name for name in self._stored if not _IGNORED.search(name) and not arch.is_unused(name)}
         shapes = self._shapes(arch)
         for name in sorted(shapes.keys() & present):  # first: quantized weights come with unknown names and shapes
             if (dtype := self._stored[name].view.get_dtype()) not in _DTYPES:
@@ -142,7 +152,8 @@ class HuggingFaceFiles(StoredTensors):
         for name, shape in stored_shapes(arch).items():
             if (fused := self._fused(name)) and arch.experts:
                 name, _, part = fused
-                shape = (arch.experts.count, shape[0] * (1 if part == "down" else 2), shape[1])
+                matrix = shape[0] * (1 if part == "down" else 2), shape[1]
+                shape = (arch.experts.count, *(reversed(matrix) if self._is_transposed(name) else matrix))
             shapes[name] = shape
         if arch.tied_embeddings and HEAD in self._stored:
             shapes[HEAD] = shapes[EMBEDDING] if EMBEDDING in self._stored else shapes.pop(EMBEDDING)
@@ -151,6 +162,12 @@ class HuggingFaceFiles(StoredTensors):
     def tensors(self, arch: Architecture) -> Iterator[tuple[str, Tensor]]:
         """Yield (name, tensor) for all that a model of this architecture needs."""
         return ((name, self[name]) for name in sorted(hf_names(arch)))
+
+
+def _named_mtp(folder: str | Path, names: Iterable[str]) -> set[str]:
+    """Return the names under MTP that a text model's exports carry over."""
+    under_mtp = {name for name in names if name.startswith(MTP)}
+    return under_mtp and under_mtp & carried_tensors(folder).keys()
 
 
 def model_files(folder: str | Path) -> list[Path]:
@@ -227,14 +244,23 @@ def save_hf_model(
     It replaces a model in `target`, as `exporting` describes. Memory holds the weights of one file at a time.
     The untrained tensors (a vision tower, MTP layers) come from `carried_from` or else `source`.
     """
-    if wrapper := wrapper_of(source):
-        tensors = ((wrapper.stored_name(name), tensor) for name, tensor in tensors)
+    tensors = _as_published(tensors, source)
     carried = carried_tensors(carried_from or source)
     tensors = chain(tensors, ((name, stored.read()) for name, stored in carried.items()))
     copies = ((name, tensor.detach().to("cpu", copy=True).contiguous()) for name, tensor in tensors)
     with exporting(target) as new:
         copy_model_files(source, new, ends, texts)
         name_dtype(new, save_weights(new, copies))
+
+
+def _as_published(tensors: Iterable[tuple[str, Tensor]], source: str | Path) -> Iterable[tuple[str, Tensor]]:
+    """Give a causal LM's tensors the names and the form that they have in the published files of this model."""
+    wrapper, config = wrapper_of(source), Path(source) / "config.json"
+    if wrapper and wrapper.transposes_experts:
+        stacked = to_store(tensors, architecture(read_hf_config(source)), stacks_experts=True)
+        tensors = ((name, tensor.mT if ".experts." in name else tensor) for name, tensor in stacked)
+    naming = wrapper or (family_of(read_json(config).get("model_type")) if config.is_file() else None)
+    return ((naming.stored_name(name), tensor) for name, tensor in tensors) if naming else tensors
 
 
 def export_model(

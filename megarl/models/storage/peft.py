@@ -62,6 +62,10 @@ class PeftAdapter:
     def check(self, arch: Architecture) -> None:
         """Raises UserError unless all of it can be merged into a model of this architecture."""
         shapes = manifest(arch).shapes
+        for alias, name in arch.weight_aliases().items():  # as `write_adapter` adds them
+            both = alias in self._factors and name in self._factors
+            if both and all(map(torch.equal, self._scaled(alias), self._scaled(name))):
+                del self._factors[alias]
         if unknown := self._factors.keys() - shapes.keys():
             raise UserError(
                 f"{self._key}: the adapter changes {listed(unknown)}, which the language model has no separate weights "
@@ -117,10 +121,17 @@ class PeftAdapter:
 def write_adapter(folder: Path, factors: Factors, alpha: float | None, base: str, arch: Architecture) -> None:
     """Write an adapter of the model `base` into an empty folder. Without `alpha`, its scale is 1."""
     decoder = wrapper.in_memory if (wrapper := wrapper_of(base)) else "model."
-    modules = {re.sub(r"^model\.", decoder, name).removesuffix(".weight"): pair for name, pair in factors.items()}
+    aliases = arch.weight_aliases()  # vLLM needs their adapters too; PEFT has no such modules, and ignores them
+    factors = {name: pair for name, pair in factors.items() if name not in aliases}
+    copies = {alias: factors[name] for alias, name in aliases.items() if name in factors}
+
+    def module_of(weight: str) -> str:
+        return re.sub(r"^model\.", decoder, weight).removesuffix(".weight")
+
+    modules = [module_of(weight) for weight in factors]
     tensors = {
-        f"base_model.model.{module}.lora_{factor}.weight": matrix.contiguous().clone()
-        for module, pair in modules.items()
+        f"base_model.model.{module_of(weight)}.lora_{factor}.weight": matrix.contiguous().clone()
+        for weight, pair in (factors | copies).items()
         for factor, matrix in zip("AB", pair, strict=True)
     }
     save_tensors(tensors, folder / WEIGHTS)

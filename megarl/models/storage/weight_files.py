@@ -15,11 +15,13 @@ from megarl.types import UserError
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+MTP = "mtp."  # the prefix of an MTP head that isn't numbered among the layers
 NAMED_FILE = "transformers_weights"  # a key of config.json: the file or index to load instead of these
 OTHER_WEIGHTS = (".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".ot", ".onnx", ".onnx_data", ".npz", ".ckpt")
 ROWS = 8192  # compared at a time
 _TEXT_MODEL = r"(?:model\.){0,2}(?:language_model\.(?:model\.)?|text_model\.)?"
-_DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|rotary_emb)\..+)")
+_DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|norm_f|rotary_emb|\w*per_layer\w*)\..+)")
+_BACKBONE = re.compile(r"^(?:backbone|model)\.embeddings\.|^backbone\.")  # Nemotron's decoder
 _HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
 _MISPLACED_ENCODER = re.compile(r"^model\.language_model\.(?=visual\.)")  # Qwen3.5's, as transformers 5.5 saved it
 
@@ -68,6 +70,7 @@ def stored_tensors(folder: Path, files: Iterable[str] = ()) -> dict[str, Stored]
 def causal_lm_name(name: str) -> str:
     """transformers adds or removes one "model.", so that it loads what a bare decoder or a wrapper has saved. A
     multimodal model has its causal LM under "language_model." or "text_model."."""
+    name = _BACKBONE.sub(lambda prefix: "model.embed_tokens." if "embeddings" in prefix[0] else "model.", name)
     if found := _DECODER.fullmatch(name):
         return f"model.{found[1]}"
     return HEAD if _HEAD.fullmatch(name) else _MISPLACED_ENCODER.sub("model.", name)

@@ -122,7 +122,8 @@ def cpu_cache_bytes(config: Config) -> int:
         return limit
     arch, given = architecture(read_hf_config(model)), rollout.vllm.get("block_size")
     block = given if isinstance(given, int) and given > 0 else CPU_BLOCK_TOKENS
-    numbers = max(2 * arch.num_layers * arch.num_query_groups * arch.head_dim, int(arch.cached_numbers(1)))
+    widest = max(shape.num_query_groups * shape.head_dim for shape in arch.attentions)
+    numbers = max(2 * arch.num_layers * widest, int(arch.cached_numbers(1)))
     tokens = (rollout.max_sequences * (config.max_sequence_tokens // block + 1) + SPARE_BLOCKS) * block
     # A quarter more: vLLM pads its groups of windowed and global layers to one size.
     return min(limit, max(tokens * numbers * weights_dtype(config).itemsize * 5 // 4, SMALLEST_CACHE))

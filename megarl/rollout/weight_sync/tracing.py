@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -83,7 +83,8 @@ class _Recorder(TorchDispatchMode):
 
     def __init__(self, sources: list[Tensor], whole: Box, parameters: dict[int, str]) -> None:
         super().__init__()
-        self.copies: dict[str, list[_Copy]] = defaultdict(list)  # by parameter
+        self.copies: dict[tuple[str, int], list[_Copy]] = defaultdict(list)  # by parameter, and repeat of a box in it
+        self._repeats = Counter[tuple[str, Box]]()  # Gemma 4's k_proj fills both the keys and the values of a layer
         self.written: set[str] = set()
         self.is_plain = True  # whether the loader has done nothing but copy and pad with zeros
         self._whole, self._columns, self._parameters = whole, len(whole.columns), parameters
@@ -134,4 +135,6 @@ class _Recorder(TorchDispatchMode):
             box = Box(range(expert, expert + 1), range(row, row + sizes[0]), range(column, column + sizes[1]))
             if (own := box & self._whole).numel:
                 offset = int(to.storage_offset()) + (own.rows.start - row) * strides[0]
-                self.copies[parameter].append(_Copy(own, Target(parameter, offset, (0, strides[0], strides[1]))))
+                target = Target(parameter, offset, (0, strides[0], strides[1]))
+                self.copies[parameter, self._repeats[parameter, own]].append(_Copy(own, target))
+                self._repeats[parameter, own] += 1

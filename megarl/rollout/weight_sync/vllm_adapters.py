@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import accumulate
@@ -66,25 +65,32 @@ class EngineAdapters:
         Raises ValueError if a weight with an adapter lies in a layer without one.
         """
         found: dict[str, Route] = {}
-        adapted, targets_of_a = set(manifest.adapted), defaultdict[str, list[Target]](list)
+        adapted = set(manifest.adapted)
         for name, route in weights.items():
-            (weight, section), box, targets = section_of(name), route.box, route.targets
+            (weight, section), box = section_of(name), route.box
             if weight not in adapted or box is None:
                 continue
-            layer = targets[0].parameter.removesuffix(".weight") if len(targets) == 1 else None
-            if layer not in self._layers:
+            if not route.targets:
                 raise ValueError(f"vLLM applies no adapter to {weight}; set rollout.lora=merged")
-            ranks, row = range(adapter_rank(manifest)), targets[0].offset // len(box.columns)
-            starts = list(accumulate(self._layers[layer].output_slices, initial=0))
-            part = max(i for i, start in enumerate(starts) if start <= row)
-            if row + len(box.rows) > starts[part + 1]:
-                raise ValueError(f"vLLM splits the adapter of {weight} unlike its weight; set rollout.lora=merged")
-            a, b = (f"{layer}.lora_{factor}.{part}" for factor in "AB")
-            of_a, of_b = factor_name(weight, "A"), factor_name(weight, "B") + f"#{section}" * (section is not None)
-            targets_of_a[of_a].append(self._target(a, 0))
-            found[of_a] = Route(Box(box.experts, ranks, box.columns), targets_of_a[of_a], set())
-            found[of_b] = Route(Box(box.experts, box.rows, ranks), [self._target(b, row - starts[part])], set())
+            ranks, of_b = range(adapter_rank(manifest)), factor_name(weight, "B")
+            of_b += "" if section is None else f"#{section}"
+            a = found.setdefault(factor_name(weight, "A"), Route(Box(box.experts, ranks, box.columns), [], set()))
+            b = found[of_b] = Route(Box(box.experts, box.rows, ranks), [], set())
+            for target in route.targets:  # several where a layer's keys are also its values
+                for factor, of_factor in zip((a, b), self._beside(weight, box, target), strict=True):
+                    factor.targets.append(of_factor)
         return found
+
+    def _beside(self, weight: str, box: Box, target: Target) -> tuple[Target, Target]:
+        """Return the targets of A and B for a box of a weight that goes to `target`."""
+        layer, row = target.parameter.removesuffix(".weight"), target.offset // len(box.columns)
+        if layer not in self._layers:
+            raise ValueError(f"vLLM applies no adapter to {weight}; set rollout.lora=merged")
+        starts = list(accumulate(self._layers[layer].output_slices, initial=0))
+        part = max(i for i, start in enumerate(starts) if start <= row)
+        if row + len(box.rows) > starts[part + 1]:
+            raise ValueError(f"vLLM splits the adapter of {weight} unlike its weight; set rollout.lora=merged")
+        return self._target(f"{layer}.lora_A.{part}", 0), self._target(f"{layer}.lora_B.{part}", row - starts[part])
 
     def clear(self) -> None:
         """Register the adapter with zeros in its buffers. Sleep has discarded those, and the kernels' token indices."""

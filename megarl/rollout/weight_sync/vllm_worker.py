@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from vllm.config import set_current_vllm_config
+from vllm.platforms import current_platform
 
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
@@ -29,6 +30,10 @@ if engine := multiprocessing.parent_process():  # one of several: else it would 
 torch.nn.modules.module.register_module_module_registration_hook(correct_latent_attention)
 torch.nn.modules.module.register_module_module_registration_hook(always_read_cache)
 prepare_vllm()
+if current_platform.is_cpu():
+    from megarl.rollout.engines.vllm_cpu_experts import add_ungated_experts
+
+    add_ungated_experts()
 
 
 class Extension:
