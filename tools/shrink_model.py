@@ -24,6 +24,8 @@ from megarl.types import UserError
 
 HEAD = 32  # the smallest head size that vLLM serves on a CPU
 FEATURES = {"intermediate_size": 256, "moe_intermediate_size": 64, "shared_expert_intermediate_size": 64}
+FEATURES |= {"moe_shared_expert_intermediate_size": 64, "moe_latent_size": 32, "hidden_size_per_layer_input": 16}
+FEATURES |= {"mamba_head_dim": 32, "ssm_state_size": 16, "global_head_dim": 2 * HEAD}
 FEATURES |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}  # the smallest that it serves there
 
 
@@ -33,10 +35,26 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
     free = FAMILIES[published["model_type"]].own_head_dim
     hidden = math.lcm(64, heads) if free else heads * HEAD  # transformers wants a multiple of the heads
     sizes = {"hidden_size": hidden, "num_hidden_layers": layers}
-    sizes |= {name: size for name, size in FEATURES.items() if name in published}
+    sizes |= {name: size for name, size in FEATURES.items() if published.get(name)}
     if published.get("layer_types"):
         sizes["layer_types"] = published["layer_types"][:layers]
+    if published["model_type"] == "gemma4_text":
+        sizes |= _gemma4_layers(published, layers)
+    if published["model_type"] == "nemotron_h":
+        pattern = "layers_block_type" if "layers_block_type" in published else "hybrid_override_pattern"
+        sizes |= {pattern: published[pattern][:layers], "head_dim": HEAD}
+        sizes |= {"attention_head_dim": HEAD} if "attention_head_dim" in published else {}
     return published | sizes | ({"head_dim": HEAD} if free and "kv_lora_rank" not in published else {})
+
+
+def _gemma4_layers(published: dict[str, Any], layers: int) -> dict[str, Any]:
+    """Return keys for so many layers, of which the last is global. At most the last two reuse keys and values."""
+    kinds = [("full_attention", "sliding_attention")[(layers - 1 - i) % 2] for i in range(layers)]
+    keys = {"layer_types": kinds, "num_kv_shared_layers": min(published.get("num_kv_shared_layers", 0), 2)}
+    if of_global := next(iter((published.get("per_layer_config") or {}).values()), None):
+        shape = of_global | {"head_dim": 2 * HEAD}
+        keys["per_layer_config"] = {str(i): shape for i, kind in enumerate(kinds) if kind == "full_attention"}
+    return keys
 
 
 def write(model: Path, out: Path, layers: int) -> None:

@@ -21,6 +21,7 @@ from megarl.data.templates import ANSWER, Unwritable, calls_of, chat_of, check_w
 from megarl.data.token_counts import TokenCounter, is_overlong
 from megarl.data.turn_frame import closing_tokens, frame, role_tokens
 from megarl.plugins.images import images_of
+from megarl.rewards.reasoning import ENDS, TAG
 from megarl.runtime.files import read_json
 from megarl.types import Image, Prompt, UserError
 
@@ -166,11 +167,11 @@ class TemplateTargets(Targets):
         content = turn["content"]
         if any(f"</{tag}>" in content and f"<{tag}>" not in content for tag in re.findall(r"<(\w+)>", self._opened)):
             content = self._opened + content  # the answer was sampled behind the generation prompt
-        *thoughts, answer = re.split(r"</?think>", content) if "</think>" in content else [content]
+        *thoughts, answer = TAG.split(content) if _ends_reasoning(content) else [content]
         context, target, skipped = self._split(row, history, turn | {"content": content})
-        if not _has(target, thoughts) and "</think>" not in target:
+        if not _has(target, thoughts) and not _ends_reasoning(target):
             # R1's templates strip reasoning even from the last turn, although the model is to generate it.
-            if content.startswith(self._opened.strip()):
+            if content.startswith(self._opened.strip()) and not _ends_reasoning(self._opened):
                 content = self._opened + content.removeprefix(self._opened.strip()).lstrip("\n")
             context, target, skipped = self._split(row, history, turn | {"content": ANSWER}, content)
         losses = {OTHER_START.format(skipped)} if skipped.strip() else set()
@@ -201,6 +202,9 @@ class TemplateTargets(Targets):
         prompt, whole = both(history)
         if whole.startswith(prompt):
             return prompt, whole[len(prompt) :], ""
+        if _ends_reasoning(self._opened) and whole.startswith(unopened := prompt.removesuffix(self._opened)):
+            target = whole[len(unopened) :]  # Gemma 4 writes an empty reasoning block only into a prompt
+            return (unopened, target, self._opened) if _ends_reasoning(target) else (prompt, target, "")
         # The template writes earlier messages or the turn's opening differently now: compare what follows the history.
         header, rest = (text.partition(MARK)[2] for text in both([*history[:-1], history[-1] | {"content": MARK}]))
         if not rest or not whole.endswith(rest[len(commonprefix([header, rest])) :]):
@@ -216,6 +220,10 @@ class TemplateTargets(Targets):
 
 def targets_for(data: DataConfig, tokenizer: Any) -> Targets:
     return (TemplateTargets if data.chat_template else Targets)(data, tokenizer)
+
+
+def _ends_reasoning(text: str) -> bool:
+    return any(tag in text for tag in ENDS)
 
 
 def _has(text: str, pieces: Sequence[str]) -> bool:

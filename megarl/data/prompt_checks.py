@@ -19,6 +19,7 @@ from megarl.data.prompts import encode_prompts, prompt_texts
 from megarl.data.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of
 from megarl.data.token_counts import is_overlong
 from megarl.data.turn_frame import check_opens_turn, closing_tokens, special_ids
+from megarl.rewards.reasoning import after_reasoning
 from megarl.types import IMAGE_MARK, UserError
 
 SPREAD = 32  # rows spread over the set
@@ -135,7 +136,7 @@ def _expected(turn: Turn, text: str) -> str:
     """
     content: str = turn["content"].strip()
     if turn["role"] == "assistant":
-        return "" if turn.get("tool_calls") else content.rpartition("</think>")[2].strip()
+        return "" if turn.get("tool_calls") else after_reasoning(content).strip()
     escaped = json.dumps(content, ensure_ascii=False)[1:-1]
     return escaped if turn["role"] in ("tool", "ipython") and escaped in text else content
 

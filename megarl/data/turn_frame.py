@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Sequence
 from contextlib import suppress
+from itertools import chain, count, takewhile
 from os.path import commonprefix
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from megarl.data.templates import (
     with_marks,
 )
 from megarl.models.storage.generation import generation_settings, stop_tokens
+from megarl.rewards.reasoning import after_reasoning
 from megarl.types import UserError
 
 # Tags and boxes at the end of a prompt that a response is to fill. Tags that name the speaker don't count.
@@ -93,9 +95,20 @@ def probe_call(data: DataConfig, tokenizer: Any) -> str:
     return whole[len(shared) :].rstrip() if ANSWER in whole else ""
 
 
-def _calling(name: str) -> Turn:
-    call = {"id": CALL_ID, "type": "function", "function": {"name": name, "arguments": {"text": ANSWER}}}
-    return {"role": "assistant", "content": "", "tool_calls": [call]}
+def called_tools(data: DataConfig, tokenizer: Any, text: str) -> list[str]:
+    """Return the names of the tools that a turn calls in the way that the template writes calls."""
+    opening, is_written, _ = after_reasoning(probe_call(data, tokenizer)).lstrip().partition(TOOL_NAME)
+    return re.findall(re.escape(opening) + r"([\w.-]+)", after_reasoning(text)) if is_written and opening else []
+
+
+def _calling(*names: str, ids: Sequence[str] = (CALL_ID,)) -> Turn:
+    """Return a turn that calls these tools, the last of them with the text ANSWER."""
+    texts = [*"1" * (len(names) - 1), ANSWER]
+    calls = [
+        {"id": call_id, "type": "function", "function": {"name": name, "arguments": {"text": text}}}
+        for name, call_id, text in zip(names, ids, texts, strict=False)
+    ]
+    return {"role": "assistant", "content": "", "tool_calls": calls}
 
 
 def ends_of_turn(data: DataConfig, model: str | Path, tokenizer: Any) -> set[int]:
@@ -110,29 +123,35 @@ def messages_behind(
     messages: Sequence[Turn],
     last: int | None = None,
     ends: Container[int] = (),
-    called: str = "tool",
+    called: str | Sequence[str] = "tool",
 ) -> list[int]:
     """Return the tokens that the template writes behind an assistant's turn. Raises Unwritable, naming the role.
 
     They are the end of that turn, these messages, and the opening of the next turn. The first is left out if the turn's
-    `last` token already is that one, or one of the `ends`. `called` is the tool that the turn has called.
+    `last` token already is that one, or one of the `ends`. `called` names the tool behind each result.
     """
-    messages = [{"tool_call_id": CALL_ID} | turn if turn["role"] == "tool" else turn for turn in messages]
+    ids = chain([CALL_ID], (f"{CALL_ID[:5]}{number:04}" for number in count(1)))
+    messages = [{"tool_call_id": next(ids)} | turn if turn["role"] == "tool" else turn for turn in messages]
+    called = [called] if isinstance(called, str) else called
     try:
         token_ids = _encoded(tokenizer, _behind(data, tokenizer, messages, called))
     except Unwritable:
         render(data, tokenizer, [QUESTION])  # the template may be missing or broken
-        for count in range(1, len(messages)):  # name the first message at fault
-            _behind(data, tokenizer, messages[:count], called)
+        for length in range(1, len(messages)):  # name the first message at fault
+            _behind(data, tokenizer, messages[:length], called)
         raise
     return token_ids[1:] if token_ids[:1] == [last] or last in ends else token_ids
 
 
-def _behind(data: DataConfig, tokenizer: Any, messages: Sequence[Turn], called: str) -> str:
-    """Render messages behind a stand-in for the policy's turn: an answer, or a tool call if the template needs one."""
+def _behind(data: DataConfig, tokenizer: Any, messages: Sequence[Turn], called: Sequence[str]) -> str:
+    """Render messages behind a stand-in for the policy's turn: an answer, or tool calls if the template needs them."""
     marked, marks = with_marks(messages)
     role, fault = messages[-1]["role"], ""
-    stand_ins = [{"role": "assistant", "content": ANSWER}, _calling(called)][: 1 + (messages[0]["role"] == "tool")]
+    ids = [result["tool_call_id"] for result in takewhile(lambda turn: turn["role"] == "tool", messages)]
+    names = [*called, *["tool"] * len(ids)][: len(ids)]
+    stand_ins = [{"role": "assistant", "content": ANSWER}]
+    stand_ins += [_calling(*names, ids=ids)] if len(ids) > 1 else []  # Gemma 4 looks each result's name up by its id
+    stand_ins += [_calling(names[0], ids=ids)] if ids else []  # other templates write only one call
     for turn in stand_ins:
         try:
             probed, text = (

@@ -15,6 +15,7 @@ from typing import Any
 from megarl.environments.episode import Branch, Episode, open_rendered, say_rendered
 from megarl.environments.messages import ChatRequest, Rendered, Said, Turn
 from megarl.plugins.images import IMAGE_FILES, marked
+from megarl.rewards.reasoning import TAG, split_reasoning
 
 
 @dataclass(frozen=True)
@@ -146,8 +147,8 @@ def _key(messages: Sequence[Turn], tools: list[Turn] | None = None) -> str:
         found += [hashlib.sha256(file).hexdigest() for file in message.get(IMAGE_FILES, ())]
         content, thought = message["content"] or "", ""
         if message["role"] == "assistant":
-            thought, _, content = content.rpartition("</think>")
-            thought = message.get("reasoning_content") or message.get("reasoning") or thought.replace("<think>", "")
+            thought, content = split_reasoning(content)
+            thought = message.get("reasoning_content") or message.get("reasoning") or TAG.sub("", thought)
         calls = [_call(call.get("function", call)) for call in message.get("tool_calls") or ()]
         found.append((message["role"], thought.strip(), calls, "" if calls and tools is None else content.strip()))
     return hashlib.blake2b(json.dumps(found).encode()).hexdigest()

@@ -188,7 +188,9 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
     fields |= builder.fields(hf_config, learner, with_transformer_engine)
     config = megatron_config(learner, "megatron", fields, builder.config_class)
     config.with_transformer_engine = with_transformer_engine
-    config.rotary_inv_freq, config.rotary_inv_freq_of_windows = inv_freq, inv_freq_of_windows
+    # Clones, because a module that is given one of transformers' nn.Buffers would round it to bf16 with its weights.
+    config.rotary_inv_freq = inv_freq.clone()
+    config.rotary_inv_freq_of_windows = None if inv_freq_of_windows is None else inv_freq_of_windows.clone()
     config.rotary_scale, config.logit_soft_cap = rotary_scale, arch.logit_soft_cap
     config.router_aux_loss, config.layers_with_experts = learner.router_aux_loss, with_experts
     return config

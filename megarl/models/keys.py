@@ -132,7 +132,7 @@ class Family:
     sinks: bool = False  # short for the `decoder` and `layer_types` of gpt-oss
     windows: bool = False  # layer_types says which layers see only the last sliding_window tokens
     gemma: bool = False  # short for the `decoder`, `layer_types` and `rope_per_layer_type` of Gemma 3
-    experts: Callable[[Any], Experts] | None = None  # reads them from a transformers configuration
+    experts: Callable[[Any], Experts | None] | None = None  # reads them from a transformers configuration
     read: tuple[str, ...] = ()  # further keys that this family reads
     silent: tuple[str, ...] = ()  # further keys that don't affect what it computes
     fixed: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)  # keys understood at these values only

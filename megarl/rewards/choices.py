@@ -11,6 +11,7 @@ from functools import lru_cache
 from string import ascii_uppercase
 
 from megarl.rewards.math.rational import rational
+from megarl.rewards.reasoning import after_reasoning
 
 LETTERS = ascii_uppercase
 Options = tuple[str, ...]  # the texts of A, B, C and so on
@@ -169,7 +170,7 @@ def named_options(answer: str, options: Sequence[str]) -> list[set[int]]:
 
 def stated_answer(response: str, options: Sequence[str]) -> str | None:
     """Return the last statement like "The answer is (C)" that names an option, else a first or last line that does."""
-    text = response.rpartition("</think>")[2].strip()
+    text = after_reasoning(response).strip()
     statements = [text[phrase.end() :] for phrase in _STATEMENT.finditer(text, max(len(text) - MAX_ANSWER, 0))]
     for statement in reversed(statements[-8:]):
         line = statement.partition("\n")[0]

@@ -16,6 +16,7 @@ from typing import Any
 
 from megarl.plugins.images import IMAGE_FILES, UNSEEN, in_parts, placed, url_part
 from megarl.plugins.loader import Unusable
+from megarl.rewards.reasoning import OPENINGS, after_reasoning
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
 from megarl.services.errors import CallFailed
 from megarl.services.model_server import ModelServer
@@ -148,8 +149,8 @@ def _verdict_text(content: Any) -> str:
     if isinstance(content, list):
         texts = (part.get("text") for part in content if isinstance(part, dict) and part.get("type") == "text")
         content = "".join(text for text in texts if isinstance(text, str))
-    text = content.rpartition("</think>")[2] if isinstance(content, str) else ""
-    return "" if text.lstrip().startswith("<think>") else text
+    text = after_reasoning(content) if isinstance(content, str) else ""
+    return "" if text.lstrip().startswith(OPENINGS) else text
 
 
 def _columns(prompt: Prompt) -> dict[str, Any]:

@@ -30,6 +30,7 @@ CALL_FORMATS = {
     "hermes": r"<tool_call>\s*\{",
     "qwen3_coder": r"<tool_call>\s*<function=",
     "glm45": r"<arg_key>",
+    "gemma4": r"<\|tool_call>call:",
     "mistral": r"\[TOOL_CALLS\]",
     "llama3_json": r'^\s*(<\|python_tag\|>)?\{"name"',
     "pythonic": r"\[\w+\(\w+=",

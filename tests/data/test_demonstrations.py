@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from chat_templates import TEMPLATES, families, tokenizer_for
+from chat_templates import EMPTY_CHANNEL, TEMPLATES, families, tokenizer_for
 from odd_tokenizers import CHATML, byte_level
 
 from megarl.batch import build_demonstration_batch
@@ -16,10 +16,11 @@ from megarl.data.templates import CLOCK
 from megarl.data.turn_frame import closing_tokens
 from megarl.types import UserError
 
-WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")
+WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral", "gemma4", "nemotron")
 ENDS = dict.fromkeys(("qwen2_5", "qwen3", "qwen3_5"), "<|im_end|>") | {"glm4_5": "<|user|>", "gpt_oss": "<|return|>"}
 ENDS |= {"gemma3": "<end_of_turn>", "llama3": "<|eot_id|>", "mistral": "</s>", "r1_distill": ("</s>", "sentence｜>")}
-CALL_ENDS = ENDS | {"glm4_5": "<|observation|>", "gpt_oss": "<|call|>"}
+ENDS |= {"gemma4": "<turn|>", "nemotron": "<|im_end|>"}
+CALL_ENDS = ENDS | {"gemma4": "<|tool_response>", "glm4_5": "<|observation|>", "gpt_oss": "<|call|>"}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds a and b."}}]
 CALL = {"id": "123456789", "type": "function", "function": {"name": "add", "arguments": {"a": 6, "b": 7}}}
 RESULT = {"role": "tool", "tool_call_id": "123456789", "content": 'It is "13".\nDone.'}
@@ -71,6 +72,7 @@ def assert_as_rendered(family, tokenizer, parts, chat, tools=None, **options):
     ours = [int(token) for part in parts for token in part]
     theirs = tokenizer.apply_chat_template(chat, tools, return_dict=False, strftime_now=CLOCK.strftime, **options)
     ours = ours[:-1] if family == "glm4_5" else ours
+    ours = tokenizer.encode(tokenizer.decode(ours).replace(EMPTY_CHANNEL, "")) if family == "gemma4" else ours
     assert tokenizer.decode(ours) == tokenizer.decode(theirs[: len(ours)]) and ours == theirs[: len(ours)]
     assert not tokenizer.decode(theirs[len(ours) :]).strip()
 
@@ -88,7 +90,8 @@ def test_a_plain_answer_is_trained_as_rendered_up_to_the_end_of_its_turn(read, f
         assert "doesn't begin with '<think>\\n'" in read.warnings[0]
     else:
         assert not read.warnings
-        assert context == rendered(tokenizer, chat[:-1], add_generation_prompt=True) or family == "mistral"
+        prompt = rendered(tokenizer, chat[:-1], add_generation_prompt=True)
+        assert context == (prompt.rstrip() if family == "nemotron" else prompt) or family == "mistral"
 
 
 @families()
@@ -96,7 +99,8 @@ def test_a_plain_answer_is_trained_as_rendered_up_to_the_end_of_its_turn(read, f
 def test_reasoning_is_trained_on_or_its_loss_is_reported_by_row(read, family, make, key):
     tokenizer, thought = make(), "6 + 6 is 12, and one more."
     ((_, target),) = read(tokenizer, [ASKED, said("13", **{key: thought})])
-    own = (dict.fromkeys(("qwen3", "qwen3_5", "glm4_5"), "reasoning_content") | {"gpt_oss": "thinking"}).get(family)
+    keys = dict.fromkeys(("qwen3", "qwen3_5", "glm4_5", "gemma4", "nemotron"), "reasoning_content")
+    own = (keys | {"gpt_oss": "thinking"}).get(family)
     assert (thought in target) == bool(own)
     assert_as_rendered(family, tokenizer, read.sequences[0], [ASKED, said("13", **{own or key: thought})])
     for warnings in (read.warnings, read.told):
@@ -107,12 +111,22 @@ def test_reasoning_is_trained_on_or_its_loss_is_reported_by_row(read, family, ma
 def test_think_tags_are_trained_on_in_the_last_turn_and_accepted_in_earlier_ones(read, family, make):
     chat = [ASKED, said("<think>\nsum up\n</think>\n\n13"), AGAIN, said("<think>\ndouble\n</think>\n\n26")]
     ((context, target),) = read(tokenizer := make(), chat)
-    assert "double" in target and target.count("</think>") == 1 and "13" in context and not read.warnings
+    assert "double" in target and target.count("</think>") == 1 and "13" in context
+    assert bool(read.warnings) == (EMPTY_CHANNEL in rendered(tokenizer, [ASKED], add_generation_prompt=True))
     if family == "r1_distill":  # whose template would strip it
         assert context == rendered(tokenizer, chat[:-1], add_generation_prompt=True)
         assert target.startswith("double\n</think>\n\n26")
     else:
         assert_as_rendered(family, tokenizer, read.sequences[0], chat)
+
+
+@families("gemma4")
+@pytest.mark.parametrize("thinks", [True, False])
+def test_a_thought_channel_in_an_answer_is_trained_on_although_the_template_strips_it(read, family, make, thinks):
+    answer = "<|channel>thought\nsum up\n<channel|>13"
+    ((context, target),) = read(make(), [ASKED, said(answer)], chat_template_kwargs={"enable_thinking": thinks})
+    assert context.endswith("<|turn>model\n") and target == f"{answer}<turn|>"
+    assert not (thinks and read.warnings)
 
 
 @families("r1_distill")
@@ -148,7 +162,8 @@ def test_vllms_rendering_changes_what_is_read_and_not_what_is_trained_on(read, f
         read(tokenizer, chat, tools=TOOLS, assistant_turns="all", chat_rendering=one)
         for one in ("transformers", "vllm")
     )
-    assert [parts[1::2] for parts in served] == [parts[1::2] for parts in plain] and served != plain
+    assert [parts[1::2] for parts in served] == [parts[1::2] for parts in plain]
+    assert served != plain or family in ("gemma4", "nemotron")  # their published templates write only some keys
     assert (RESULT["content"] in "".join(served[-1])) == (family != "llama3")
 
 
@@ -158,7 +173,8 @@ def test_an_answer_may_follow_a_tool_result(read, family, make, content):
     chat = [ASKED, said(content, tool_calls=[CALL]), RESULT, said("So 13.")]
     ((context, target),) = read(tokenizer := make(), chat, tools=TOOLS, prompt_template="{problem} Be brief.")
     assert "7? Be brief." in context and context.count("Be brief.") == 1 and "Done." in context
-    assert "So 13." in target and "Done" not in target and "add" not in target and not read.warnings
+    assert "So 13." in target and "Done" not in target and "add" not in target
+    assert not read.warnings or family == "gemma4" and content  # the published one ends the turn behind that text
     chat[:2] = ASKED | {"content": "What is 6 + 7? Be brief."}, said(content or "", tool_calls=[CALL])
     assert_as_rendered(family, tokenizer, read.sequences[0], chat, TOOLS)
 
@@ -176,7 +192,7 @@ def test_every_assistant_turn_is_trained_on_once_as_it_is_rendered_when_it_is_th
     alone = [read(tokenizer, chat[:count], tools=TOOLS)[0] for count in (2, 4, 6)]
     found = read(tokenizer, chat, tools=TOOLS, assistant_turns="all")
     assert [["".join(parts[:i]), parts[i]] for parts in found for i in range(1, len(parts), 2)] == alone
-    assert len(found) == {"qwen3": 3, "qwen3_5": 2, "gpt_oss": 2}.get(family, 1) or family == "mistral"
+    assert len(found) == {"qwen3": 3, "qwen3_5": 2, "gpt_oss": 2}.get(family, 1) or family in ("mistral", "gemma4")
     assert_as_rendered(family, tokenizer, read.sequences[-1], chat, TOOLS)
     batch = build_demonstration_batch(read.sequences)
     assert tokenizer.decode(batch.tokens[batch.mask > 0]) == "".join(target for _, target in alone)

@@ -41,7 +41,7 @@ def test_engine_and_learner_agree_after_updates_and_the_checkpoint_serves(name, 
     """Layout, tying and checkpoint format take turns."""
     family, turn, lora = FAMILIES[name], [*FAMILIES].index(name), name == WITH_ADAPTERS
     layout = "TP" if lora else family.parallelism[turn % len(family.parallelism)]
-    model = make_model(tmp_path / name, name, tie_word_embeddings=turn // 2 % 2 == 0)
+    model = make_model(tmp_path / name, name, tie_word_embeddings=family.may_tie and turn // 2 % 2 == 0)
     config = write_config(
         tmp_path,
         model,

@@ -3,17 +3,19 @@
 import re
 from itertools import product
 
-from model_families import WITH_IMAGES, families_with
+from model_families import FAMILIES, WITH_IMAGES, families_with
 
 from generated.factors import FACTORS
 
 DENSE, HYBRID = families_with(experts=False, wraps=False), families_with(hybrid=True, wraps=False)
+ONLY_BF16 = [name for name in HYBRID if FAMILIES[name].served_in == "bf16"]
 STALE = ["drain", "interrupting"]
 TEACHERS = [*FACTORS["teacher"]][1:]
 RULES = [  # each level of the first factor, with each of the second
     {"family": DENSE, "layout": ["EP"]},
     {"family": DENSE, "experts": ["aux_loss", "replayed_routes"]},
-    {"family": HYBRID, "precision": ["fp32"]},
+    {"family": ONLY_BF16, "precision": ["fp32"]},
+    {"family": families_with(passes_on=True, wraps=False), "layout": ["PP"]},
     {"family": HYBRID, "packing": ["shared_prompts"]},
     {"layout": ["CP"], "packing": ["padded"]},
     {"experts": ["replayed_routes"], "packing": ["padded"]},
@@ -54,6 +56,9 @@ OF_VARIANTS = {
     r"data.answer_pattern=.* sft is to learn whole": lambda settings: settings.get("+command") == "sft",
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",
+    "recompute=full would lose gradients|take embeddings, keys and values": lambda settings: (
+        FAMILIES[settings["+policy"][0]].passes_on
+    ),
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "model.reference=.* can't share a prompt": lambda settings: True,

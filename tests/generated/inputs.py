@@ -138,7 +138,14 @@ def model(cache, traits, seed):
     if "all_experts" in traits and family in FAMILIES and FAMILIES[family].experts:
         keys = FAMILIES[FAMILIES[family].wraps or family].keys
         count = next(keys[name] for name in ("num_experts", "n_routed_experts", "num_local_experts") if name in keys)
-        changes |= {"num_experts_per_tok": count} | ({"topk_group": keys["n_group"]} if "n_group" in keys else {})
+        per_token = "top_k_experts" if "top_k_experts" in keys else "num_experts_per_tok"
+        changes |= {per_token: count} | ({"topk_group": keys["n_group"]} if "n_group" in keys else {})
+    if family.startswith("nemotron") and changes.pop("num_hidden_layers", None):
+        changes["hybrid_override_pattern"] = FAMILIES[family].keys["hybrid_override_pattern"] + "M*"
+    if family.startswith("gemma4") and (layers := changes.get("num_hidden_layers")):
+        changes["layer_types"] = ["sliding_attention", "full_attention"] * (layers // 2)
+    if family in FAMILIES and FAMILIES[family].passes_on and "vocab_size" in changes:
+        changes["vocab_size_per_layer_input"] = changes["vocab_size"]
     if has_images := "images" in traits and (family in WITH_IMAGES or family in WITH_IMAGES.values()):
         family = WITH_IMAGES.get(family, family)
         changes["vocab_size"] = {32: 42}.get(size := changes.get("vocab_size", VOCABULARY), size)  # with image tokens

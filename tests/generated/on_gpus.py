@@ -9,7 +9,7 @@ NO_DYNAMO = "rollout.vllm.compilation_config.mode=0 rollout.vllm.compilation_con
 LATENT = families_with(latent=True)  # vLLM's MLA kernels for GPUs have no fp32
 NO_ROUTES = [("learner.replay_routes", True), ("learner.packing", False), ("learner.recompute", "selective")]
 TRAITS = {"gpt_oss": ("wide_heads",)} | dict.fromkeys(LATENT, ("published_heads",))
-TRAITS |= dict.fromkeys(families_with(hybrid=True), ("two_states",))
+TRAITS |= dict.fromkeys([name for name in FAMILIES if name.startswith("qwen3_5")], ("two_states",))
 
 
 def adapted(settings):

@@ -27,10 +27,28 @@ WITH_IMAGES = {
     "qwen3": "layout=PP,lora=other_serving,engines=tensor_parallel,retention=exports,seed=5",
     "qwen3_5_text": "precision=bf16,evaluation=plain,seed=6",
     "qwen3_5_moe_text": "precision=bf16,layout=EP,environment=rewarded,seed=7",
+    "qwen2": "layout=TP,evaluation=plain,retention=exports,seed=8",
+    "qwen3_moe": "layout=EP,lora=on,retention=exports,seed=9",
 }
 SAMPLE += [
     pytest.param(f"family={name},images=in_rows,{levels}", marks=pytest.mark.full, id=f"images {name}")
     for name, levels in WITH_IMAGES.items()
+]
+OF_FAMILIES = {  # each kind of parallelism, with packing and recomputation
+    "gemma4_text": ["layout=TP,memory=recompute,teacher=other_family", "layout=PP,lora=other_serving,sampling=masked"],
+    "gemma4_moe": [
+        "layout=EP,memory=recompute,kl=in_loss",
+        "layout=CP,sampling=temperature,interruption=SIGKILL_in_update",
+    ],
+    "gemma4_e": ["layout=TP,packing=shared_prompts,engines=tensor_parallel", "layout=CP,recipe=critic"],
+    "nemotron_h": ["layout=CP,memory=recompute", "layout=TP,lora=other_serving,engines=tensor_parallel"],
+    "nemotron_moe": ["layout=PP,recipe=critic"],
+    "nemotron_latent": ["layout=EP,memory=recompute,interruption=SIGTERM_in_update"],
+}
+SAMPLE += [
+    pytest.param(f"family={name},{levels},seed={10 + i}", marks=pytest.mark.full, id=f"{name} {i}")
+    for name, cases in OF_FAMILIES.items()
+    for i, levels in enumerate(cases)
 ]
 OWN = "filter=own,advantage=own,objective=own,callbacks=own"
 WITH_OWN_FUNCTIONS = [

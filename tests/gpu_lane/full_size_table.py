@@ -22,6 +22,7 @@ from megarl.planner.search import Layout
 PAGE = Path(__file__).resolve().parents[2] / "docs/results/memory.md"
 RECORD = PAGE.with_name("emulated_gpu.json")
 PRECISIONS = ("bf16", "fp8")
+ONLY_BF16 = ("gemma4_12b",)  # megarl's own layers have no FP8
 TOTAL = GPUS["h100"].gib
 SHORT = [
     "learner.micro_batch_tokens=512",
@@ -32,6 +33,10 @@ MOST_RANKS = 32  # a larger layout is checked with one pipeline and EP=2
 HEADER = """| config | layout | precision | peak | planned | at rest | planned | free | syncs |
 |---|---|---|--:|--:|--:|--:|--:|--:|
 """
+
+
+def precisions_of(name):
+    return PRECISIONS[:1] if name in ONLY_BF16 else PRECISIONS
 
 
 def count_memory(name, precision):
@@ -51,6 +56,8 @@ def count_collectives(name, precision):
         learner = config.learner
     chunks = learner.pipeline_model_parallel_size * learner.virtual_pipeline_model_parallel_size
     small = {"num_hidden_layers": max(chunks, 2), "vocab_size": 8192}
+    if "hybrid_override_pattern" in MODELS[name][1]:
+        small = {"hybrid_override_pattern": "ME*" * chunks, "vocab_size": 8192}
     for key in {"num_experts", "n_routed_experts"} & MODELS[name][1].keys():
         small[key] = 2 * learner.expert_model_parallel_size
     overrides = [f"model.precision={precision}", *SHORT]
@@ -93,7 +100,7 @@ def main(names):
     record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     for name in names or MODELS:
         record[name] = {
-            of: count_memory(name, of) | {"fault": count_collectives(name, of)["fault"]} for of in PRECISIONS
+            of: count_memory(name, of) | {"fault": count_collectives(name, of)["fault"]} for of in precisions_of(name)
         }
         print(name, record[name], flush=True)
         RECORD.write_text(json.dumps(dict(sorted(record.items())), indent=1) + "\n")

@@ -88,6 +88,9 @@ FULL = {
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
+    "gemma4": Job("gemma4", 2, f"{NO_DYNAMO} {TP} {LORA} learner.tensor_model_parallel_size=2"),
+    "gemma4_moe fp8": Job("gemma4_moe", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
+    "nemotron": Job("nemotron_latent", 1, f"{NO_DYNAMO} {FEW} {REPLAY}"),
     "glm4_moe drafts": Job("glm4_moe mtp", 2, f"{NO_DYNAMO} {DRAFTS} {EP} {REPLAY} rollout.stop=['7','+']"),
     "deepseek_v3 drafts": Job("deepseek_v3 published_heads mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FP8}channel {REPLAY}"),
     "glm4_moe_lite drafts": Job(

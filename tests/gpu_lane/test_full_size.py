@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import work_table
 from full_size import published_config
-from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, table
+from full_size_table import PAGE, PRECISIONS, RECORD, TOTAL, free_gib, planned, precisions_of, table
 from published_models import MODELS
 
 from megarl.algorithms.loss import is_per_token
@@ -22,7 +22,7 @@ from megarl.planner.step_time import Lengths, executed_flop
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RECORDED = json.loads(RECORD.read_text())
-SHIPPED = [(name, precision) for name in MODELS for precision in PRECISIONS]
+SHIPPED = [(name, precision) for name in MODELS for precision in precisions_of(name)]
 MOE = "qwen3_30b_a3b learner.pipeline_model_parallel_size=1"
 OPTIONS = [  # what no shipped config has
     "qwen2_5_math_7b model.precision=fp8 learner.fp8_recipe=tensorwise",
@@ -129,7 +129,7 @@ def test_the_page_shows_the_recorded_counts():
 @pytest.mark.parametrize("name", MODELS)
 def test_the_recorded_counts_are_still_true(name, evaluated):
     """Memory in one precision and collectives in the other, in turns."""
-    precision, other = PRECISIONS[:: (-1) ** [*MODELS].index(name)]
+    precision, other = (precisions_of(name) * 2)[:2][:: (-1) ** [*MODELS].index(name)]
     counts = evaluated(f"full_size_table.count_memory({name!r}, {precision!r})")
     counts |= evaluated(f"full_size_table.count_collectives({name!r}, {other!r})")
     recorded = RECORDED[name][precision]

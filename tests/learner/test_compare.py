@@ -38,6 +38,13 @@ def test_every_part_puts_out_what_transformers_does(request, mesh, family):
     assert first_parted(ours, theirs, torch.float32) is None
 
 
+@pytest.mark.parametrize("family", DISTINCT)
+def test_rotary_frequencies_stay_in_float32_in_a_bf16_model(request, mesh, family):
+    """Rounded ones would turn late positions by whole radians."""
+    model, _ = make(request.getfixturevalue(family), mesh, "bf16")
+    assert {module.inv_freq.dtype for module in model.modules() if hasattr(module, "inv_freq")} == {torch.float32}
+
+
 @pytest.mark.parametrize(
     ("broken", "part"),
     [

@@ -11,7 +11,10 @@ from layout_ranks import Layout
 from megarl.learner.modules.vision_encoder import VisionEncoder
 
 UNROLLED = {"share_prompts": False}
-OTHERS = [pytest.param(name, marks=pytest.mark.full) for name in ("idefics3", "qwen3_5", "qwen3_5_moe")]
+OTHERS = [
+    pytest.param(name, marks=pytest.mark.full)
+    for name in ("idefics3", "qwen3_5", "qwen3_5_moe", "qwen2_5_vl", "qwen3_vl_moe")
+]
 
 
 @pytest.mark.slow
@@ -41,6 +44,11 @@ def test_results_are_those_of_transformers_and_each_image_is_encoded_once(
                 {"cp": 2, **UNROLLED},
             ],
         ),
+        (
+            ["qwen2_5_vl", "qwen3_vl_moe"],
+            [{"tp": 2, "sequence_parallel": True, "recompute": "full"}, {"pp": 2}, {"cp": 2, **UNROLLED}],
+        ),
+        (["qwen3_vl_moe"], [{"ep": 2}]),
         (["qwen3_5"], [{"pp": 2, **UNROLLED}, {"cp": 2, **UNROLLED}]),
         (["qwen3_5_moe"], [{"ep": 2, **UNROLLED}, {"tp": 2, "sequence_parallel": True, **UNROLLED}]),
     ],

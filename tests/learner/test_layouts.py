@@ -176,7 +176,7 @@ def test_gradients_do_not_depend_on_the_layout(results, model, layout, what):
         assert reference.abs().max() > 0, f"{name}: the reference gradient is zero, so equality would prove nothing"
         found = actual["gradients"][name]
         times = float(found.norm() / reference.norm())  # 2: reduced twice
-        assert relative(found, reference) <= TOLERANCE, f"{name}: {times:.6g} times the reference's"
+        assert relative(found, reference) <= tolerance_of(name), f"{name}: {times:.6g} times the reference's"
     if what == "ppo":
         assert actual["value_loss"] == pytest.approx(expected["value_loss"], rel=1e-5)
         assert (actual["values"] - expected["values"]).abs().max() < 1e-5
@@ -234,12 +234,12 @@ def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layou
 def test_updates_go_through_the_experts_that_the_step_began_with(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
     for way in ("replayed", "free"):
-        same_tokens = "CP=" in layout or "unshared" in layout  # others pass a prompt once for all of its responses
+        same_tokens = "CP=" in layout or "unshared" in layout or family_of(model).hybrid  # others share prompts
         assert torch.equal(actual[way]["load"], expected[way]["load"]) == same_tokens
         assert len(actual[way]["load"].sum(1).unique()) == 1
         assert actual[way]["loss"] == pytest.approx(expected[way]["loss"], rel=1e-5, abs=1e-6)
         for name, reference in expected[way]["gradients"].items():
-            assert relative(actual[way]["gradients"][name], reference) <= TOLERANCE, name
+            assert relative(actual[way]["gradients"][name], reference) <= tolerance_of(name), name
     before, after = (expected[way]["load"] for way in ("replayed", "free"))
     assert (before - after).abs().sum() > 0.1 * before.sum(), "the routers chose alike, so nothing was replayed"
 
@@ -264,6 +264,11 @@ def test_a_step_without_samples_or_with_a_gradient_that_is_no_number_moves_nothi
 def is_idle(model: str, name: str, *gradients: torch.Tensor) -> bool:
     """Of the eight experts of a layer of these models, some get no token under either layout."""
     return family_of(model).latent and ".experts." in name and not any(gradient.any() for gradient in gradients)
+
+
+def tolerance_of(name: str) -> float:
+    """Gemma 4's expert scales have gradients that nearly cancel: transformers' own are off by up to 1.4e-5 in fp32."""
+    return 2 * 1.4e-5 if name.endswith("per_expert_scale") else TOLERANCE
 
 
 def relative(actual: torch.Tensor, expected: torch.Tensor) -> float:

@@ -108,7 +108,7 @@ def test_peft_reads_every_familys_adapter_and_merges_its_own_as_megarl_does(
     if not (libraries := Path(sys.prefix, "trl")).joinpath("peft").is_dir():
         (pytest.fail if request.config.getoption("require_programs") else pytest.skip)("needs PEFT: make trl")
     models = {name: tiny_model(name) for name in FAMILIES} | {
-        name: vision_model(name) for name in ("idefics3", "qwen3_vl")
+        name: vision_model(name) for name in ("idefics3", "qwen3_vl", "qwen2_5_vl", "qwen3_vl_moe")
     }
     models["stacked"] = make_adapter(tmp_path / "tuned", qwen2)
     runs = [exported(model, mesh, tmp_path / name) for name, model in models.items()]

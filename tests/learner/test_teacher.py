@@ -30,6 +30,8 @@ def fewer_rows(tmp_path_factory):
     [
         ("qwen2", "qwen3", {}),
         ("qwen2", "qwen3_moe", {}),
+        ("qwen2", "gemma4_text", {}),  # each has its own soft cap, or none
+        ("gemma4_e", "qwen2", {}),
         ("qwen2", "fewer_rows", {"lora": {"rank": 4}}),
         ("fewer_rows", "qwen2", {"router_aux_loss": 0.1, "replay_routes": True}),
     ],

@@ -178,7 +178,30 @@ def test_what_transformers_loads_is_exported_as_the_same_model(model_type, form,
     assert written.tie_word_embeddings == written.text_config.tie_word_embeddings == tied
     served = engine_options(config_for(str(source), LAYOUT), on_gpu=True)["hf_overrides"]
     served = pickle.loads(pickle.dumps(served))(AutoConfig.from_pretrained(source))
+    served.model_type = served.model_type.replace("_unified", "")  # vLLM reads both alike
     assert architecture(served) == arch and served.head_dtype == "float32"
+
+
+@pytest.mark.parametrize("is_published", [True, False])
+def test_qwen3_vl_moe_is_read_with_its_experts_either_way_round(is_published, vision_model, tmp_path):
+    source = shutil.copytree(vision_model("qwen3_vl_moe"), tmp_path / "source")
+    in_memory = state_of(source)
+    stored = {name: (t.mT if is_published and ".experts." in name else t).clone() for name, t in in_memory.items()}
+    save_file({name: tensor.contiguous() for name, tensor in stored.items()}, source / SINGLE, {"format": "pt"})
+    arch, files = architecture(read_hf_config(source)), HuggingFaceFiles(source)
+    files.check_names(arch, source)
+    stacked = "model.language_model.layers.1.mlp.experts.down_proj"
+    assert torch.equal(files["model.layers.1.mlp.experts.2.down_proj.weight"], in_memory[stacked][2])
+    save_hf_model(out := tmp_path / "out", source, to_store(files.tensors(arch), arch))
+    assert load_file(out / SINGLE)[stacked].shape == (4, 32, 128)
+    assert_equal(state_of(out), in_memory)
+
+
+def test_qwen3_vl_moe_with_square_experts_is_refused(vision_model, tmp_path):
+    keys = json.loads((vision_model("qwen3_vl_moe") / "config.json").read_text())
+    keys["text_config"]["moe_intermediate_size"] = 64
+    with pytest.raises(UserError, match="makes stacked experts square"):
+        read_hf_config(with_config(tmp_path, keys))
 
 
 @pytest.mark.parametrize("model_type", TRAINABLE)

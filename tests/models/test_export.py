@@ -27,6 +27,7 @@ from megarl.models.storage.hugging_face import (
     save_hf_model,
 )
 from megarl.models.weights import to_store
+from megarl.types import UserError
 
 
 def load(folder):
@@ -108,6 +109,10 @@ def models(request, tmp_path_factory):
 def test_what_transformers_loads_is_read_and_exported_as_the_same_model(models, form, tmp_path):
     tied, change = FORMS[form]
     source = shutil.copytree(models[tied], tmp_path / "source")
+    if tied and "nemotron" in (source / "config.json").read_text():
+        with pytest.raises(UserError, match="tie_word_embeddings"):  # vLLM never ties them
+            export(source, tmp_path / "export")
+        return
     change(source)
     expected, found = (load(folder).state_dict() for folder in (source, export(source, tmp_path / "export")))
     assert found.keys() == expected.keys()

@@ -64,7 +64,7 @@ def test_every_model_type_of_the_manual_has_a_row():
     table = (Path(__file__).parents[2] / "docs/models.md").read_text().split("\n\n")[1]
     named = set(re.findall(r"`(\w+)`", " ".join(line.split("|")[1] for line in table.splitlines()[2:]))) - {"_text"}
     assert named == {row.keys["model_type"] for row in LISTED.values()}
-    assert {kind for kind in (*FAMILIES, *WRAPPERS) if not re.fullmatch("qwen3_5.*_text", kind)} <= named
+    assert {kind for kind in (*FAMILIES, *WRAPPERS) if not re.fullmatch("(qwen3_5.*|gemma4)_text", kind)} <= named
 
 
 @pytest.mark.parametrize("name", LISTED)
@@ -100,6 +100,8 @@ def test_it_converts_both_ways(name, listed, mesh, tmp_path):
         files, found = HuggingFaceFiles(back), {n: t for n, t in found.items() if not re.match(r"model.*\.experts", n)}
         found |= {n.replace("model.", "model.language_model."): t for n, t in files.tensors(arch) if ".experts." in n}
     dropped = ("inv_freq", "lm_head.weight") if arch.tied_embeddings else ("inv_freq",)
+    if shared := LISTED[name].keys.get("text_config", {}).get("num_kv_shared_layers") and (4, 5):
+        dropped += tuple(f".{i}.self_attn.{part}.weight" for i in shared for part in ("k_proj", "v_proj", "k_norm"))
     assert found.keys() == {n for n in values if not n.endswith(dropped)}
     assert [n for n, tensor in found.items() if not torch.equal(tensor.double(), values[n].double())] == []
 

@@ -19,5 +19,5 @@ def test_a_row_describes_its_model(name, row, tiny_model):
     arch = family.architecture(hf_config)
     assert (arch.tied_embeddings, bool(arch.experts)) == (row.tied, row.experts)
     assert hasattr(hf_config, "kv_lora_rank") == row.latent
-    assert ("linear_attention" in (getattr(hf_config, "layer_types", None) or ())) == row.hybrid
+    assert arch.recurrent == row.hybrid
     assert bool(wrapper_of(tiny_model(name))) == bool(row.wraps)

@@ -61,7 +61,7 @@ def cases(draw):
         return draw(st.sampled_from([size for size in sizes if size <= most]))
 
     arch = FAMILIES[draw(st.sampled_from(list(FAMILIES)))]
-    tp, pp = one_of(1, 2, 4, 8, most=arch.num_query_groups), one_of(1, 2, 3, 4, 8)
+    tp, pp = one_of(1, 2, 4, 8), one_of(1, 2, 3, 4, 8)
     ep, etp = (one_of(1, 2, 8, 16), one_of(1, tp)) if arch.experts else (1, tp)
     least = pp * math.lcm(tp, ep * etp)
     ranks = least * one_of(1, 2, 3, 16, 64, most=max(512 // least, 1))

@@ -8,7 +8,7 @@ from os.path import commonprefix
 import numpy as np
 import pytest
 import torch
-from chat_templates import FAMILIES, TEMPLATES, families, tokenizer_for
+from chat_templates import EMPTY_CHANNEL, FAMILIES, TEMPLATES, families, tokenizer_for
 
 from megarl.batch import Credit, Kept
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
@@ -23,7 +23,7 @@ from megarl.rollout.multi_turn.dialogue import Dialogue
 from megarl.rollout.multi_turn.parsing import Parsed, Parser, parse_harmony
 from megarl.types import Prompt, Sample, SampleGroup, UserError
 
-WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral")
+WITH_TOOLS = ("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "gpt_oss", "llama3", "mistral", "gemma4", "nemotron")
 SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}, "b": {"type": "integer"}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds a and b.", "parameters": SCHEMA}}]
 ASKED = {"role": "user", "content": "What is 6 + 7?"}
@@ -56,7 +56,7 @@ class Scripted:
     def text_of(self, turn):
         """What a model of this family generates for a first turn."""
         prompt, whole = self.rendered([ASKED]), self.rendered([ASKED, turn], False)
-        text = whole[len(commonprefix([prompt, whole])) :].rstrip()
+        text = whole[len(commonprefix([prompt.removesuffix(EMPTY_CHANNEL), whole])) :].rstrip()
         if self.encoded(text)[-1] in self.reader.ends:
             return text
         return text + ("<|observation|>" if "tool_calls" in turn else "<|user|>")
@@ -100,9 +100,24 @@ def test_a_tool_result_is_written_as_the_template_writes_it(family, make, is_par
     episode.dialogue.say([{"role": "tool", "content": "thirteen"} if is_parsed else result])
     context = episode.sample("2")
     assert "Adds a and b." in first and context.startswith(first + text) and "thirteen" in context
-    assert episode.rendered([ASKED, CALLED, result]).endswith(text[-12:] + context.removeprefix(first + text))
+    called = CALLED | {"tool_calls": [CALL | {"id": result["tool_call_id"]}]} if family == "gemma4" else CALLED
+    assert episode.rendered([ASKED, called, result]).endswith(text[-12:] + context.removeprefix(first + text))
     sample = episode.as_sample()
     assert sample.response_ids[sample.sampled].tolist() == episode.sampled and sample.context_ids is None
+
+
+@families("gemma4")
+@pytest.mark.parametrize("is_parsed", [True, False])
+def test_each_of_several_results_is_written_under_the_name_of_its_tool(family, make, is_parsed):
+    episode, names = Scripted(make(), TOOLS), ("add", "subtract")
+    calls = [CALL | {"id": name, "function": CALL["function"] | {"name": name}} for name in names]
+    episode.sample(episode.text_of(CALLED | {"tool_calls": calls}))
+    if is_parsed:
+        episode.dialogue.message(Parsed(None, None, [(name, "{}") for name in names]))
+    episode.dialogue.say([{"role": "tool", "content": f"of {name}"} for name in names])
+    results = [{"role": "tool", "tool_call_id": name, "content": f"of {name}"} for name in names]
+    expected = episode.rendered([ASKED, CALLED | {"tool_calls": calls}, *results])
+    assert episode.sample("2").partition("<|tool_call>")[2] == expected.partition("<|tool_call>")[2]
 
 
 @families()
@@ -115,7 +130,8 @@ def test_a_message_reaches_the_policy_or_the_error_names_its_role(family, make, 
     try:
         assert "Check your sum." in episode.sample("2")
     except Unwritable as error:
-        assert family not in writes and f"role {role}" in str(error) and "chat_template=false" not in str(error)
+        assert family not in writes or "<|vision_start|>" in episode.tokenizer.chat_template and role == "system"
+        assert f"role {role}" in str(error) and "chat_template=false" not in str(error)
 
 
 def test_the_first_of_several_messages_that_is_dropped_is_named():
@@ -199,7 +215,7 @@ def parser():
 
 @pytest.mark.full
 @pytest.mark.processes
-@families("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "llama3", "mistral")
+@families("qwen2_5", "qwen3", "qwen3_5", "glm4_5", "llama3", "mistral", "gemma4", "nemotron")
 def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, monkeypatch, family, make):
     episode = Scripted(make(), TOOLS)
     monkeypatch.setattr(parser, "_reader", episode.reader)
@@ -209,7 +225,7 @@ def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, mon
     ((name, arguments),) = asyncio.run(parser.parse(text, TOOLS)).calls
     assert (name, json.loads(arguments)) == ("add", {"a": 6, "b": 7})
     expected = {"qwen3_5": "qwen3_coder", "glm4_5": "glm45", "llama3": "llama3_json", "mistral": "mistral"}
-    assert parser._tool == expected.get(family, "hermes")
+    assert parser._tool == (expected | {"gemma4": "gemma4", "nemotron": "qwen3_coder"}).get(family, "hermes")
     assert asyncio.run(parser.parse("It is 13.", TOOLS)) == (None, "It is 13.", [])
     assert asyncio.run(parser.parse(text)) == (None, text, []), "without tools there are no calls"
     for end in range(len(text)):  # no turn that was cut off is a failure

@@ -19,7 +19,7 @@ from megarl.run.model_card import tool_parser
 from megarl.types import Image
 
 PARSERS = {"qwen2_5": "hermes", "qwen3": "hermes", "qwen3_5": "qwen3_coder", "glm4_5": "glm45", "gpt_oss": "openai"}
-PARSERS |= {"llama3": "llama3_json", "mistral": "mistral"}
+PARSERS |= {"llama3": "llama3_json", "mistral": "mistral", "gemma4": "gemma4", "nemotron": "qwen3_coder"}
 
 
 def export_in_place(folder, command="train", tasks=None, **data):

@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -120,14 +121,47 @@ TEMPLATES = {
         "{% elif m.role == 'assistant' %}<|Assistant|>{{ m.content.split('</think>')[-1] }}</s>{% endif %}{% endfor %}"
         "{% if add_generation_prompt %}<|Assistant|><think>\n{% endif %}"
     ),
+    # as qwen3_5, but a turn without reasoning has a think block without white space
+    "nemotron": _chatml(
+        _THOUGHT + "<think>{{ '\n' + thought + '\n' if thought and loop.index0 > at.user else '' }}</think>{{ said }}",
+        "<think>{{ '</think>' if enable_thinking is false else '\n' }}",
+        _XML_CALLS,
+    ),
+    # writes results into the assistant's turn, by their calls' names; without thinking, a prompt has an empty channel
+    "gemma4": (
+        "{{ bos_token }}" + _LAST_USER + "{% set turn = namespace(is_open=false, calls=[]) %}"
+        "{% if tools %}<|turn>system\n<|tool>{{ tools | tojson }}<tool|><turn|>\n{% endif %}"
+        "{% for m in messages %}{% if m.role == 'tool' %}{% if turn.calls %}"
+        "{% set names = turn.calls | selectattr('id', 'eq', m.tool_call_id) | map(attribute='function.name') | list %}"
+        "<|tool_response>response:{{ names[0] or 'unknown' }}{value:{{ m.content }}}<tool_response|>{% endif %}"
+        "{% else %}{% if turn.is_open and m.role != 'assistant' %}<turn|>\n{% endif %}"
+        "{% if not turn.is_open or m.role != 'assistant' %}<|turn>{{ m.role | replace('assistant', 'model') }}\n"
+        "{% endif %}{% if m.reasoning_content and loop.index0 > at.user %}"
+        "<|channel>thought\n{{ m.reasoning_content }}\n<channel|>{% endif %}"
+        "{% set turn.calls = m.tool_calls or [] %}{% set turn.is_open = turn.calls | length > 0 %}"
+        "{% for c in turn.calls %}<|tool_call>call:{{ c.function.name + '{' }}"
+        "{% for k, v in c.function.arguments.items() %}{{ k }}:"
+        "{{ '<|\"|>' + v + '<|\"|>' if v is string else v }}{{ '' if loop.last else ',' }}{% endfor %}}<tool_call|>"
+        "{% endfor %}{% if not turn.calls %}{{ m.content.split('<channel|>')[-1] }}<turn|>\n"
+        "{% elif loop.last %}{{ m.content }}<|tool_response>{% endif %}{% endif %}{% endfor %}"
+        "{% if add_generation_prompt and not turn.is_open %}<|turn>model\n"
+        "{% if not enable_thinking %}<|channel>thought\n<channel|>{% endif %}"
+        "{% elif add_generation_prompt and enable_thinking %}<|channel>thought\n{% endif %}"
+    ),
 }
 FAMILIES = tuple(TEMPLATES)
-CONTROL = re.compile(r"<[|｜][\w▁]+[|｜]>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]")
+CONTROL = re.compile(r"<[|｜][\w▁]+[|｜]>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]|<\|\w+>|<\w+\|>|<\|\"\|>")
+EMPTY_CHANNEL = "<|channel>thought\n<channel|>"  # Gemma 4 has it in a prompt without thinking, and in no other turn
 TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")  # tokens of their own, but not special ones
 IN_TRL = Path(sys.prefix, "trl/trl/chat_templates")  # `make trl` installs it
 TRL_NAMES = {name: name for name in ("qwen2_5", "qwen3", "gemma3")}
 TRL_NAMES |= {"qwen3_5": "qwen3_5_think", "glm4_5": "glm4moe", "gpt_oss": "gptoss", "llama3": "llama3_1"}
-TRL_NAMES |= {"r1_distill": "deepseek_r1_distill"}
+TRL_NAMES |= {"r1_distill": "deepseek_r1_distill", "gemma4": "gemma4_v10", "nemotron": "nemotron_3_nano"}
+ALIKE = {  # further templates of TRL's that behave as a family's
+    "gemma4": ("gemma4_v5",),  # of E2B and E4B
+    "nemotron": ("nemotron_3_super", "nemotron_3_ultra", "nemotron_3_5_lightning"),
+    "qwen2_5": ("qwen3_vl",),
+}
 
 
 def tokenizer_for(template):
@@ -141,21 +175,20 @@ def tokenizer_for(template):
 def families(*names):
     """Return a test's parameters (family, tokenizer maker): our template, and as a `full` test the published one.
 
-    That is FAMILY.jinja in the folder that MEGARL_CHAT_TEMPLATES names, else TRL's copy. TRL has none of Mistral's.
+    That is FAMILY.jinja in the folder that MEGARL_CHAT_TEMPLATES names, else TRL's copy. TRL's of Mistral has no tools.
     """
 
     def published(name):
         file = Path(os.environ.get("MEGARL_CHAT_TEMPLATES", "")) / f"{name}.jinja"
+        if not file.is_file() and name != "mistral":
+            file = IN_TRL / f"{TRL_NAMES.get(name, name)}.jinja"
         if not file.is_file():
-            if name not in TRL_NAMES or not IN_TRL.is_dir():
-                pytest.skip(f"neither MEGARL_CHAT_TEMPLATES nor TRL has {file.name}")
-            file = IN_TRL / f"{TRL_NAMES[name]}.jinja"
+            pytest.skip(f"neither MEGARL_CHAT_TEMPLATES nor TRL has {file.name}")
         return tokenizer_for(file.read_text(encoding="utf-8"))
 
     cases = []
     for name in names or FAMILIES:
         cases.append(pytest.param(name, lambda name=name: tokenizer_for(TEMPLATES[name]), id=name))
-        cases.append(
-            pytest.param(name, lambda name=name: published(name), id=f"published {name}", marks=pytest.mark.full)
-        )
+        for file in (name, *ALIKE.get(name, ())):
+            cases.append(pytest.param(name, partial(published, file), id=f"published {file}", marks=pytest.mark.full))
     return pytest.mark.parametrize(("family", "make"), cases)

@@ -11,6 +11,7 @@ from copy import deepcopy
 from pathlib import Path
 
 import torch
+from listed_layers import gemma4_shapes, nemotron_shapes
 from listed_models import QUANTIZED, TIE
 from safetensors.torch import save_file
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers
@@ -19,9 +20,12 @@ SMALL = {"hidden_size": 256, "intermediate_size": 128, "num_attention_heads": 4,
 SMALL |= dict.fromkeys(("num_experts", "num_local_experts", "n_routed_experts"), 16)
 SMALL |= {"moe_intermediate_size": 64, "q_lora_rank": 64, "first_k_dense_replace": 1, "sliding_window": 8}
 SMALL |= {"linear_num_key_heads": 2, "linear_num_value_heads": 4, "shared_expert_intermediate_size": 96}
+SMALL |= {"hidden_size_per_layer_input": 16, "vocab_size_per_layer_input": 384, "num_kv_shared_layers": 2}
+SMALL |= {"mamba_num_heads": 4, "n_groups": 2, "moe_shared_expert_intermediate_size": 96, "moe_latent_size": 96}
 SMALL_VISION = {"depth": 3, "num_hidden_layers": 1, "hidden_size": 32, "intermediate_size": 48, "out_hidden_size": 256}
 SMALL_VISION |= {"num_heads": 2, "num_attention_heads": 2, "num_position_embeddings": 16}
 SMALL_VISION |= {"deepstack_visual_indexes": [0, 1, 2]}
+SMALL_VISION |= {"num_key_value_heads": 2, "head_dim": 16, "position_embedding_size": 16}
 SPECIAL = ("<unk>", "<s>", "</s>", "<pad>", "<end>")
 MERGED = ("th", "the", " the", "in", " in")
 WORDS = r" ?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+|\s+"
@@ -65,7 +69,17 @@ def shrunk(keys, first_special):
             number = first_special + {"bos": 1, "eos": 2}.get(key[:3], 3)
             level[key] = [number, first_special + 4] if isinstance(level[key], list) else number
     layers = 6 if "gemma" in keys["model_type"] else 4 if "qwen3_5" in keys["model_type"] else 2
+    if keys["model_type"].startswith("gemma4"):
+        text["layer_types"] = text["layer_types"][-2:] * 3
+        text |= {"num_global_key_value_heads": 1} if text["num_global_key_value_heads"] else {}
+    if keys["model_type"] == "qwen2_5_vl":
+        text["rope_scaling"]["mrope_section"] = [8, 12, 12]
     text |= {"num_hidden_layers": layers, "vocab_size": SMALL["vocab_size"]}
+    if keys["model_type"] == "nemotron_h":
+        pattern = "hybrid_override_pattern" if "hybrid_override_pattern" in text else "layers_block_type"
+        kinds = [*dict.fromkeys(text[pattern])]
+        text |= {pattern: kinds if pattern == "layers_block_type" else "".join(kinds), "num_hidden_layers": 3}
+        text |= {"num_experts_per_tok": 6} if "num_experts_per_tok" in text else {}
     text |= {"num_key_value_heads": 4 if kv_heads == heads else min(kv_heads, 2)} if kv_heads else {}
     text |= {"layer_types": text["layer_types"][:layers]} if "layer_types" in text else {}
     if vision := keys.get("vision_config"):
@@ -75,6 +89,12 @@ def shrunk(keys, first_special):
 
 def tensor_shapes(row, keys):
     kind, text = keys["model_type"], defaultdict(lambda: None, keys.get("text_config", keys))
+    if kind == "nemotron_h":
+        return nemotron_shapes(text)
+    if kind.startswith("gemma4"):
+        return _under("model.language_model.", gemma4_shapes(text)) | (
+            _encoder(keys) if "vision_config" in keys else {}
+        )
     hidden, layers, vocabulary = text["hidden_size"], text["num_hidden_layers"], text["vocab_size"] or 262208
     decoder = {"gemma3": "language_model.model.", "idefics3": "model.text_model."}.get(kind, "model.language_model.")
     decoder = decoder if "text_config" in keys else "model."
@@ -116,7 +136,7 @@ def _attention(kind, text):
     size = text["head_dim"] or (256 if kind == "gemma3" else hidden // heads)
     rows = {"q": heads * size * (2 if text["attn_output_gate"] else 1), "k": kv_heads * size, "v": kv_heads * size}
     shapes = {f"{x}_proj.weight": (n, hidden) for x, n in rows.items()} | {"o_proj.weight": (hidden, heads * size)}
-    if kind == "qwen2" or text["attention_bias"]:
+    if kind.startswith("qwen2") or text["attention_bias"]:
         shapes |= {f"{x}_proj.bias": (n,) for x, n in rows.items()}
     if kind.startswith(("qwen3", "gemma")) or text["use_qk_norm"]:
         shapes |= _norms(size, "q_norm", "k_norm")
@@ -152,7 +172,12 @@ def _experts(kind, text, is_stacked):
         own |= {"down_proj": (count, features, hidden), "down_proj_bias": (count, hidden)}
         return _under("experts.", own) | {"router.weight": (count, hidden), "router.bias": (count,)}
     shapes = {"gate.weight": (count, hidden)}
-    if is_stacked:
+    if kind == "qwen3_vl_moe":
+        shapes |= {
+            "experts.gate_up_proj": (count, hidden, 2 * features),
+            "experts.down_proj": (count, features, hidden),
+        }
+    elif is_stacked:
         shapes |= {
             "experts.gate_up_proj": (count, 2 * features, hidden),
             "experts.down_proj": (count, hidden, features),
@@ -188,6 +213,8 @@ def _encoder(keys):
     with torch.device("meta"):
         model = AutoModel.from_config(AutoConfig.for_model(**deepcopy(keys)))
     shapes = {n: tuple(t.shape) for n, t in model.state_dict().items() if not n.startswith(("language_", "text_"))}
+    if keys["model_type"] == "qwen2_5_vl":
+        return shapes
     if keys["model_type"] != "gemma3":
         return _under("model.", shapes)
     return {re.sub(r"^vision_tower\.(vision_model\.)?", "vision_tower.vision_model.", n): s for n, s in shapes.items()}
@@ -198,7 +225,9 @@ def _random(name, shape, kind):
         return torch.empty(shape).uniform_(-3.5, -2)
     if len(shape) > 1:
         return torch.randn(shape) / max(shape[-1], 16) ** 0.5
-    adds_one = kind.startswith(("gemma", "qwen3_5")) and "linear_attn" not in name
+    if kind.startswith("gemma4") and name.endswith(("k_norm.weight", "scalar", "scale")):
+        return (1 + 0.1 * torch.randn(shape)) * (0.1 if "k_norm" in name else 1)  # attention has no other scale
+    adds_one = kind.startswith(("gemma3", "qwen3_5")) and "linear_attn" not in name
     return 0.1 * torch.randn(shape) + ("norm" in name and not adds_one)
 
 

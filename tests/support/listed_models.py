@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from model_families import REMOTE_CODE
-from published_models import MODELS, QWEN3_5_4B, QWEN3_VL_4B
+from published_models import GEMMA4_12B, MODELS, NEMOTRON_3_NANO, QWEN3_5_4B, QWEN3_VL_4B
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ QWEN_TEXT |= {"hidden_act": "silu", "initializer_range": 0.02, "rms_norm_eps": 1
 def qwen_with_images(model_type, name, text, tied=False, **more):
     """Before Qwen3.6, text_config mentions tied embeddings only if it has them."""
     vision = QWEN3_VL_4B["vision_config"] | PATCHES | {"model_type": model_type, "out_hidden_size": text["hidden_size"]}
-    vision |= {} if model_type == "qwen3_vl" else {"deepstack_visual_indexes": []}
+    vision |= {} if model_type.startswith("qwen3_vl") else {"deepstack_visual_indexes": []}
     text = QWEN_TEXT | without(text, "architectures") | (TIED if tied else {}) | {"model_type": f"{model_type}_text"}
     keys = {"architectures": [f"{name}ForConditionalGeneration"], "model_type": model_type, TIE: tied, **IMAGE_TOKENS}
     return keys | {"text_config": text, "vision_config": vision, "transformers_version": "4.57.0.dev0"} | more
@@ -199,6 +199,63 @@ def gemma_with_images(layers, hidden, mlp, **text):
     return keys | {"text_config": text, "vision_config": vision}
 
 
+GEMMA4 = without(GEMMA4_12B, "architectures") | {"attention_bias": False, "rms_norm_eps": 1e-6, "eos_token_id": 1}
+GEMMA4 |= {"enable_moe_block": False, "num_kv_shared_layers": 0, "use_double_wide_mlp": False}
+GEMMA4 |= dict.fromkeys(("num_experts", "top_k_experts", "expert_intermediate_size"))
+GEMMA4 |= {"hidden_activation": "gelu_pytorch_tanh", "vocab_size_per_layer_input": 262144}
+GEMMA4["rope_parameters"] = {
+    "full_attention": {"partial_rotary_factor": 0.25, "rope_theta": 1000000.0, "rope_type": "proportional"},
+    "sliding_attention": {"rope_theta": 10000.0, "rope_type": "default"},
+}
+GEMMA4_A4B = sizes(30, 2816, 2112, 16, 8, 262144, 262144) | {"num_global_key_value_heads": 2, "enable_moe_block": True}
+GEMMA4_A4B |= {"num_experts": 128, "top_k_experts": 8, "moe_intermediate_size": 704}
+GEMMA4_E2B = sizes(35, 1536, 6144, 8, 1, 262144, 131072) | {"num_global_key_value_heads": None, "sliding_window": 512}
+GEMMA4_E2B |= {"hidden_size_per_layer_input": 256, "num_kv_shared_layers": 20, "use_double_wide_mlp": True}
+GEMMA4_E2B["attention_k_eq_v"] = False
+
+
+def gemma4(text, period=6, model_type="gemma4", **more):
+    text = GEMMA4 | text | {"model_type": f"{model_type}_text"}
+    kinds = ["sliding_attention"] * (period - 1) + ["full_attention"]
+    text["layer_types"] = kinds * (text["num_hidden_layers"] // period)
+    vision = {"model_type": f"{model_type}_vision", "patch_size": 16}
+    if model_type == "gemma4":
+        vision |= SIGLIP | {"num_key_value_heads": 16, "head_dim": 72, "position_embedding_size": 10240}
+        more |= {"architectures": ["Gemma4ForConditionalGeneration"], "vision_soft_tokens_per_image": 280}
+    keys = dict.fromkeys(("audio_token_id", "image_token_id", "video_token_id"), 3) | {"eos_token_id": [1, 106]}
+    return keys | {"model_type": model_type, "text_config": text, "vision_config": vision, "audio_config": None} | more
+
+
+NEMOTRON = NEMOTRON_3_NANO | dict.fromkeys(("attention_bias", "mamba_proj_bias", "mlp_bias", "use_bias"), False)
+NEMOTRON |= {"chunk_size": 128, "conv_kernel": 4, "expand": 2, "layer_norm_epsilon": 1e-5, "mlp_hidden_act": "relu2"}
+NEMOTRON |= {"time_step_floor": 1e-4, "time_step_max": 0.1, "time_step_min": 1e-3, "use_mamba_kernels": True}
+NEMOTRON |= {"bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0, "hidden_dropout": 0.0, "sliding_window": None}
+NEMOTRON["auto_map"] = {
+    "AutoConfig": "configuration_nemotron_h.NemotronHConfig",
+    "AutoModelForCausalLM": "modeling_nemotron_h.NemotronHForCausalLM",
+}
+NANO = NEMOTRON | {"n_group": 1, "topk_group": 1, "n_shared_experts": 1, "norm_topk_prob": True, "norm_eps": 1e-5}
+NANO |= {"num_hidden_layers": 52, "partial_rotary_factor": 1.0, "rope_theta": 10000}
+ULTRA = without(NANO, "hybrid_override_pattern", "num_hidden_layers") | {"time_step_limit": [0.0, 1e308]}
+ULTRA |= {"hidden_size": 8192, "num_attention_heads": 64, "mamba_num_heads": 256, "n_routed_experts": 512}
+ULTRA |= {"moe_intermediate_size": 5120, "moe_shared_expert_intermediate_size": 10240, "moe_latent_size": 2048}
+ULTRA |= {"num_experts_per_tok": 22, "num_nextn_predict_layers": 1, "mtp_layers_block_type": ["attention", "moe"]}
+ULTRA["layers_block_type"] = (["mamba", "moe"] * 3 + ["mamba", "attention", "moe"]) * 12  # in a like order
+NEMOTRON_H = {key: value for key, value in NEMOTRON.items() if "expert" not in key and key[:4] not in ("moe_", "rout")}
+NEMOTRON_H = without(NEMOTRON_H, "head_dim") | sizes(118, 8192, 32768, 64, 8, 131072, 8192)
+NEMOTRON_H |= {"attention_head_dim": 128, "mamba_num_heads": 256, "ssm_state_size": 256, "rms_norm_eps": 1e-5}
+NEMOTRON_H |= {"time_step_limit": [0.0, float("inf")], "time_step_rank": 512}
+NEMOTRON_H["hybrid_override_pattern"] = "M-M-M-M*-" + "M-M-M-M-M*-" * 9 + "M-" * 5
+
+QWEN2_5_VL = QWEN2 | sizes(28, 3584, 18944, 28, 4, 152064, 128000) | IMAGE_TOKENS | {"vision_token_id": 3}
+QWEN2_5_VL |= {"architectures": ["Qwen2_5_VLForConditionalGeneration"], "model_type": "qwen2_5_vl"}
+QWEN2_5_VL |= {"sliding_window": 32768, "rope_scaling": {"type": "mrope", "mrope_section": [16, 24, 24]}}
+QWEN2_5_VL["vision_config"] = {"depth": 32, "hidden_size": 1280, "intermediate_size": 3420, "num_heads": 16}
+QWEN2_5_VL["vision_config"] |= {"in_chans": 3, "out_hidden_size": 3584, "spatial_patch_size": 14, "window_size": 112}
+QWEN3_VL_MOE = QWEN3_VL | sizes(48, 2048, 6144, 32, 4, 151936, 262144) | {"norm_topk_prob": True}
+QWEN3_VL_MOE |= {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}
+QWEN3_VL_MOE |= {"decoder_sparse_step": 1, "mlp_only_layers": []}
+
 LISTED = {
     "Llama-2-7b": Listed(
         6.74,
@@ -292,4 +349,14 @@ LISTED = {
     "gemma-3-4b": Listed(3.88, gemma_with_images(34, 2560, 10240), **GEMMA_TOKENIZER),
     "gemma-3-27b": Listed(27.0, gemma_with_images(62, 5376, 21504, **GEMMA_27B), **GEMMA_TOKENIZER),
     "medgemma-27b": Listed(27.0, gemma_with_images(62, 5376, 21504, **IN_FULL), **GEMMA_TOKENIZER),
+    "gemma-4-E2B": Listed(4.63, gemma4(GEMMA4_E2B, period=5, **TIED), **GEMMA_TOKENIZER),
+    "gemma-4-12B": Listed(11.91, gemma4({}, model_type="gemma4_unified"), **GEMMA_TOKENIZER),
+    "gemma-4-26B-A4B": Listed(25.23, gemma4(GEMMA4_A4B, **TIED), stacked=("model.",), **GEMMA_TOKENIZER),
+    "Nemotron-3-Nano": Listed(31.58, NANO, dtypes=BIAS),
+    "Nemotron-3-Ultra": Listed(549.3, ULTRA, dtypes=BIAS),
+    "Nemotron-H-56B": Listed(56.3, NEMOTRON_H),
+    "Qwen2.5-VL-7B": Listed(7.62, QWEN2_5_VL, "Qwen2Tokenizer"),
+    "Qwen3-VL-30B-A3B": Listed(
+        30.53, qwen_with_images("qwen3_vl_moe", "Qwen3VLMoe", QWEN3_VL_MOE), "Qwen2Tokenizer", stacked=("model.",)
+    ),
 }

@@ -53,6 +53,8 @@ def _save(folder: Path, model_type: str, seed: int, keys: dict[str, object]) -> 
             param.add_(torch.randn_like(param) * 0.08)
             if name.endswith("A_log"):  # states that last for 5 to 25 tokens, so that a leak would show
                 param.uniform_(-3.5, -2)
+            elif name.endswith("k_norm.weight") and model_type == "gemma4_text":  # its attention has no other scale
+                param.mul_(0.25)
             elif name.endswith("mixer.dt_bias"):  # time steps from below time_step_min to about 1
                 param.copy_(torch.linspace(-8, 1, len(param)))
             elif name.endswith("out_proj.weight"):  # it has four times the inputs of o_proj

@@ -158,7 +158,7 @@ class Attention(SelfAttention):
         super().__init__(config, replace(submodules, linear_qkv=projections), **kwargs)
         self.shape = shape
         if shape.projections == "q":
-            self.k_layernorm = None
+            self.k_layernorm: Any = None
 
     def get_query_key_value_tensors(self, hidden: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor, Tensor]:
         """hidden [S or S/tp, B, H] -> this rank's queries [S, B, n, D], keys and values [S, B, g, D], before RoPE"""

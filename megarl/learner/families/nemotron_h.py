@@ -29,7 +29,6 @@ from torch import Tensor
 from megarl.config import LearnerConfig
 from megarl.learner.families.builder import Builder
 from megarl.learner.modules.layers import ContextExchange, ReplicatedLinear, layer_numbers, with_recurrent_mixer
-from megarl.learner.modules.packed import PackedSequences
 from megarl.models.families.nemotron_h import ATTENTION, MAMBA, NemotronH
 from megarl.ops import mamba
 from megarl.runtime.patches import expect, original
@@ -133,9 +132,7 @@ class Mamba2(MegatronModule):
             arch.inner_features, config.hidden_size, input_is_parallel=True, **linear
         )
 
-    def forward(
-        self, hidden: Tensor, packed_seq_params: PackedSequences | None = None, **_: Any
-    ) -> tuple[Tensor, None]:
+    def forward(self, hidden: Tensor, packed_seq_params: Any = None, **_: Any) -> tuple[Tensor, None]:
         """[S or S/tp, B, H] -> the same. Without packing, padding must be at the end of a row."""
         gate, *streams, steps = self.in_proj(hidden)[0].split([*self.in_proj.sections.values()], -1)
         exchange, counts = ContextExchange(self.config, self.heads, packed_seq_params), (self.heads, *[self.groups] * 2)

@@ -95,5 +95,5 @@ def group_experts(layers: Iterable[ModuleSpec]) -> None:
     """Make the layers of a block's spec use GroupedExperts."""
     for layer in layers:
         inner = getattr(layer.submodules.mlp, "keywords", {}).get("submodules")  # a layer may have no MLP
-        if experts := getattr(inner, "experts", None):
+        if inner and (experts := getattr(inner, "experts", None)):
             inner.experts = partial(GroupedExperts, **experts.keywords)

@@ -21,7 +21,7 @@ OTHER_WEIGHTS = (".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".ot", ".onn
 ROWS = 8192  # compared at a time
 _TEXT_MODEL = r"(?:model\.){0,2}(?:language_model\.(?:model\.)?|text_model\.)?"
 _DECODER = re.compile(_TEXT_MODEL + r"((?:embed_tokens|layers|norm|norm_f|rotary_emb|\w*per_layer\w*)\..+)")
-_BACKBONE = re.compile(r"^(?:backbone|model)\.embeddings\.|^backbone\.")  # Nemotron's decoder
+_BACKBONE = re.compile(r"^(?:model\.)?(?:(?:backbone\.|model\.)?embeddings\.|backbone\.)")  # Nemotron's decoder
 _HEAD = re.compile(r"(?:model\.)?(?:language_model\.)?lm_head\.weight")
 _MISPLACED_ENCODER = re.compile(r"^model\.language_model\.(?=visual\.)")  # Qwen3.5's, as transformers 5.5 saved it
 

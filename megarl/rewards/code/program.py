@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 
 from megarl.rewards.code.source import DEFINITIONS, FUNCTIONS, names_in, parsed
+from megarl.rewards.reasoning import after_reasoning
 
 BLOCK = re.compile(r"^([ \t]*)```+[ \t]*([\w+#-]*)[^\n`]*\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
 PYTHON = ("python", "python3", "py")
@@ -69,7 +70,7 @@ def starter_of(texts: Iterable[str], needs: Set[str], entry: Set[str]) -> Starte
 def program_in(response: str, starter: Starter | None = None) -> str:
     """Return the solution among the code blocks after the reasoning, else all of that text."""
     starter = starter or Starter()
-    answer = response.rpartition("</think>")[2]
+    answer = after_reasoning(response)
     blocks = _blocks(answer) or [answer]
     blocks = [one for place, one in enumerate(blocks) if not _is_quoted(one, blocks[:place], starter)]
     place = _place_of_solution(blocks, starter)

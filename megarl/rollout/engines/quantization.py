@@ -12,7 +12,7 @@ from megarl.models.family import Architecture
 from megarl.models.weights import weight_table
 from megarl.types import UserError
 
-ROUTERS = ("*.mlp.gate", "*.mlp.router")  # in FP8 they would choose other experts than the learner's
+ROUTERS = ("*.mlp.gate", "*.mlp.router", "*.router.proj")  # in FP8 they would choose other experts than the learner's
 ENCODERS = ("*visual.*", "*vision_model.*", "*connector.*")  # the learner's runs in bf16
 FUSED = {"q_proj": "qkv_proj", "gate_proj": "gate_up_proj"}  # vLLM's layer, by the first of its tensors
 BLOCK = 128  # inputs that share a scale under fp8_per_block

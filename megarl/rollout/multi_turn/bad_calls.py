@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from megarl.data.templates import TOOL_NAME
+from megarl.rewards.reasoning import after_reasoning
 from megarl.rollout.multi_turn.parser_messages import Parsed
 
 OPENINGS = ("<tool_call>", "<function=", "[TOOL_CALLS]", "<|python_tag|>")  # models also use others than their template
@@ -17,12 +18,12 @@ BARE = {"{": r'\s*\{\s*"(?:name|type)"\s*:.*"(?:parameters|arguments)"', "[": r"
 
 def count_bad_calls(text: str, parsed: Parsed, example: str) -> int:
     """`example`: a call as the chat template writes it, from `probe_call`."""
-    opening = example.rpartition("</think>")[2].partition(TOOL_NAME)[0].strip()
-    said = text.replace(parsed.reasoning, "", 1) if parsed.reasoning else text.rpartition("</think>")[2]
+    opening = after_reasoning(example).partition(TOOL_NAME)[0].strip()
+    said = text.replace(parsed.reasoning, "", 1) if parsed.reasoning else after_reasoning(text)
     arguments = "".join(call[1] for call in parsed.calls)
     begun = [said.count(tag) - arguments.count(tag) for tag in (*OPENINGS, *TAG.findall(opening))]
     if opening[:1] in BARE and not TAG.search(opening):
-        begun.append(bool(re.match(BARE[opening[0]], said.rpartition("</think>")[2], re.DOTALL)))
+        begun.append(bool(re.match(BARE[opening[0]], after_reasoning(said), re.DOTALL)))
     return max(0, max(begun) - len(parsed.calls))
 
 

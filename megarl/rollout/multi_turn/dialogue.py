@@ -7,11 +7,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from copy import copy
+from itertools import zip_longest
 
 from megarl.config import Config
 from megarl.data.prompts import stable_hash
 from megarl.data.templates import LOST_TOOLS, Tools, Unwritable, calls_of, chat_of, check_written, render
-from megarl.data.turn_frame import messages_behind
+from megarl.data.turn_frame import called_tools, messages_behind
 from megarl.environments.causes import trial_chats
 from megarl.environments.messages import Failed, Over, Rendered, Turn
 from megarl.plugins.images import images_of
@@ -144,7 +145,7 @@ class Dialogue:
                     messages[i] = {"tool_call_id": call_id} | turn
             data, tokenizer = self._config.data, self._reader.tokenizer
             messages = self.tree.codes.escaped(messages, beside=messages)
-            token_ids = messages_behind(data, tokenizer, messages, called=self._called(messages[0]))
+            token_ids = messages_behind(data, tokenizer, messages, called=self._called(messages))
             token_ids = self.tree.codes.expanded(token_ids, images_of(messages), "the environment's reply")
             if token_ids and (self.has_ended or token_ids[0] == self._last_token):
                 # The template may end an earlier turn with another token than the policy did (gpt-oss: <|end|> for
@@ -246,13 +247,20 @@ class Dialogue:
         self._tip, self._pending = self.tree.extend(self._tip, self._pending, self._prompt, self._copied), []
         self._copied = 0
 
-    def _called(self, result: Turn) -> str:
-        """Return the name of the tool that a message answers, which gpt-oss's template writes before it."""
-        if result["role"] != "tool" or not self.last:
-            return ""
-        names = [call["function"]["name"] for call in self._calls]
-        names = names or [name for name, _ in parse_harmony(self._reader.text_of(self.last.response.token_ids)).calls]
-        return str(names[0] if names else result.get("name") or "tool")
+    def _called(self, messages: Sequence[Turn]) -> list[str]:
+        """Return the name of the tool that each result answers, which some templates write before it."""
+        results = [message for message in messages if message["role"] == "tool"]
+        if not results or not self.last:
+            return []
+        by_id = {call["id"]: call["function"]["name"] for call in self._calls}
+        if not (names := [*by_id.values()]):
+            text = self._reader.text_of(self.last.response.token_ids)
+            names = [name for name, _ in parse_harmony(text).calls]
+            names = names or called_tools(self._config.data, self._reader.tokenizer, text)
+        return [
+            str(by_id.get(result.get("tool_call_id")) or name or result.get("name") or "tool")
+            for result, name in zip_longest(results, names[: len(results)])
+        ]
 
     def _encoded(self, text: str) -> list[int]:
         return list(self._reader.tokenizer(text, add_special_tokens=False)["input_ids"])

@@ -36,7 +36,7 @@ from megarl.runtime.cgroups import cores
 from megarl.types import UserError
 from megarl.workers.background import Background
 
-CANDIDATES = ("hermes", "qwen3_coder", "glm45", "mistral", "llama3_json", "pythonic")  # of tool_parser=auto
+CANDIDATES = ("hermes", "qwen3_coder", "glm45", "mistral", "llama3_json", "pythonic", "gemma4")  # of tool_parser=auto
 HARMONY = "openai"  # vLLM's name for gpt-oss's format
 NO_FUNCTIONS = ("assistant", "python", "browser", "container")  # Harmony's other recipients
 MOST_PROCESSES = 8

@@ -25,7 +25,9 @@ def config_of(model, scheme, *rollout):
     return load_config("quickstart", [*settings, *(f"rollout.{one}" for one in (f"quantization={scheme}", *rollout))])
 
 
-@pytest.mark.parametrize("family", families_with(experts=True, wraps=False))
+@pytest.mark.parametrize(
+    "family", [name for name in families_with(experts=True, wraps=False) if "nemotron" not in name]
+)
 def test_the_routers_and_no_other_layers_stay_out_of_fp8(family, request):
     model = request.getfixturevalue(family)
     ignored = engine_options(config_of(model, "fp8_per_channel"), on_gpu=True)["quantization_config"]["ignore"]
@@ -38,7 +40,7 @@ def test_the_routers_and_no_other_layers_stay_out_of_fp8(family, request):
 def test_the_users_own_quantization_config_is_kept(qwen3_moe):
     config = config_of(qwen3_moe, "fp8_per_block", "vllm.quantization_config={ignore: [x], linear: fp8_per_tensor}")
     refined = engine_options(config, on_gpu=True)["quantization_config"]
-    assert refined == {"ignore": ["x", "*.mlp.gate", "*.mlp.router"], "linear": "fp8_per_tensor"}
+    assert refined == {"ignore": ["x", "*.mlp.gate", "*.mlp.router", "*.router.proj"], "linear": "fp8_per_tensor"}
     assert config.rollout.vllm["quantization_config"]["ignore"] == ["x"]
 
 
@@ -50,7 +52,7 @@ def test_gpt_oss_is_refused_with_scales_per_block(gpt_oss):
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-@pytest.mark.parametrize("family", families_with(hybrid=False, wraps=False))  # Qwen3.5 is never quantized
+@pytest.mark.parametrize("family", families_with(hybrid=False, wraps=False))  # hybrid models are never quantized
 def test_the_checked_shapes_are_those_of_a_workers_shards(family, size, request):
     arch = architecture(read_hf_config(request.getfixturevalue(family)))
     shards = engine_shards(arch, size)[0]

@@ -1,0 +1,34 @@
+# The text model of Gemma 4 12B with thinking, on 8 GPUs of 80 GB. Exports keep its vision and audio weights.
+#   megarl train gemma4_12b model.path=google/gemma-4-12B-it data.train=FILE
+run:
+  dir: runs/gemma4_12b
+  steps: 400
+  evaluate_every: 50
+model:
+  path: models/gemma-4-12b-it
+  precision: bf16
+data:
+  train: train.jsonl
+  eval: [math500, aime24]
+  chat_template: true
+  chat_template_kwargs: {enable_thinking: true}
+  prompt_template: "{problem}\n\nPut your final answer within \\boxed{}."
+  max_prompt_tokens: 1024
+recipe: dapo
+schedule:
+  prompts_per_step: 256
+  samples_per_prompt: 8
+  minibatch_prompts: 64
+optim:
+  lr: 1.0e-6
+learner:
+  world_size: 8
+  tensor_model_parallel_size: 4
+  micro_batch_tokens: 9216
+  recompute: selective
+  offload: optimizer
+rollout:
+  engines: 4
+  tensor_parallel_size: 2
+  max_response_tokens: 8192
+  gpu_memory_utilization: 0.65

@@ -1,0 +1,36 @@
+# Nemotron 3 Nano 30B-A3B, Mamba-2 with 128 experts, on 16 GPUs of 80 GB.
+#   megarl train nemotron_3_nano model.path=nvidia/NVIDIA-Nemotron-3-Nano-30B-A3B-BF16 data.train=FILE
+run:
+  dir: runs/nemotron_3_nano
+  steps: 400
+  evaluate_every: 50
+model:
+  path: models/nemotron-3-nano-30b-a3b
+  precision: bf16
+data:
+  train: train.jsonl
+  eval: [math500, aime24]
+  chat_template: true
+  prompt_template: "{problem}\n\nPut your final answer within \\boxed{}."
+  max_prompt_tokens: 1024
+# GSPO's sequence-level ratio is less sensitive to expert routing that differs between engine and learner.
+recipe: gspo
+schedule:
+  prompts_per_step: 256
+  samples_per_prompt: 8
+  minibatch_prompts: 64
+optim:
+  lr: 1.0e-6
+learner:
+  world_size: 16
+  tensor_model_parallel_size: 2
+  expert_model_parallel_size: 8
+  expert_tensor_parallel_size: 1
+  micro_batch_tokens: 9216
+  offload: optimizer
+  fp8_recipe: blockwise # model.precision=fp8 turns it on
+rollout:
+  engines: 8
+  tensor_parallel_size: 2
+  max_response_tokens: 8192
+  gpu_memory_utilization: 0.65

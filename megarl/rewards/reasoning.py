@@ -1,0 +1,20 @@
+"""Separate a response's reasoning from its answer, in the notations of the supported models."""
+
+from __future__ import annotations
+
+import re
+
+OPENINGS = ("<think>", "<|channel>thought")  # most models', and Gemma 4's
+ENDS = ("</think>", "<channel|>")
+TAG = re.compile("|".join(map(re.escape, (*OPENINGS, *ENDS))))
+
+
+def split_reasoning(text: str) -> tuple[str, str]:
+    """Return the text up to and with the last tag that ends reasoning, and the text after it."""
+    end = max((text.rfind(tag) + len(tag) for tag in ENDS if tag in text), default=0)
+    return text[:end], text[end:]
+
+
+def after_reasoning(text: str) -> str:
+    """Return the text after the last tag that ends reasoning; without such a tag, all of it."""
+    return split_reasoning(text)[1]
