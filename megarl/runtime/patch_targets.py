@@ -345,6 +345,7 @@ TARGETS = {
         "model_executor.layers.fused_moe.unquantized_fused_moe_method",
         uses=(("UnquantizedFusedMoEMethod._setup_kernel", "self.moe_kernel is not None"),),
     ),
+    "FusedMoEConfig.__post_init__": vllm("model_executor.layers.fused_moe.config", "self"),
     "backend_to_kernel_cls": vllm(
         "model_executor.layers.fused_moe.oracle.unquantized",
         "backend",

@@ -34,6 +34,7 @@ CUSTOM = """recipe.group_hook=user_code:giving recipe.advantage=user_code:of_sco
     recipe.token_objective=user_code:of_marks run.callbacks=[user_code:curriculum] run.track_kl=true"""
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
 FP8_WEIGHTS = {"EMULATED_KEEP_FP8_WEIGHTS": "1"}  # for engines that neither shard nor pad their matrices
+OWN_LAYERS = "without Transformer Engine's faster layers"
 UNHEALTHY = "alarm|warning|(Future|User)Warning|Traceback|damaged|starting another|repeat|pinned host memory"
 
 
@@ -88,8 +89,8 @@ FULL = {
     "deepseek_v3": Job("deepseek_v3 published_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
     "moonlight": Job("moonlight published_heads all_experts", 1, NO_DYNAMO),
     "qwen3_5_moe": Job("qwen3_5_moe_text few_states", 1, f"{NO_DYNAMO} {REPLAY}"),
-    "gemma4": Job("gemma4", 2, f"{NO_DYNAMO} {TP} {LORA} learner.tensor_model_parallel_size=2"),
-    "gemma4_moe fp8": Job("gemma4_moe", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}"),
+    "gemma4": Job("gemma4", 2, f"{NO_DYNAMO} {TP} {LORA} learner.tensor_model_parallel_size=2 {FEW}", says=OWN_LAYERS),
+    "gemma4_moe fp8": Job("gemma4_moe", 1, f"{NO_DYNAMO} {FP8}channel {REPLAY}", says=OWN_LAYERS),
     "nemotron": Job("nemotron_latent", 1, f"{NO_DYNAMO} {FEW} {REPLAY}"),
     "glm4_moe drafts": Job("glm4_moe mtp", 2, f"{NO_DYNAMO} {DRAFTS} {EP} {REPLAY} rollout.stop=['7','+']"),
     "deepseek_v3 drafts": Job("deepseek_v3 published_heads mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FP8}channel {REPLAY}"),

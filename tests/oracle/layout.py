@@ -8,7 +8,9 @@ import torch
 from torch import Tensor
 
 LINEAR = {
-    **{f"self_attn.{x}_proj": "self_attention.linear_qkv" for x in "qkv"},
+    **{f"{hf}.{x}_proj": "self_attention.linear_qkv" for hf in ("self_attn", "mixer") for x in "qkv"},
+    "mixer.o_proj": "self_attention.linear_proj",
+    "mixer.in_proj": "self_attention.in_proj",
     "self_attn.o_proj": "self_attention.linear_proj",
     "self_attn.q_b_proj": "self_attention.linear_q_up_proj",
     "self_attn.kv_b_proj": "self_attention.linear_kv_up_proj",
@@ -16,13 +18,14 @@ LINEAR = {
     "linear_attn.out_proj": "self_attention.out_proj",
     **{
         f"{hf}.{x}_proj": f"{megatron}.linear_fc{number}"
-        for hf in ("mlp", "mlp.shared_expert", "mlp.shared_experts")
-        for megatron in ["mlp" if hf == "mlp" else "mlp.shared_experts"]
+        for hf in ("mlp", "mlp.shared_expert", "mlp.shared_experts", "mixer", "mixer.shared_experts")
+        for megatron in ["mlp.shared_experts" if "shared" in hf else "mlp"]
         for x, number in (("gate", 1), ("up", 1), ("down", 2))
     },
 }
 SECTIONS = {
     "in_proj_qkv": ("query", "key", "value"),
+    "in_proj": ("z", "x", "B", "C", "dt"),
     "in_proj_z": ("z",),
     "in_proj_b": ("beta",),
     "in_proj_a": ("alpha",),
@@ -30,18 +33,32 @@ SECTIONS = {
 OUTSIDE_LAYERS = {
     "embed_tokens.weight": "embedding.word_embeddings.weight",
     "norm.weight": "decoder.final_layernorm.weight",
+    "norm_f.weight": "decoder.final_layernorm.weight",
+    "embed_tokens_per_layer.weight": "embedding.per_layer.embedding.weight",
+    "per_layer_model_projection.weight": "embedding.per_layer.projection.weight",
+    "per_layer_projection_norm.weight": "embedding.per_layer.norm.weight",
     "lm_head.weight": "output_layer.weight",
 }
 MLP_NORM = ("mlp.linear_fc1.layer_norm_weight", "pre_mlp_layernorm.weight")
+MIXER_NORM = ("input_layernorm.weight", *(f"self_attention.{x}.layer_norm_weight" for x in ("linear_qkv", "in_proj")))
 # A layer's other tensors. The first of the names that a checkpoint has is the one.
 OTHERS = {
-    "input_layernorm.weight": (
-        "input_layernorm.weight",
-        "self_attention.linear_qkv.layer_norm_weight",
-        "self_attention.in_proj.layer_norm_weight",
-    ),
+    "input_layernorm.weight": MIXER_NORM,
+    "norm.weight": (*MIXER_NORM, *MLP_NORM),
+    **{f"mixer.{name}": (f"self_attention.{name}",) for name in ("A_log", "D", "dt_bias")},
+    "mixer.norm.weight": ("self_attention.norm_weight",),
+    "mixer.out_proj.weight": ("self_attention.linear_out.weight",),
+    **{f"mixer.fc{i}_latent_proj.weight": (f"mlp.fc{i}_latent_proj.weight",) for i in (1, 2)},
+    "router.scale": ("mlp.norm_before_router.weight",),
+    "router.per_expert_scale": ("mlp.expert_scale.weight",),
+    "pre_feedforward_layernorm_2.weight": ("mlp.norm_before_routed.weight",),
+    "post_feedforward_layernorm_1.weight": ("mlp.norm_behind_shared.weight",),
+    "post_feedforward_layernorm_2.weight": ("mlp.norm_behind_routed.weight",),
+    "per_layer_input_gate.weight": ("per_layer_gate.weight",),
+    "per_layer_projection.weight": ("per_layer_output.weight",),
+    "post_per_layer_input_norm.weight": ("per_layer_norm.weight",),
     "post_attention_layernorm.weight": ("norm_behind_self_attention.weight", *MLP_NORM),
-    "pre_feedforward_layernorm.weight": MLP_NORM,
+    "pre_feedforward_layernorm.weight": ("mlp.norm_before_shared.weight", *MLP_NORM),
     "post_feedforward_layernorm.weight": ("norm_behind_mlp.weight",),
     "self_attn.q_(a_layer)?norm.weight": ("self_attention.q_layernorm.weight",),
     "self_attn.k_norm.weight": ("self_attention.k_layernorm.weight",),
@@ -52,12 +69,12 @@ OTHERS = {
     "linear_attn.dt_bias": ("self_attention.dt_bias",),
     "linear_attn.A_log": ("self_attention.A_log",),
     "linear_attn.norm.weight": ("self_attention.out_norm.weight",),
-    "mlp.(gate|router).weight": ("mlp.router.weight",),
+    "(mlp.gate|mlp.router|mixer.gate|router.proj).weight": ("mlp.router.weight",),
     "mlp.router.bias": ("mlp.router.bias",),
     "mlp.shared_expert_gate.weight": ("mlp.shared_experts.gate_weight",),
-    "mlp.experts.gate_up_proj": ("mlp.experts.experts.linear_fc1.weight",),
+    "(mlp.|mixer.)?experts.(gate_)?up_proj": ("mlp.experts.experts.linear_fc1.weight",),
     "mlp.experts.gate_up_proj_bias": ("mlp.experts.experts.linear_fc1.bias",),
-    "mlp.experts.down_proj": ("mlp.experts.experts.linear_fc2.weight",),
+    "(mlp.|mixer.)?experts.down_proj": ("mlp.experts.experts.linear_fc2.weight",),
     "mlp.experts.down_proj_bias": ("mlp.experts.experts.linear_fc2.bias",),
 }
 
@@ -67,6 +84,8 @@ def linear_layer(name: str, names) -> str | None:
     found = re.fullmatch(r"layers\.(\d+)\.(.+)\.(weight|bias)", name)
     if not found or found[2] not in LINEAR:
         return None
+    if found[2].startswith("mlp.") and f"layers.{found[1]}.router.scale" in names:  # Gemma 4's MLP beside experts
+        return f"decoder.layers.{found[1]}.{LINEAR[found[2].replace('mlp.', 'mlp.shared_experts.')]}"
     is_latent = found[2] == "self_attn.q_proj" and f"layers.{found[1]}.self_attn.kv_b_proj.weight" in names
     return f"decoder.layers.{found[1]}.{'self_attention.linear_q_proj' if is_latent else LINEAR[found[2]]}"
 
@@ -91,6 +110,8 @@ class Megatron:
         prefix = f"decoder.layers.{number}."
         if own == "linear_attn.conv1d.weight":
             return self._joined(f"{prefix}self_attention.conv1d.weight", SECTIONS["in_proj_qkv"])
+        if own.startswith("mixer.conv1d."):
+            return self._joined(f"{prefix}self_attention.conv_{own.rpartition('.')[2]}", ("x", "B", "C"))
         others = next(OTHERS[pattern] for pattern in OTHERS if re.fullmatch(pattern, own))
         found = next(self._tensors[key] for other in others if (key := prefix + other) in self._tensors)
         if self._config.model_type == "gpt_oss" and own.startswith("mlp.experts."):
@@ -104,16 +125,19 @@ class Megatron:
         if part in SECTIONS:
             return self._joined(key, SECTIONS[part])
         whole = self._tensors[key]
-        if part in ("gate_proj", "up_proj"):
+        if part in ("gate_proj", "up_proj") and ".mixer." not in name:
             return whole.chunk(2)[part == "up_proj"]
-        if ".linear_qkv." not in key:
+        others = [other for other in ("k_proj", "v_proj") if name.replace(part, other) in self._weights]
+        if ".linear_qkv." not in key or not others:
             return whole
-        groups = self._config.num_key_value_heads  # each has its queries, their gates if any, its key and its value
+        config = self._config
+        config = config.per_layer_config[int(name.split(".")[1])] if "gemma4" in config.model_type else config
+        groups = config.num_key_value_heads  # each has its queries, their gates if any, its key and its value
         size = len(self._weights[name.replace(part, "k_proj")]) // groups
         heads = whole.unflatten(0, (groups, -1, size))
         if part != "q_proj":
-            return heads[:, -2 if part == "k_proj" else -1].flatten(0, 1)
-        queries = heads[:, :-2].unflatten(1, (-1, self._config.num_attention_heads // groups))
+            return heads[:, others.index(part) - len(others)].flatten(0, 1)
+        queries = heads[:, : -len(others)].unflatten(1, (-1, config.num_attention_heads // groups))
         return queries.transpose(1, 2).flatten(0, 3)
 
     def _joined(self, key: str, sections: tuple[str, ...]) -> Tensor:

@@ -45,9 +45,12 @@ def merged(weights: Weights, adapters: Weights, lora: dict) -> Weights:
 
 
 def as_exported(weights: Weights, adapters: Weights) -> Weights:
-    """By PEFT's names, from the decoder on."""
+    """By PEFT's names, from the decoder on. Keys that are also values have their adapter twice, for vLLM."""
+    adapted = pairs(weights, adapters)
+    for name in [name for name in adapted if name.replace("k_proj", "v_proj") not in weights]:
+        adapted[name.replace("k_proj", "v_proj")] = adapted[name]
     return {
         f"{name.removesuffix('.weight')}.lora_{letter}.weight": matrix
-        for name, pair in pairs(weights, adapters).items()
+        for name, pair in adapted.items()
         for letter, matrix in zip("AB", pair, strict=True)
     }

@@ -7,6 +7,7 @@ from typing import Any
 import torch.nn.functional as F
 from torch import Tensor
 from vllm.model_executor.layers.fused_moe.activation import MoEActivation
+from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.model_executor.layers.fused_moe.oracle import unquantized
 
@@ -53,3 +54,13 @@ def add_ungated_experts() -> None:
     """Have vLLM try these experts after its own. Call this on CPUs, before it builds a model."""
     kernels_of = original(unquantized, "backend_to_kernel_cls")
     patch(unquantized, "backend_to_kernel_cls", lambda backend: [*kernels_of(backend), SquaredReluExperts])
+    check = original(FusedMoEConfig, "FusedMoEConfig.__post_init__")
+
+    def check_unless_ungated(config: FusedMoEConfig) -> None:
+        try:
+            check(config)
+        except NotImplementedError:  # its last statement refuses ungated experts on CPUs
+            if config.activation != MoEActivation.RELU2_NO_MUL:
+                raise
+
+    patch(FusedMoEConfig, "FusedMoEConfig.__post_init__", check_unless_ungated)

@@ -46,6 +46,7 @@ def rms_norm(out, x, weight, eps):
 @kernel("query", "key")
 def rotary_embedding(positions, query, key, head_size, *rest):
     """Likewise: it can't follow the strides of [tokens, heads, features]."""
+    key = query.clone() if key is None else key  # a layer that reuses keys has none
     flat = [x.flatten(1).clone(memory_format=torch.contiguous_format) for x in (query, key)]
     torch.ops._C.rotary_embedding(positions, *flat, head_size, *rest)
     for x, rotated in zip((query, key), flat, strict=True):
@@ -56,6 +57,11 @@ def rotary_embedding(positions, query, key, head_size, *rest):
 def vocab_parallel_embedding(out, ids, weight, first, end, *_):
     own = (ids >= first) & (ids < end)
     out.copy_(torch.where(own[:, None], weight[(ids.long() - first) * own], 0))
+
+
+@kernel("out")
+def relu_squared(out, x):
+    out.copy_(x.float().relu().square())
 
 
 def _mapped_into_device(tensor):
@@ -82,6 +88,7 @@ def install():
 
     torch.ops._C.get_cuda_view_from_cpu_tensor, torch.ops._C.weak_ref_tensor = _mapped_into_device, torch.Tensor.detach
     define(vocab_parallel_embedding, "Tensor! out, Tensor ids, Tensor weight, int a, int b, int c, int d, int e")
+    define(relu_squared, "Tensor! out, Tensor x")
 
     from vllm.v1.sample.ops import topk_topp_sampler as sampler
     from vllm.v1.sample.ops import topk_topp_triton
