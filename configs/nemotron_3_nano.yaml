@@ -27,6 +27,7 @@ learner:
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
   micro_batch_tokens: 9216
+  recompute: selective
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from megarl.models.families.nemotron_h import NemotronH
 from megarl.models.families.qwen3_5 import Qwen3_5
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.layouts import Shape
@@ -26,6 +27,8 @@ def head_shapes(folder: str | Path) -> dict[str, Shape]:
     """Return the head's tensors by config.json, under their published names. Raises UserError without one."""
     hf_config = read_hf_config(folder, dequantized=True)
     arch = architecture(hf_config)
+    if isinstance(arch, NemotronH):
+        raise UserError(f"{KEY}: megarl can't draft with the MTP head of a Nemotron model; use 0")
     if isinstance(arch, Qwen3_5):
         count, arch = getattr(hf_config, "mtp_num_hidden_layers", 1), replace(arch, linear=(False,) * arch.num_layers)
         head, layer, joining = "mtp.", "mtp.layers.0.", "fc"

@@ -62,7 +62,7 @@ def _layer_bytes(config: Config, arch: Architecture, layer: int, local: bool, sh
         transient = 0.0
     else:
         attention, mlp, transient = _bytes_per_token(config, arch, layer)
-    if shape and shape.num_query_groups < tp:  # every rank keeps all outputs of the projections
+    if shape and shape.num_query_groups < tp and not local:  # every rank keeps all outputs of the projections
         attention += width * shape.features * (tp - 1)
     if shape and shares:
         exchanged, gathered = _tree_bytes(config, shape, width, local)

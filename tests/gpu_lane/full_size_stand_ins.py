@@ -11,6 +11,7 @@ from megatron.core.ssm.gated_delta_net import GatedDeltaNet
 from megatron.core.transformer.attention import Attention
 
 from megarl.learner import learner, scatter, sharing
+from megarl.learner.families import nemotron_h
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net, vision_encoder
 from megarl.models.vision import encoder_shapes
@@ -45,23 +46,26 @@ def with_fused_swiglu():
 
 
 def with_fused_rms_norm():
-    """torch's RMSNorm, which adapters use, is one kernel on a GPU; on a CPU it would keep float32 temporaries."""
+    """torch's RMSNorm, which adapters and megarl's own layers use, is one kernel on a GPU; on a CPU it would keep float32 temporaries."""
 
     class RMSNorm(torch.autograd.Function):
         @staticmethod
-        def forward(ctx, x):
-            ctx.save_for_backward(x)
-            return torch.empty_like(x)
+        def forward(ctx, *inputs):
+            ctx.save_for_backward(*inputs)
+            return torch.empty_like(inputs[0])
 
         @staticmethod
         def backward(ctx, grad):
-            return torch.empty_like(*ctx.saved_tensors)
+            return tuple(map(torch.empty_like, ctx.saved_tensors))
 
-    torch.nn.functional.rms_norm = lambda x, *_: RMSNorm.apply(x)
+    def rms_norm(x, shape, weight=None, eps=None):
+        return RMSNorm.apply(x) if weight is None else RMSNorm.apply(x, weight)
+
+    torch.nn.functional.rms_norm = rms_norm
 
 
 def with_fused_gates():
-    """torch.compile fuses the gates on the outputs of attention and of delta nets, too: they keep only their inputs."""
+    """torch.compile fuses the gates behind attention and recurrent layers, and squared ReLU: they keep only their inputs."""
 
     class Gated(torch.autograd.Function):
         @staticmethod
@@ -74,6 +78,8 @@ def with_fused_gates():
             return _fused("gate", [grad, ctx.saved_tensors], tuple(map(torch.empty_like, ctx.saved_tensors)))
 
     delta_net.gated_rms_norm = lambda x, gate, weight, eps: Gated.apply(x, gate, weight)
+    nemotron_h._gated_group_norm = lambda x, gate, weight, *_: Gated.apply(x, gate, weight)
+    nemotron_h.squared_relu = Gated.apply
     GatedDeltaNet._apply_gated_norm = lambda net, x, gate: Gated.apply(x, gate, net.out_norm.weight)
     Attention._apply_output_gate = lambda _, x, gate: Gated.apply(x, gate)
 

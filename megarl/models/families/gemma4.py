@@ -154,7 +154,8 @@ class Gemma4(Gemma3):
         attention += 2 * shape.num_query_groups * shape.head_dim
         if self.per_layer_features:
             attention += norm + self.hidden_size + 8 * self.per_layer_features
-        return attention, mlp + (4 * norm if self.experts else 0)
+        behind_mlp = 2 * self.hidden_size  # that norm's input, which is recomputed with the MLP
+        return attention - behind_mlp, mlp + behind_mlp + (4 * norm if self.experts else 0)
 
 
 def _check(hf_config: Any) -> None:

@@ -175,7 +175,8 @@ class NemotronH(Architecture):
         attention, mlp = super().layer_activations(layer, local)
         attention -= (2 + local) * self.hidden_size
         if self.pattern[layer] != MAMBA:
-            return attention, mlp - self.active_features(layer)
+            shared = self.experts.shared_ffn_hidden_size if self.experts and self.has_experts(layer) else 0
+            return attention, mlp - shared - self.dense_features(layer)  # routed experts also keep unweighted features
         channels, heads = sum(self.convolved.values()), self.mamba_num_heads
         kept = sum(self.projected.values()) + channels + 2 * heads * self.ssm_state_size + 3 * self.inner_features
         return attention + kept + local * (2 * channels + 6 * self.inner_features), 0
