@@ -183,20 +183,20 @@ TARGETS = {
     "MoELayer.forward": megatron(
         "transformer.moe.moe_layer",
         uses=(
-            ("MoELayer.forward", "self.shared_experts_compute(hidden_states)"),
-            ("MoELayer.forward", "self.route(hidden_states,"),
-            ("MoELayer.forward", "self.preprocess(hidden_states, probs, routing_map"),
+            ("MoELayer.forward", "shared_experts_compute(hidden_states) OR shared_experts_compute(layer_input)"),
+            ("MoELayer.forward", "self.route(hidden_states, padding_mask) OR self.route(layer_input,"),
+            ("MoELayer.forward", "self.preprocess(hidden_states, probs, OR self.preprocess(layer_input, probs,"),
             ("MoELayer.forward", "self.postprocess(output, shared_expert_output)"),
         ),
     ),
     # Megatron: Gemma 4.
     "SelfAttention.get_query_key_value_tensors": megatron(
-        "transformer.attention", uses=(("Attention.forward", "self.get_query_key_value_tensors(hidden_states,"),)
+        "transformer.attention", uses=(("Attention", "self.get_query_key_value_tensors(hidden_states,"),)
     ),
     "TransformerBlock.forward": megatron(
         "transformer.transformer_block",
         uses=(
-            ("TransformerBlock.forward", "hidden_states, context = layer(hidden_states=hidden_states,"),
+            ("TransformerBlock.forward", "hidden_states, context = layer(hidden_states"),
             ("models.gpt.gpt_model:GPTModel.forward", "extra_block_kwargs or {}"),
         ),
     ),
@@ -349,7 +349,7 @@ TARGETS = {
     "backend_to_kernel_cls": vllm(
         "model_executor.layers.fused_moe.oracle.unquantized",
         "backend",
-        (("select_unquantized_moe_backend", "in backend_to_kernel_cls(backend)"),),
+        (("", "in backend_to_kernel_cls(backend) OR return backend_to_kernel_cls(backend)"),),
     ),
     "strip_covered_mm_data": vllm(
         "v1.core.sched.output", uses=(("NewRequestData.from_request", "strip_covered_mm_data(request.mm_features,"),)

@@ -1,4 +1,4 @@
-"""FlashAttention 3 and its RoPE, Triton attention, KV cache writes, and FlashInfer's prefill of gated delta nets."""
+"""FlashAttention 3, 4 and its RoPE, Triton attention, KV cache writes, and FlashInfer's prefill of gated delta nets."""
 
 import itertools
 from types import SimpleNamespace
@@ -97,6 +97,15 @@ def flash_attention_3(*args):
     return out, lse, None, None
 
 
+def flash_attention_4(q, k, v, out, cu_seqlens_q, cu_seqlens_k, seqused_k, page_table, softmax_scale, causal, **rest):
+    """What vLLM 0.36 uses for Gemma 4's heads of two sizes."""
+    assert not rest["softcap"] and rest["mask_mod"] is None and k.dtype == q.dtype, "these have no stand-in"
+    out, window = torch.empty_like(q) if out is None else out, rest["window_size_left"]
+    sequences, window = (cu_seqlens_q, cu_seqlens_k, seqused_k, page_table), -1 if window is None else window
+    attend(out, lse := _new_lse(q), q, k, v, None, *sequences, [], softmax_scale, causal, window, None)
+    return out, lse, None, None, None
+
+
 def apply_rotary_emb(x, cos, sin, interleaved):
     """FlashAttention's RoPE, which vision encoders use, in fp32. x: [batch, tokens, heads, features]."""
     assert not interleaved, "it has no stand-in"
@@ -141,4 +150,5 @@ def install():
     ops._vllm_fa3_C.fwd = flash_attention_3
     ops._vllm_fa3_C.get_scheduler_metadata = lambda *_: torch.zeros(1, dtype=torch.int32, device="cuda")
     module("flashinfer.gdn_prefill", chunk_gated_delta_rule=chunk_gated_delta_rule)
+    module("vllm.vllm_flash_attn.cute.interface", _flash_attn_fwd=flash_attention_4)
     module("vllm.vllm_flash_attn.layers.rotary", apply_rotary_emb=apply_rotary_emb)
