@@ -15,6 +15,7 @@ for logger in ("megatron", "torch.utils.cpp_extension"):  # the latter looks for
 for message in (
     ".*Apex.*not installed",  # optional; torch has replacements
     ".*CUDA_DEVICE_MAX_CONNECTIONS",  # of no use without a GPU; the launcher sets it
+    "SequentialMLP is deprecated",  # megarl's own layers have no other experts
     ".*full scope is deprecated",
     ".*is experimental and still under active development",
     r".*The \.grad attribute of a Tensor that is not a leaf",

@@ -46,7 +46,7 @@ def with_fused_swiglu():
 
 
 def with_fused_rms_norm():
-    """torch's RMSNorm, which adapters and megarl's own layers use, is one kernel on a GPU; on a CPU it would keep float32 temporaries."""
+    """torch's RMSNorm, which megarl's modules use, is one kernel on a GPU; on a CPU it would keep temporaries."""
 
     class RMSNorm(torch.autograd.Function):
         @staticmethod
@@ -65,7 +65,7 @@ def with_fused_rms_norm():
 
 
 def with_fused_gates():
-    """torch.compile fuses the gates behind attention and recurrent layers, and squared ReLU: they keep only their inputs."""
+    """torch.compile also fuses squared ReLU and the gates behind mixers: they keep only their inputs."""
 
     class Gated(torch.autograd.Function):
         @staticmethod

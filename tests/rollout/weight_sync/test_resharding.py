@@ -28,6 +28,8 @@ def test_the_engine_equals_a_fresh_load_of_the_export(family, engine, run_ranks,
     run_ranks(program, 2, tmp_path, model, json.dumps(rollout), json.dumps(layouts))
     for layout, result in zip(layouts, json.loads((tmp_path / "results.json").read_text()), strict=True):
         workers, untraced = result.pop("compared"), result.pop("untraced")
-        assert len(workers) == rollout.get("tensor_parallel_size", 1) and not untraced
+        assert len(workers) == rollout.get("tensor_parallel_size", 1)
+        # vLLM's loaders transform these few numbers, or put them into a buffer, so each worker gets them whole.
+        assert all(name.endswith(("layer_scalar", "mixer.A_log")) for name in untraced), untraced
         assert all(count > 20 and not different for count, different in workers), (layout, workers)
         assert all(result.values()), (layout, result)
