@@ -1,4 +1,4 @@
-# Nemotron 3 Nano 30B-A3B, Mamba-2 with 128 experts, on 16 GPUs of 80 GB.
+# Nemotron 3 Nano 30B-A3B, Mamba-2 with 128 experts, on 32 GPUs of 80 GB.
 #   megarl train nemotron_3_nano model.path=nvidia/NVIDIA-Nemotron-3-Nano-30B-A3B-BF16 data.train=FILE
 run:
   dir: runs/nemotron_3_nano
@@ -22,7 +22,7 @@ schedule:
 optim:
   lr: 1.0e-6
 learner:
-  world_size: 16
+  world_size: 32
   tensor_model_parallel_size: 2
   expert_model_parallel_size: 8
   expert_tensor_parallel_size: 1
@@ -31,7 +31,7 @@ learner:
   offload: optimizer
   fp8_recipe: blockwise # model.precision=fp8 turns it on
 rollout:
-  engines: 8
+  engines: 16
   tensor_parallel_size: 2
   max_response_tokens: 8192
   gpu_memory_utilization: 0.65

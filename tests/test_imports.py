@@ -42,6 +42,7 @@ KNOWN = {  # to the parts that train.py puts together, of each other
     "algorithms": [],
     "rewards": [],
     "data": [  # what a reward needs of a row
+        "rewards.reasoning",
         "rewards.choices",
         "rewards.code",
         "rewards.countdown",

@@ -189,6 +189,7 @@ TARGETS = {
             ("MoELayer.forward", "self.postprocess(output, shared_expert_output)"),
         ),
     ),
+    "TransformerLayer.recompute_mlp": megatron("transformer.transformer_layer", uses=(("", "if self.recompute_mlp"),)),
     # Megatron: Gemma 4.
     "SelfAttention.get_query_key_value_tensors": megatron(
         "transformer.attention", uses=(("Attention", "self.get_query_key_value_tensors(hidden_states,"),)
@@ -344,6 +345,11 @@ TARGETS = {
     "UnquantizedFusedMoEMethod.moe_kernel": vllm(
         "model_executor.layers.fused_moe.unquantized_fused_moe_method",
         uses=(("UnquantizedFusedMoEMethod._setup_kernel", "self.moe_kernel is not None"),),
+    ),
+    "CPUUnquantizedExperts._supports_grouped_gemm": vllm(
+        "model_executor.layers.fused_moe.experts.cpu_moe",
+        "cls, moe_config",
+        tuple(("CPUUnquantizedExperts", f"def _supports_{name}(") for name in ("no_act_and_mul", "activation")),
     ),
     "FusedMoEConfig.__post_init__": vllm("model_executor.layers.fused_moe.config", "self"),
     "backend_to_kernel_cls": vllm(

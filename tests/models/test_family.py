@@ -82,8 +82,8 @@ def test_the_head_size_may_differ_from_hidden_size_over_heads():
 @pytest.mark.parametrize(
     ("tp", "pp", "key", "allowed"),
     [
-        (3, 1, "learner.tensor_model_parallel_size=3", "it allows 1 or 2"),
-        (4, 1, "learner.tensor_model_parallel_size=4", "it allows 1 or 2"),
+        (3, 1, "learner.tensor_model_parallel_size=3", "it allows 1, 2 or 4"),
+        (8, 1, "learner.tensor_model_parallel_size=8", "it allows 1, 2 or 4"),
         (1, 24, "learner.pipeline_model_parallel_size=24", "is more than this model's 12 layers; use at most that"),
     ],
 )
@@ -104,9 +104,11 @@ def test_a_layout_that_divides_the_model_is_accepted(tp, pp):
     architecture(Qwen2Config(num_hidden_layers=12, num_attention_heads=4, num_key_value_heads=2)).check_layout(tp, pp)
 
 
-def test_a_single_key_value_head_allows_no_tensor_parallelism():
-    arch = architecture(LlamaConfig(num_attention_heads=4, num_key_value_heads=1))
-    assert refusal(arch.check_layout, 2, 1).endswith("it allows 1")
+def test_ranks_share_a_key_value_head_only_in_equal_numbers():
+    arch = architecture(
+        LlamaConfig(hidden_size=288, num_attention_heads=12, num_key_value_heads=4, intermediate_size=96)
+    )
+    assert refusal(arch.check_layout, 6, 1).endswith("it allows 1, 2, 4 or 12")
 
 
 @pytest.mark.parametrize(
@@ -130,7 +132,8 @@ def test_other_families_are_refused_with_the_supported_ones(folder, model_type):
     message = refusal(lambda: architecture(read_hf_config(folder)))
     assert f"'{model_type}'" in message and message.endswith(
         "supported: llama, mistral, qwen2, qwen3, qwen3_moe, glm4_moe, gpt_oss, gemma3_text, deepseek_v3, "
-        "qwen3_5_text, qwen3_5_moe_text, glm4_moe_lite, gemma3, qwen3_5, qwen3_5_moe, qwen3_vl, idefics3"
+        "qwen3_5_text, qwen3_5_moe_text, glm4_moe_lite, gemma4_text, nemotron_h, gemma3, qwen3_5, qwen3_5_moe, gemma4, "
+        "gemma4_unified, qwen3_vl, qwen3_vl_moe, qwen2_5_vl, idefics3"
     )
 
 

@@ -79,6 +79,7 @@ class NemotronHBuilder(Builder):
 
     def finish(self, model: GPTModel, device: torch.device) -> None:
         super().finish(model, device)
+        expect("TransformerLayer.recompute_mlp")
         for layer in model.decoder.layers:
             layer.recompute_mlp &= not isinstance(layer.mlp, IdentityOp)
 

@@ -11,7 +11,7 @@ from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.model_executor.layers.fused_moe.oracle import unquantized
 
-from megarl.runtime.patches import original, patch
+from megarl.runtime.patches import expect, original, patch
 
 
 class SquaredReluExperts(CPUUnquantizedExperts):
@@ -52,6 +52,7 @@ class SquaredReluExperts(CPUUnquantizedExperts):
 
 def add_ungated_experts() -> None:
     """Have vLLM try these experts after its own. Call this on CPUs, before it builds a model."""
+    expect("CPUUnquantizedExperts._supports_grouped_gemm")
     kernels_of = original(unquantized, "backend_to_kernel_cls")
     patch(unquantized, "backend_to_kernel_cls", lambda backend: [*kernels_of(backend), SquaredReluExperts])
     check = original(FusedMoEConfig, "FusedMoEConfig.__post_init__")
