@@ -15,7 +15,7 @@ from torch import Tensor
 from megarl.models.architecture import Architecture
 from megarl.models.families.qwen3_5 import FP8_FEATURES
 from megarl.models.keys import Experts, Family, check_sizes
-from megarl.models.layouts import AttentionShape, Layout, Weight
+from megarl.models.layouts import AttentionShape, Layout, ModelDims, Weight
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -31,6 +31,13 @@ EXPERT_KEYS = (
     "num_experts_per_tok",
     "routed_scaling_factor",
 )
+
+
+class TransformedByEngines(Layout):
+    """A weight that every worker gets whole, because vLLM's loader computes its shard from it."""
+
+    def engine_part(self, index: int, rank: int, size: int, arch: ModelDims) -> tuple[int, int] | None:
+        return 0, 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +119,8 @@ class NemotronH(Architecture):
             Weight.of("in_proj.weight", {"in_proj.weight": (sum(projected.sections), hidden)}, projected),
             Weight.of("conv_weight", {"conv1d.weight": (channels, 1, self.conv_kernel)}, convolved),
             Weight.of("conv_bias", {"conv1d.bias": (channels,)}, convolved),
-            *(Weight.of(name, {name: heads}, Layout.COLUMN) for name in ("dt_bias", "A_log", "D")),
+            *(Weight.of(name, {name: heads}, Layout.COLUMN) for name in ("dt_bias", "D")),
+            Weight.of("A_log", {"A_log": heads}, TransformedByEngines(0)),
             Weight.of("norm_weight", {"norm.weight": (inner,)}, Layout.COLUMN),
             # Not named out_proj, which would get a LoRA adapter: PEFT refuses to load one for this layer.
             Weight.of("linear_out.weight", {"out_proj.weight": (hidden, inner)}, Layout.ROW),
