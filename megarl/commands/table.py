@@ -231,6 +231,9 @@ def _plan_arguments(parser: Parser) -> None:
             f"--{name}-tokens", type=int, metavar="N", help=f"mean of a {name}; default: half the limit"
         )
     parser.add_argument("--tool-tokens", type=int, metavar="N", help="of a response's tokens, those that tools write")
+    parser.add_argument(
+        "--acceptance", type=float, metavar="X", help="tokens per decode step with drafts, from tools/bench/drafts.py"
+    )
     _json_argument(parser)
 
 

@@ -133,7 +133,12 @@ class Sections(Section):
     @property
     def engines_sleep(self) -> bool:
         """Whether engines and learner take turns with their GPUs."""
-        return self.rollout.placement == "colocated" and not self.schedule.max_staleness
+        return self.rollout.placement == "colocated" and (self.carries_over or not self.schedule.max_staleness)
+
+    @property
+    def carries_over(self) -> bool:
+        """Whether engines keep unfinished responses while they sleep."""
+        return self.rollout.weight_update == "carry_over"
 
     @property
     def is_reproducible(self) -> bool:

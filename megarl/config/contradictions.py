@@ -80,7 +80,8 @@ def contradictions(config: Sections) -> Iterator[str]:
             cause = f"rollout.placement={config.rollout.placement}"
         yield (
             f"learner.offload={config.learner.offload} frees memory for colocated engines that sleep, but under "
-            f"{cause} none do; use offload=none, or colocated engines with max_staleness=0"
+            f"{cause} none do; use offload=none, or colocated engines with max_staleness=0 or "
+            "rollout.weight_update=carry_over"
         )
     if (m := config.schedule.minibatch_prompts) is not None and m > config.schedule.prompts_per_step:
         yield (
@@ -225,12 +226,6 @@ def _engines(config: Sections) -> Iterator[str]:
             f"rollout.start_seconds={rollout.start_seconds:g}: the watchdog would end the run before that; set "
             f"run.stall_minutes={rollout.start_seconds // 60 + 1:g}"
         )
-    interrupts = rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None
-    if interrupts and rollout.vllm.get("async_scheduling", False) is not False:
-        yield (
-            "rollout.vllm.async_scheduling: a token in flight during a weight sync would get the wrong weight version; "
-            "remove it, or use rollout.weight_update=drain without schedule.partial_rollouts"
-        )
 
 
 def _stale(config: Sections) -> Iterator[str]:
@@ -242,14 +237,19 @@ def _stale(config: Sections) -> Iterator[str]:
             f"schedule.partial_rollouts={partial} carries responses over to newer weights, which "
             "schedule.max_staleness=0 excludes; use max_staleness of at least 1, or partial_rollouts=null"
         )
-    if update == "in_flight" and not behind:
+    if update == "carry_over" and config.rollout.placement != "colocated":
         yield (
-            "rollout.weight_update=in_flight interrupts responses, but with schedule.max_staleness=0 none are being "
+            "rollout.weight_update=carry_over is for engines that sleep, which those of rollout.placement="
+            f"{config.rollout.placement} never do; use weight_update=in_flight"
+        )
+    if update != "drain" and not behind:
+        yield (
+            f"rollout.weight_update={update} interrupts responses, but with schedule.max_staleness=0 none are being "
             "generated then; use max_staleness of at least 1, or weight_update=drain"
         )
-    if partial is not None and update == "in_flight":
+    if partial is not None and update != "drain":
         yield (
-            f"schedule.partial_rollouts={partial} is for rollout.weight_update=drain: in_flight waits for no tokens; "
+            f"schedule.partial_rollouts={partial} is for rollout.weight_update=drain: {update} waits for no tokens; "
             "use drain, or partial_rollouts=null"
         )
     if not behind or recipe.objective == "dpo":  # DPO learns from any policy's samples

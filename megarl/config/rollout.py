@@ -28,9 +28,9 @@ class RolloutConfig(Section):
     )
     placement: Runtime[Literal["colocated", "disaggregated", "ray"]] = Field(
         "colocated",
-        description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (unless "
-        "schedule.max_staleness is above 0); disaggregated: on other GPUs of these nodes; ray: on the nodes of a Ray "
-        "cluster (RAY_ADDRESS)",
+        description="where engines run; colocated: on the ranks' GPUs, asleep while the learner works (with "
+        "schedule.max_staleness, only under weight_update=carry_over); disaggregated: on other GPUs of these nodes; "
+        "ray: on the nodes of a Ray cluster (RAY_ADDRESS)",
     )
     tensor_parallel_size: Changeable[int] = Field(1, ge=1, description="GPUs per engine")
     expert_parallel: Changeable[bool] = Field(
@@ -68,8 +68,8 @@ class RolloutConfig(Section):
         0,
         ge=0,
         le=8,
-        description="tokens that the checkpoint's frozen MTP head drafts per decode step; samples keep the policy's "
-        "distribution; 0: off (GPU only)",
+        description="the most draft tokens per decode step, from the checkpoint's MTP head or else from n-grams; "
+        "samples keep the policy's distribution; 0: off (GPU only)",
     )
     temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
@@ -99,10 +99,11 @@ class RolloutConfig(Section):
     )
     kv_cache_gib: Changeable[int] = Field(1, ge=1, description="largest size of an engine's KV cache (CPU only)")
     cpu_threads: Runtime[int] = Field(1, ge=1, description="threads of each engine (CPU only)")
-    weight_update: Literal["drain", "in_flight"] = Field(
+    weight_update: Literal["drain", "in_flight", "carry_over"] = Field(
         "drain",
         description="with schedule.max_staleness; drain: new weights wait until the responses in progress are "
-        "finished; in_flight: they interrupt these responses, which continue with the new weights",
+        "finished; in_flight: they interrupt these responses, which continue with the new weights; carry_over: "
+        "colocated engines keep them while they sleep during the update",
     )
     start_seconds: Runtime[float] = Field(
         START_SECONDS, gt=0, description="give up on an engine that takes longer to load, compile and capture graphs"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 if TYPE_CHECKING:
@@ -24,11 +25,13 @@ def decode_context_size(config: Config, arch: Architecture, on_gpu: bool = True)
 
 def check_decode_context(config: Config, arch: Architecture, on_gpu: bool) -> None:
     """Raises UserError if the engines can't have the size that the config gives."""
-    rollout = config.rollout
+    rollout, obstacle = config.rollout, _obstacle(config, arch, on_gpu)
+    setting = f"rollout.decode_context_parallel_size={rollout.decode_context_parallel_size}"
+    if rollout.decode_context_parallel_size == "auto" and obstacle and on_gpu and _sizes(config, arch)[-1] > 1:
+        note(f"{setting} stays off, as it is not supported with {obstacle}", "rollout.decode_context_parallel_size")
     if rollout.decode_context_parallel_size in ("auto", decode_context_size(config, arch, on_gpu)):
         return
-    setting = f"rollout.decode_context_parallel_size={rollout.decode_context_parallel_size}"
-    if obstacle := _obstacle(config, arch, on_gpu):
+    if obstacle:
         raise UserError(f"{setting} is not supported with {obstacle}; use 1")
     raise UserError(
         f"{setting} must divide the GPUs of a node that share a key-value head, and this model has "
@@ -53,6 +56,6 @@ def _obstacle(config: Config, arch: Architecture, on_gpu: bool) -> str | None:
         "rollout.routing_replay=true": rollout.routing_replay,  # vLLM refuses it
         # FlashAttention would get FP8 queries beside the bf16 keys of a step's own tokens.
         "rollout.kv_cache_dtype=fp8": rollout.kv_cache_dtype == "fp8",
-        "speculative decoding": rollout.speculative_tokens or rollout.vllm.get("speculative_config"),
+        "rollout.vllm.speculative_config": rollout.vllm.get("speculative_config"),  # unlike megarl's drafts, untested
     }
     return next((name for name, applies in obstacles.items() if applies), None)

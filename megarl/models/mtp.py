@@ -10,8 +10,8 @@ import math
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from megarl.models.families.nemotron_h import NemotronH
 from megarl.models.families.qwen3_5 import Qwen3_5
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.layouts import Shape
@@ -20,15 +20,31 @@ from megarl.models.storage.weight_files import listed, stored_tensors
 from megarl.models.weights import Manifest
 from megarl.types import UserError
 
+if TYPE_CHECKING:
+    from megarl.config import Config
+
 KEY = "rollout.speculative_tokens"
+
+
+def uses_head(config: Config) -> bool:
+    """Return whether engines draft with an MTP head. Without one, their drafts are n-grams."""
+    return bool(config.rollout.speculative_tokens) and _has_head(config.model.path)
+
+
+@cache
+def _has_head(folder: str) -> bool:
+    """Fine-tuned checkpoints often keep the head in config.json, but not in their weight files."""
+    try:
+        names = head_shapes(folder).keys()
+    except UserError:
+        return False
+    return not any(Path(folder).glob("*.safetensors")) or bool(names & stored_tensors(Path(folder)).keys())
 
 
 def head_shapes(folder: str | Path) -> dict[str, Shape]:
     """Return the head's tensors by config.json, under their published names. Raises UserError without one."""
     hf_config = read_hf_config(folder, dequantized=True)
     arch = architecture(hf_config)
-    if isinstance(arch, NemotronH):
-        raise UserError(f"{KEY}: megarl can't draft with the MTP head of a Nemotron model; use 0")
     if isinstance(arch, Qwen3_5):
         count, arch = getattr(hf_config, "mtp_num_hidden_layers", 1), replace(arch, linear=(False,) * arch.num_layers)
         head, layer, joining = "mtp.", "mtp.layers.0.", "fc"

@@ -8,6 +8,7 @@ from typing import Any
 
 from megarl.config import Config
 from megarl.models.family import Architecture
+from megarl.planner.drafts import USUAL_DRAFTS
 from megarl.planner.flops import Gpu
 from megarl.planner.memory import Budget
 from megarl.planner.step_time import RANGE, Lengths, cached_responses, compute_seconds
@@ -24,7 +25,7 @@ def engine_advice(
         changed = config.model_copy(update={"rollout": config.rollout.model_copy(update=changes)})
         return compute_seconds(changed, arch, of, config.learner.world_size or 1, gpu, lengths)["generation"]
 
-    if lengths == Lengths.assumed(config):
+    if replace(lengths, acceptance=None) == Lengths.assumed(config):
         quarter, eighth = (_step_range(config, arch, of, gpu, lengths, factor) for factor in (1 / 2, 1 / 4))
         yield (
             f"Half of the token limits is a guess: a step takes {quarter} at a quarter of them, and {eighth} at an "
@@ -40,6 +41,11 @@ def engine_advice(
     for size in (1, "auto"):
         if (saved := 1 - seconds(decode_context_parallel_size=size) / seconds()) >= WORTHWHILE:
             yield f"A rollout.decode_context_parallel_size of {size} would save {saved:.0%} of the generation time."
+    if config.rollout.speculative_tokens or lengths.acceptance:
+        drafts = config.rollout.speculative_tokens or USUAL_DRAFTS
+        saved = 1 - seconds(speculative_tokens=drafts) / seconds(speculative_tokens=0)
+        basis = f"{lengths.acceptance:g} tokens per decode step" if lengths.acceptance else "an assumed --acceptance"
+        yield f"At {basis}, rollout.speculative_tokens={drafts} changes the generation time by {-saved:+.0%}."
     has_fp8 = gpu.capability >= (8, 9) and config.model.precision != "fp32"
     if has_fp8 and (saved := 1 - seconds(kv_cache_dtype="fp8") / seconds()) >= WORTHWHILE:
         yield (

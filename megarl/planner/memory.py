@@ -14,7 +14,7 @@ from megarl.config import Config
 from megarl.models.adapters import adapted_rows
 from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture, architecture, read_hf_config
-from megarl.models.mtp import head_parameters
+from megarl.models.mtp import head_parameters, uses_head
 from megarl.models.vision import encoder_parameters
 from megarl.models.weights import Layout, hf_names, hf_shape
 from megarl.planner.activations import TILE as TILE
@@ -146,7 +146,7 @@ def _stage_budgets(
     nccl = COMMUNICATOR_GIB * (communicators(config, arch, ranks) + (gpus > NODE))  # the weight sync's all-to-all
     tile = min(TILE, learner.micro_batch_tokens * arch.vocab_size // tp)  # less only for a tiny vocabulary
     encoder = encoder_parameters(config.model.path) if config.data.images else 0  # the learner's is on the host
-    head = head_parameters(config.model.path) if rollout.speculative_tokens else 0
+    head = head_parameters(config.model.path) if uses_head(config) else 0
     of_engine = count.all + encoder + head + engine_copies(arch, rollout.tensor_parallel_size)
     bucket = min(rollout.bucket_mib * 2**20, count.all * width) / GIB
 
@@ -236,7 +236,7 @@ def cached_per_token(config: Config, arch: Architecture) -> float:
     """Bytes of keys and values on each GPU of an engine, of the layers that see the whole sequence."""
     width = 4 if config.model.precision == "fp32" else 2
     width = 1 if config.rollout.kv_cache_dtype == "fp8" else width
-    with_head = 1 + 1 / arch.global_layers if config.rollout.speculative_tokens else 1  # the MTP head is one more
+    with_head = 1 + 1 / arch.global_layers if uses_head(config) else 1  # the MTP head is one more
     numbers = arch.cached_numbers(config.rollout.tensor_parallel_size) / decode_context_size(config, arch)
     return numbers * with_head * width
 

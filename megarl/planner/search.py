@@ -31,6 +31,7 @@ from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
 from megarl.models.storage.quantization import refuse_quantized
 from megarl.planner.activations import may_share
+from megarl.planner.drafts import USUAL_DRAFTS
 from megarl.planner.engine_advice import engine_advice
 from megarl.planner.flops import GPUS, Gpu
 from megarl.planner.host_memory import describe, host_gib
@@ -180,7 +181,12 @@ def _lengths(options: argparse.Namespace, config: Config) -> Lengths:
     for (name, count), least, most in zip(given.items(), (1, 1, 0), limits, strict=True):
         if count is not None and not least <= count <= most:
             raise UserError(f"--{name}-tokens {count}: expected a mean from {least} to {most}")
-    return lengths
+    acceptance, drafts = getattr(options, "acceptance", None), config.rollout.speculative_tokens or USUAL_DRAFTS
+    if acceptance is not None and not 1 <= acceptance <= 1 + drafts:
+        raise UserError(
+            f"--acceptance {acceptance:g}: expected from 1 to {1 + drafts} tokens per step, for {drafts} drafts"
+        )
+    return replace(lengths, acceptance=acceptance)
 
 
 def _with_syncs(shown: list[Layout], arch: Architecture, gpus: int, gpu: Gpu) -> list[Layout]:

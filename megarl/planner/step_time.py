@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from megarl.algorithms.loss import is_per_token
 from megarl.config import Config
 from megarl.models.family import Architecture
+from megarl.planner.drafts import Drafter
 from megarl.planner.engine_rates import ALL_REDUCE as ALL_REDUCE
 from megarl.planner.engine_rates import LAYER as LAYER
 from megarl.planner.engine_rates import MATH as MATH
@@ -44,6 +45,7 @@ class Lengths:
     response: float
     tool: float = 0.0  # those of an episode's response that its environment says
     filtered: float = 0.0  # see FILTERED
+    acceptance: float | None = None  # tokens per decode step with drafts; None: the assumed
 
     @classmethod
     def assumed(cls, config: Config) -> Lengths:
@@ -171,18 +173,35 @@ def _running_tokens(config: Config, lengths: Lengths) -> float:
 
 
 def _generation_seconds(config: Config, arch: Architecture, of: Budget, gpus: int, gpu: Gpu, lengths: Lengths) -> float:
-    """Engines decode as many responses at once as their KV cache holds, and then wait for one of full length."""
+    """Engines decode as many responses at once as their KV cache holds, and then wait for one of full length.
+
+    With carry-over they don't wait. A response of full length has its own step and those of the staleness to finish in,
+    which limits the batch, and each step prefills that batch again.
+    """
     rollout, rates, rounds = config.rollout, engine_rates(config, arch, of, gpu), sampled_rounds(config, lengths)
     engines, own = gpus / rollout.tensor_parallel_size, lengths.response - lengths.tool
     responses = sampled_responses(config, lengths) / engines
     at_once = max(min(responses / rounds, rollout.max_sequences, cached_responses(config, arch, of, lengths)), 1)
     reading = cached_per_sequence(config, arch, _running_tokens(config, lengths)) / (gpu.memory * MEMORY)
-    decoded = max(responses / at_once, 1) * own * (rates.step(at_once, 0) + at_once * reading)
-    tail = max(rollout.max_response_tokens - lengths.response, 0) * rounds * (rates.step(1, 0) + reading)
+    drafter, context = Drafter.of(config, arch, lengths.acceptance), _running_tokens(config, lengths)
+
+    def token_seconds(sequences: float) -> float:
+        if not drafter:
+            return rates.step(sequences, 0) + sequences * reading
+        cached = sequences * reading / rates.cached_token
+        return drafter.token_seconds(rates, sequences, cached, drafter.fastest(rates, sequences, cached))
+
+    decoded = max(responses / at_once, 1) * own * token_seconds(at_once)
+    tail = max(rollout.max_response_tokens - lengths.response, 0) * rounds * token_seconds(1)
     tail *= 2 if config.recipe.group_hook else 1  # its samples begin when their group is graded
     prefilled = rates.computed_token + rates.exchanged_token
+    if config.carries_over:
+        in_time = responses / rounds * own * (1 + config.schedule.max_staleness) / rollout.max_response_tokens
+        at_once = max(min(in_time, rollout.max_sequences, cached_responses(config, arch, of, lengths)), 1)
+        decoded = responses / at_once * own * token_seconds(at_once)
+        tail = at_once * (context * prefilled + rates.attention(0, context))
     prompts = config.schedule.prompts_per_step * rounds / engines * lengths.prompt * prefilled
-    said = responses * lengths.tool * (prefilled + rates.attended_pair * _running_tokens(config, lengths))
+    said = responses * lengths.tool * (prefilled + rates.attended_pair * context)
     return decoded + tail + prompts + said
 
 

@@ -22,7 +22,7 @@ from megarl.data.tokenizer import (
 from megarl.models.adapters import FUSED, adapted_rows, module_of
 from megarl.models.decode_context import check_decode_context
 from megarl.models.family import Architecture, architecture, config_corrections, read_hf_config
-from megarl.models.mtp import check_head
+from megarl.models.mtp import check_head, uses_head
 from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles, model_files
 from megarl.planner.memory import adapter_parameters
@@ -57,7 +57,7 @@ def check_model(config: Config, command: str, *, weights: bool = True) -> None:
             check_adapters(config, arch, on_gpu)
         check_decode_context(config, arch, on_gpu)
         check_shapes(config.rollout, arch)
-        if config.rollout.speculative_tokens:
+        if uses_head(config):
             check_head(path, weights)
         if config.rollout.expert_parallel and not arch.experts:
             raise UserError("rollout.expert_parallel=true, but this model has no experts; use false")

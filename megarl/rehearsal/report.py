@@ -54,6 +54,8 @@ def projected_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: li
 
 def _step_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: list[Metrics]) -> float:
     step = sum(usage[name].seconds for name in ("weight sync", "rollout", "update") if name in usage)
+    if config.carries_over:  # the first rollout has sampled a part of the later ones
+        return max(step, sum(row["time/step"] for row in steps) / len(steps))
     if config.schedule.max_staleness:  # the last rollout was generated ahead, and hardly waited for
         return max(step, sum(row["time/engines"] for row in steps) / len(steps))
     return step

@@ -86,14 +86,18 @@ class RolloutController:
         self._probe: Future[Any] | None = None  # by the latest weights, where other samples may be older or masked
         self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
 
+    @property
+    def _samples_during_updates(self) -> bool:
+        return bool(self.config.schedule.max_staleness) and not self.config.engines_sleep
+
     def prefetch(self, version: int) -> None:
         """After a weight sync, request what may be sampled while the learner computes."""
-        if self.config.schedule.max_staleness:
+        if self._samples_during_updates:
             self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, version))
             self._request_steps(version)
 
     def request_rollout(self, step: int) -> SamplingTask:
-        if self.config.rollout.sampling_mask and not self.config.schedule.max_staleness:
+        if (self.config.rollout.sampling_mask or self.config.carries_over) and not self._samples_during_updates:
             self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, step))
         self._request_steps(step)
         task = self._steps.pop(step)

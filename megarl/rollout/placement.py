@@ -102,7 +102,7 @@ class Placement(ABC):
 
 
 class DisaggregatedPlacement(Placement):
-    """Engines have memory of their own and never sleep. That includes colocated ones under schedule.max_staleness."""
+    """Engines have memory of their own and never sleep. Colocated ones may too, under schedule.max_staleness."""
 
     def after_update(self, learner: Learner, version: int) -> None:
         with self._log.phase("weight_sync"):
@@ -140,13 +140,13 @@ class ColocatedPlacement(Placement):
             self._pool.wake()
 
     def sleep(self) -> None:
-        if self.stop_engines:  # they can't sleep in the middle of a response
+        if self.stop_engines:  # their rollout was given up unfinished
             self.stop_engines()
         else:
             self._verify()
             self._log_times()
             if self._pool:
-                self._pool.sleep()
+                self._pool.sleep(briefly=self.config.carries_over)  # later steps' requests wait for the next turn
         self._mesh.barrier()  # before any rank takes its GPU again
         self._wake_check.after_sleep()
 

@@ -24,7 +24,6 @@ SETTINGS = [
     f"schedule.prompts_per_step={PROMPTS}",
     f"schedule.samples_per_prompt={SAMPLES}",
     f"schedule.max_staleness={STALENESS}",
-    "rollout.weight_update=in_flight",
     "rollout.max_sequences=16",
     "data.eval_limit=8",
     "recipe=grpo",
@@ -65,12 +64,15 @@ def check_learned(folder: Path, asked: list[list[str]]) -> list[list[int]]:
 
 
 @pytest.mark.full
-def test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample(asked, tmp_path):
-    killed = train(tmp_path, failpoint="engine 0.1 generation 60,rank 0 update 6")  # which is waited for
+@pytest.mark.parametrize("update", ["rollout.weight_update=in_flight", "rollout.weight_update=carry_over"])
+def test_neither_a_killed_engine_nor_a_killed_run_costs_a_sample(asked, update, tmp_path):
+    killed = train(tmp_path, update, failpoint="engine 0.1 generation 60,rank 0 update 6")  # which is waited for
     assert killed.returncode == 1 and "was killed by SIGKILL" in killed.stderr
     assert "rollout engine 0: its process was killed by SIGKILL" in killed.stdout
     assert [row["engines/restarts"] for row in rows_of(tmp_path / "metrics.jsonl")[1:]][-1] == 1
-    done = train(tmp_path, "--resume", "rollout.engines=2")
+    replayed = [sys.executable, ROOT / "tools/bench/drafts.py", tmp_path]
+    assert "--acceptance 1." in subprocess.run(replayed, capture_output=True, text=True, check=True).stdout
+    done = train(tmp_path, update, "--resume", "rollout.engines=2")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "resuming from" in done.stdout
     versions = check_learned(tmp_path, asked)

@@ -257,6 +257,7 @@ FACTORS = {
             schedule(max_staleness=2, partial_rollouts=3),
             schedule(max_staleness=1) | rollout(weight_update="in_flight"),
         ],
+        "carry_over": [schedule(max_staleness=steps) | rollout(weight_update="carry_over") for steps in (1, 2)],
     },
     "engines": {
         "one": [{}],
@@ -425,6 +426,7 @@ FACTORS = {
                 }
             ),
             rollout(speculative_tokens=2) | {"+policy": ("mtp",)},
+            rollout(speculative_tokens=4),
         ],
         "smallest": [
             schedule(prompts_per_step=1, minibatch_prompts=None),

@@ -50,6 +50,14 @@ SAMPLE += [
     for name, cases in OF_FAMILIES.items()
     for i, levels in enumerate(cases)
 ]
+CARRIED = [
+    "environment=branching,memory=offload,evaluation=plain",
+    "recipe=resample,engines=two,interruption=SIGKILL_in_update",
+]
+SAMPLE += [
+    pytest.param(f"staleness=carry_over,{levels},seed=1", marks=pytest.mark.full, id=f"carry-over {i}")
+    for i, levels in enumerate(CARRIED)
+]
 OWN = "filter=own,advantage=own,objective=own,callbacks=own"
 WITH_OWN_FUNCTIONS = [
     "recipe=resample,staleness=drain,environment=branching,kl=tracked,updates=mini_batches,data=in_order,seed=64",

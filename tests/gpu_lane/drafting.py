@@ -11,7 +11,7 @@ from pathlib import Path
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
-from megarl.rollout.engines import speculation, supervisor
+from megarl.rollout.engines import options, supervisor
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
@@ -20,11 +20,11 @@ RESPONSES, TOKENS, TEMPERATURE = 16, 64, 0.8
 PROMPTS = [[2 + i, 3 + i % 5, 4] for i in range(RESPONSES)]
 
 
-def rejecting_all(options):
-    drafts = options["speculative_config"]
+def rejecting_all(arguments):
+    drafts = arguments["speculative_config"]
     rates = [0.0] * drafts["num_speculative_tokens"]
     drafts |= {"rejection_sample_method": "synthetic", "synthetic_acceptance_rates": rates}
-    return options
+    return arguments
 
 
 async def beside_a_short_one(pool, requests):
@@ -36,10 +36,11 @@ def main(model, out, seed, drafts, rejecting=None):
     settings = f"model.path={model} rollout.speculative_tokens={drafts} rollout.max_response_tokens={TOKENS}"
     settings += f" rollout.max_sequences={RESPONSES + 1} rollout.engines=1 rollout.enforce_eager=true"
     config = load_config("quickstart", f"{settings} rollout.vllm.max_num_batched_tokens=128".split())
-    arch, options, rounds = architecture(read_hf_config(model)), supervisor.engine_options, []
+    arch, unbiased, rounds = architecture(read_hf_config(model)), supervisor.engine_options, []
     if rejecting:
-        supervisor.engine_options = lambda *given: rejecting_all(options(*given))
-    speculation.DRAFTED_TOKENS = RESPONSES * (1 + int(drafts))  # the first steps have a sequence more, and no drafts
+        supervisor.engine_options = lambda *given: rejecting_all(unbiased(*given))
+    # The first steps have a sequence more, and no drafts.
+    options.draft_schedule = lambda *_: [(1, RESPONSES, int(drafts)), (RESPONSES + 1, RESPONSES + 1, 0)]
     with RolloutPool(config, Path(out).parent, policy_manifest(config, arch)) as pool:
         pool.wait_ready()
         for version in range(2):

@@ -1,6 +1,7 @@
 """Whole jobs on emulated GPUs, with `cuda` in ranks and engines, and what each of them must do."""
 
 import contextlib
+import math
 import os
 import re
 from collections.abc import Callable
@@ -28,8 +29,10 @@ LORA, MASKED = (
     "learner.lora.rank=4 optim.lr=1e-2 run.track_kl=true",
     "rollout.sampling_mask=true rollout.top_p=0.9 rollout.top_k=8 reward.grade_truncated=true",
 )
+DCP = "rollout.decode_context_parallel_size=2"
 IMAGES = "data.images=true data.chat_template=true data.max_prompt_tokens=32"
 DRAFTS, FEW = "rollout.speculative_tokens=2", "schedule.prompts_per_step=2 reward.grade_truncated=true"
+CARRIED = f"{STALE} rollout.weight_update=carry_over rollout.max_response_tokens=12 optim.lr=3e-3"
 CUSTOM = """recipe.group_hook=user_code:giving recipe.advantage=user_code:of_scoring
     recipe.token_objective=user_code:of_marks run.callbacks=[user_code:curriculum] run.track_kl=true"""
 EXPANDABLE = {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
@@ -46,6 +49,12 @@ class Job(NamedTuple):
     says: str = ""  # what it must report, although a healthy job doesn't
     undecided: str = "$^"  # tensors whose gradient transformers' own rounding may hide
     launch: Callable = megarl
+
+
+def killed_and_resumed(*arguments, **named):
+    killed = megarl(*arguments, failpoint="rank 0 update 2", **named)
+    assert "killed by SIGKILL" in killed.stderr, killed.stdout + killed.stderr
+    return megarl(*arguments, "--resume", **named)
 
 
 QUICK = {
@@ -78,9 +87,7 @@ FULL = {
     ),
     "qwen2 fp8": Job("qwen2 wide", 1, f"{FP8}block rollout.kv_cache_dtype=fp8"),
     "qwen3_moe": Job("qwen3_moe", 2, f"{NO_DYNAMO} {EP} {FP8}tensor {REPLAY} learner.expert_model_parallel_size=2"),
-    "qwen3_moe DCP": Job(
-        "qwen3_moe one_head all_experts", 2, f"{NO_DYNAMO} {TP} {FEW} rollout.decode_context_parallel_size=2"
-    ),
+    "qwen3_moe DCP": Job("qwen3_moe one_head all_experts", 2, f"{NO_DYNAMO} {TP} {FEW} {DCP}"),
     "qwen3_moe fp8": Job("qwen3_moe wide_experts", 1, f"{NO_DYNAMO} {FP8}block {REPLAY}"),
     "glm4_moe": Job("glm4_moe", 2, f"{NO_DYNAMO} {TP} {REPLAY} learner.pipeline_model_parallel_size=2"),
     "gpt_oss": Job("gpt_oss wide_heads", 1, f"{NO_DYNAMO} {REPLAY}"),
@@ -102,6 +109,11 @@ FULL = {
     ),
     "qwen3_5 drafts": Job("qwen3_5 few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW}", undecided="dt_bias|A_log"),
     "qwen3_5_moe drafts": Job("qwen3_5_moe images few_states mtp", 1, f"{NO_DYNAMO} {DRAFTS} {FEW} {IMAGES} {REPLAY}"),
+    "qwen2 n-grams": Job("qwen2", 1, f"{NO_DYNAMO} {DRAFTS} {LORA} {MASKED} {FEW}"),
+    "qwen3 n-grams DCP": Job("qwen3 one_head", 2, f"{NO_DYNAMO} {DRAFTS} {TP} {FEW} {DCP}"),
+    "glm4_moe drafts DCP": Job("glm4_moe one_head all_experts mtp", 2, f"{NO_DYNAMO} {DRAFTS} {TP} {FEW} {DCP}"),
+    "qwen2 carried over": Job("qwen2", 1, f"{NO_DYNAMO} {CARRIED} learner.offload=all", launch=killed_and_resumed),
+    "qwen2 carried over with n-grams": Job("qwen2", 1, f"{NO_DYNAMO} {CARRIED} {DRAFTS}"),
     "idefics3 images": Job("llama images", 1, f"{NO_DYNAMO} {IMAGES} learner.share_prompts=true"),
     "qwen3_vl images": Job("qwen3 images", 2, f"{NO_DYNAMO} {IMAGES} {TP} learner.context_parallel_size=2"),
 }
@@ -136,12 +148,16 @@ def faults_of(job, folder, cache, **variables):
     last = rows_of(folder / "run/metrics.jsonl")[-1]
     if LORA in job.settings and not last["mismatch/mean"] < 0.2 * last["policy/kl_k3"] ** 0.5:  # about the change
         yield f"the engines don't serve the adapters: {last}"
-    if DRAFTS in job.settings and not last.get("engines/acceptance_length", 0) > 1.2:
+    if DRAFTS in job.settings and not last.get("engines/acceptance_length", 0) >= (1.2 if "mtp" in job.model else 1):
         yield f"too few drafts were accepted: {last}"
+    samples = (row for file in folder.glob("run/samples/step_*.jsonl") for row in rows_of(file))
+    if CARRIED in job.settings and not any(len({*row["weight_versions"]}) > 1 for row in samples):
+        yield "no response was carried over in its middle"
     if FP8_WEIGHTS.keys() <= variables.keys():
         yield from wrongly_scaled(sorted(folder.glob("node/fp8*.pt")), folder / "models/policy")
     with contextlib.chdir(folder):
-        report = oracle.replay(folder / "run", last=1)  # generated configs compare every step
+        # Generated configs compare every step. Here only jobs whose responses get new weights need that.
+        report = oracle.replay(folder / "run", last=math.inf if "weight_update" in job.settings else 1)
     yield from report.differences
     yield from (line for line in report.unchecked if not re.search(job.undecided, line))
 

@@ -195,6 +195,20 @@ BUGS = {
         "fp8 apart",
         r"is 0\.\d+ times the model's",
     ),
+    "async scheduling's batch stays in flight during a sleep": Bug(
+        "megarl.rollout.engines.vllm_engine:Engine.settle",
+        "if self._core.batch_queue:",
+        "if self._core.batch_queue and not self._running:",
+        "qwen2 carried over with n-grams",
+        "a token in flight",
+    ),
+    "the last token before a sleep gets the next weight version": Bug(
+        "megarl.rollout.engines.vllm_engine:Engine.finish_update",
+        "changes.append((tokens, version))",
+        "changes.append((tokens - 1, version))",
+        "qwen2 carried over with n-grams",
+        "log-prob",
+    ),
 }
 
 

@@ -16,7 +16,7 @@ from published_models import MODELS
 from megarl.algorithms.loss import is_per_token
 from megarl.models.family import architecture, read_hf_config
 from megarl.ops.tuning import TILES
-from megarl.planner.memory import budget, communicators
+from megarl.planner.memory import budget, communicators, of_rollout, of_update
 from megarl.planner.step_time import Lengths, executed_flop
 
 HERE = Path(__file__).parent
@@ -142,6 +142,20 @@ def test_the_recorded_counts_are_still_true(name, evaluated):
 @pytest.mark.parametrize("case", OPTIONS)
 def test_other_options_take_what_is_planned(case, evaluated):
     assert_planned(evaluated, case, layers=12)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_carrying_responses_over_takes_no_more_gpu_memory_than_synchronous_training(evaluated):
+    carried = ["schedule.max_staleness=1", "rollout.weight_update=carry_over", "recipe.mismatch=seq_tis"]
+    counts, ledgers = [], []
+    for settings in ([], carried):
+        counts.append(evaluated(f"run_case('{' '.join([MOE, *settings])} layers=8')"))
+        with published_config("qwen3_30b_a3b", settings) as config:
+            memory = budget(config, architecture(read_hf_config(config.model.path)), 16, 16, TOTAL)
+        ledgers.append((of_rollout(config, memory), of_update(config, memory)))
+    assert all(counts[1][key] <= counts[0][key] + 0.01 for key in ("peak", "resting")), counts
+    assert ledgers[1] == ledgers[0]
 
 
 @pytest.mark.full

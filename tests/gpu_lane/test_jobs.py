@@ -23,8 +23,8 @@ def test_a_job_is_healthy_and_learns_what_the_oracle_does(faults, name):
 
 @pytest.mark.full
 @pytest.mark.parametrize("bug", [name for name, bug in BUGS.items() if bug.case in JOBS])
-def test_a_planted_gpu_only_bug_fails_a_job_of_make_test(faults, bug):
-    job = QUICK[BUGS[bug].case]
+def test_a_planted_gpu_only_bug_fails_a_job(faults, bug):
+    job = JOBS[BUGS[bug].case]
     if BUGS[bug].caught_by == STALL:
         job = job._replace(settings=f"{job.settings} rollout.stall_seconds=10")
     hook = {"MEGARL_TEST_HOOK": str(Path(__file__).with_name("planted_bugs.py")), VARIABLE: bug}

@@ -1,7 +1,8 @@
-"""Drafts of an MTP head leave the distribution of samples as it is, under vLLM's GPU worker on an emulated GPU."""
+"""MTP and n-gram drafts leave the distribution of samples as it is, under vLLM's GPU worker on an emulated GPU."""
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -30,12 +31,20 @@ def p_value(histogram, other=None):
 def sampled(emulated, tmp_path_factory):
     """sampled(seed, drafts) -> a histogram that is flat if tokens follow the policy; the acceptance lengths."""
     model = make_model(tmp_path_factory.mktemp("model"), "glm4_moe", num_hidden_layers=2, num_experts_per_tok=4)
+    headless = shutil.copytree(model, tmp_path_factory.mktemp("headless") / "model")
     add_head(model)
-    reference = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float64, experts_implementation="eager")
 
-    def sample(seed, *drafts):
-        folder = tmp_path_factory.mktemp("node")
-        command = [sys.executable, drafting.__file__, model, folder / "out.json", seed, *drafts]
+    def sample(seed, *drafts, has_head=True):
+        folder, policy = tmp_path_factory.mktemp("node"), model if has_head else headless
+        reference = AutoModelForCausalLM.from_pretrained(policy, dtype=torch.float64, experts_implementation="eager")
+        command = [
+            sys.executable,
+            drafting.__file__,
+            policy,
+            folder / "out.json",
+            seed,
+            *drafts,
+        ]
         subprocess.run([*map(str, command)], env=os.environ | emulated_gpu.node(1, folder), check=True, timeout=900)
         rounds = json.loads(Path(folder / "out.json").read_text())
         tokens, logprobs = (
@@ -66,6 +75,13 @@ def test_samples_with_drafts_can_not_be_told_from_those_without(sampled, plain):
     print(f"p = {against_plain:.2g} against plain samples, {against_policy:.2g} against the policy; {lengths=}")
     assert min(lengths) > 1.7, "the head is lost in sleep or weight sync"  # of at most 3
     assert min(against_plain, against_policy) > 0.01
+
+
+def test_samples_with_n_gram_drafts_can_not_be_told_from_those_without(sampled, plain):
+    histogram, lengths = sampled(4, 4, has_head=False)
+    against_plain, against_policy = p_value(histogram, plain), p_value(histogram)
+    print(f"p = {against_plain:.2g} against plain samples, {against_policy:.2g} against the policy; {lengths=}")
+    assert min(lengths) > 1.02 and min(against_plain, against_policy) > 0.01
 
 
 def test_the_same_statistic_finds_drafts_that_are_rejected_too_often(sampled, plain):

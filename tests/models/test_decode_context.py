@@ -37,6 +37,12 @@ def test_the_copies_of_a_head_share_its_tokens(loaded, given, size):
     assert engine_communicators(config, arch) == 2 + (size > 1)
 
 
+def test_drafts_leave_it_on_and_what_turns_auto_off_is_named(loaded, capsys):
+    assert engine_options(loaded("auto", "rollout.speculative_tokens=2")[0], on_gpu=True)[KEY] == 4
+    check_decode_context(*loaded("auto", "rollout.routing_replay=true"), on_gpu=True)
+    assert "auto stays off, as it is not supported with rollout.routing_replay=true" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("name", "settings", "said"),
     [
@@ -44,7 +50,6 @@ def test_the_copies_of_a_head_share_its_tokens(loaded, given, size):
         (LARGE, "rollout.routing_replay=true", "routing_replay"),
         (LARGE, "rollout.kv_cache_dtype=fp8 recipe.old_policy=rollout", "kv_cache_dtype"),
         (LARGE, "rollout.vllm.speculative_config.method=ngram", "speculative"),
-        (LARGE, "rollout.speculative_tokens=2", "speculative"),
         (LARGE, "model.precision=fp32", "fp32"),
         (LARGE, "rollout.tensor_parallel_size=4", "4 heads"),
         (LARGE, "rollout.nodes_per_engine=16", "GPUs of a node"),

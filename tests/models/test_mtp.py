@@ -46,9 +46,8 @@ def test_the_ranks_send_every_value_of_the_stored_head_once(family, tmp_path):
                 assert torch.equal(stored.get(unstacked(name, expert), matrix).view_as(matrix), matrix)
 
 
-def test_a_model_without_a_whole_head_is_refused(qwen2, deepseek_v3, tmp_path):
-    with pytest.raises(UserError, match=r"rollout.speculative_tokens needs an MTP head .* has none; use 0"):
-        check_model(config_of(qwen2), "train")
+def test_a_model_with_a_part_of_a_head_is_refused(qwen2, deepseek_v3, tmp_path):
+    check_model(config_of(qwen2), "train")
     with pytest.raises(UserError, match=r"lacks its MTP head's model\.layers\.4\..* rollout.speculative_tokens=0"):
         check_model(config_of(deepseek_v3), "eval")
     add_head(make_model(tmp_path, "glm4_moe"))

@@ -11,6 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from megarl.planner.search import refusal_of
+
 FOLDER = Path(__file__).resolve().parents[2] / "tools/bench"
 
 
@@ -89,3 +91,11 @@ def test_a_small_simulated_cluster_trains_with_and_without_staleness(tmp_path):
     synchronous, in_flight = json.loads((tmp_path / "out.json").read_text()).values()
     assert synchronous["staleness/mean"] == 0 < in_flight["staleness/mean"] <= 4
     assert 0 < synchronous["engines_busy"] <= 1 and 0 < in_flight["engines_busy"] <= 1
+
+
+def test_the_page_shows_the_recorded_simulation_of_long_responses_whose_layouts_fit(step):
+    results, tail = FOLDER.parents[1] / "docs/results", importlib.import_module("tail")
+    assert tail.table(json.loads((results / "tail.json").read_text())) in (results / "cluster.md").read_text()
+    for workload in tail.LONG_WORKLOADS.values():
+        config, _, memory = tail.shipped(workload.config, *workload.settings, *tail.CARRIED)
+        assert refusal_of(config, memory) is None

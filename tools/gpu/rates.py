@@ -1,4 +1,4 @@
-"""Measure the engine rates that the planner and the rollout simulation assume, and check speculation."""
+"""Measure the engine rates that the planner and the rollout simulation assume, and check and time drafts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from megarl.learner.agreement import LIMITS
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
+from megarl.planner.drafts import USUAL_DRAFTS, Drafter, draft_schedule
 from megarl.planner.engine_rates import engine_rates
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 
-DRAFTS = {"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_min": 1, "prompt_lookup_max": 2}
 SHORT = 8  # tokens of a prompt whose cache is negligible
 
 
@@ -33,8 +33,11 @@ def run(report: Report) -> None:
     if not GPU:
         return report.skipped("speculation", "on CPUs vLLM would sample wrongly with drafts")
     with report.attempt("speculation"):
-        rollout = eager | {"vllm": {"speculative_config": DRAFTS}}
+        rollout = eager | {"speculative_tokens": USUAL_DRAFTS}
         _speculation(report, make_config(random_model("toy", report.folder), precision, 256, response, rollout=rollout))
+    with report.attempt("speculation: timing"):
+        model = random_model(size, report.folder)
+        _draft_steps(report, make_config(model, precision, prompt, response, rollout=rollout))
 
 
 def _rates(report: Report, config: Config) -> None:
@@ -62,6 +65,37 @@ def _rates(report: Report, config: Config) -> None:
             compare(f"decode step of {count} x {prompt} tokens", step, planned)
         planned = assumed.step(batch * long, 0) + batch * assumed.attention(0, long)
         compare(f"prefill of {batch} x {long} tokens", prefill, planned)
+
+
+def _draft_steps(report: Report, config: Config) -> None:
+    """Time decode steps that verify n-gram drafts. vLLM fills every slot, whether it finds a match or not."""
+    arch, gpu = architecture(read_hf_config(config.model.path)), GPUS["h100"]
+    batch, long, tokens = (
+        config.rollout.max_sequences,
+        config.data.max_prompt_tokens,
+        config.rollout.max_response_tokens,
+    )
+    rates, drafter = engine_rates(config, arch, budget(config, arch, 1, 1, gpu.gib), gpu), Drafter.of(config, arch)
+    schedule, generator = draft_schedule(config, arch), np.random.default_rng(0)
+    assert drafter
+
+    def seconds(count: int, length: int) -> float:
+        began = time.monotonic()
+        _generate(pool, generator.integers(2, arch.vocab_size, (count, long)), length)
+        return time.monotonic() - began
+
+    with RolloutPool(config, report.folder / "drafts", manifest(arch)) as pool:
+        pool.update_weights(HuggingFaceFiles(config.model.path).tensors(arch), 0)
+        seconds(batch, 2)  # warm-up
+        for count in (1, batch):
+            prefill, _ = seconds(count, 1), pool.take_metrics()
+            decoding = seconds(count, tokens) - prefill
+            steps = (tokens - 1) / pool.take_metrics().get("engines/acceptance_length", 1)
+            drafts = next(drafts for _, most, drafts in schedule if count <= most)
+            name = f"decode step of {count} x {long} tokens with {drafts} drafts"
+            planned = drafter.step_seconds(rates, count, count * (long + tokens / 2), drafts)
+            report.timing(name, 1e3 * decoding / steps, "ms")
+            report.number(f"{name}, as planned for an H100", 1e3 * planned, "ms")
 
 
 def _speculation(report: Report, config: Config) -> None:

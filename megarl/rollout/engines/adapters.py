@@ -8,7 +8,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.models.adapters import RANKS, adapted_rows, adapter_rank, is_servable, with_adapters
 from megarl.models.family import Architecture
-from megarl.models.mtp import with_head
+from megarl.models.mtp import uses_head, with_head
 from megarl.models.vision import with_encoder
 from megarl.models.weights import Manifest, manifest
 from megarl.runtime.terminal import note
@@ -32,7 +32,7 @@ def policy_manifest(config: Config, arch: Architecture) -> Manifest:
 
 def served(config: Config, tensors: Manifest) -> Manifest:
     """Return the text model's tensors and, where engines use them, the MTP head's and the vision encoder's."""
-    tensors = with_head(tensors, config.model.path) if config.rollout.speculative_tokens else tensors
+    tensors = with_head(tensors, config.model.path) if uses_head(config) else tensors
     return with_encoder(tensors, config.model.path) if config.data.images else tensors
 
 

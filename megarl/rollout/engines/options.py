@@ -13,8 +13,10 @@ from megarl.config.rollout import used_temperature
 from megarl.config.vllm_arguments import OF_PIXELS, check_known
 from megarl.models.decode_context import decode_context_size
 from megarl.models.family import architecture, config_corrections, is_recurrent, read_hf_config
+from megarl.models.mtp import uses_head
 from megarl.models.wrappers import engine_overrides
 from megarl.monitoring.profiling import FOLDER
+from megarl.planner.drafts import draft_schedule
 from megarl.rollout.engines.engine import has_gpus
 from megarl.rollout.engines.latent_attention import latent_options
 from megarl.rollout.engines.logprobs import listed_tokens
@@ -82,9 +84,6 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["kv_cache_dtype"] = rollout.kv_cache_dtype
     if rollout.routing_replay:
         options["enable_return_routed_experts"] = True
-    if rollout.weight_update == "in_flight" or config.schedule.partial_rollouts is not None:
-        # vLLM delivers the in-flight token of a preempted request even after a weight sync, as one of the new version.
-        options["async_scheduling"] = False
     if config.run.profile_steps:
         folder = (Path(config.run.dir) / FOLDER).resolve()
         options["profiler_config"] = {
@@ -110,7 +109,8 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         given["max_logprobs"] = listed_tokens(rollout.top_k)
     overrides = changes if config.data.images else engine_overrides(model, changes)
     options |= {"hf_overrides": overrides} | given | quantization_options(rollout, config.data.images)
-    return options | speculation_options(rollout, options)
+    schedule = draft_schedule(config, architecture(read_hf_config(model))) if rollout.speculative_tokens else []
+    return options | speculation_options(rollout, options, schedule, uses_head(config))
 
 
 def cpu_cache_bytes(config: Config) -> int:

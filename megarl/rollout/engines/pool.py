@@ -82,7 +82,7 @@ class RolloutPool:
         self.supervisor.restarted = Future()
         receivers = self.supervisor.receivers(State.STALE) if only_stale else self.supervisor.receivers()
         number, every = next(self._updates), self.config.rollout.verify_every
-        patience = 0 if self.config.rollout.weight_update == "in_flight" else self.config.schedule.partial_rollouts
+        patience = self.config.schedule.partial_rollouts if self.config.rollout.weight_update == "drain" else 0
         only_adapters = self._manifest.is_frozen and not any(one.state is State.STALE for one in receivers)
         try:
             self._command(receivers, CallEngine("wake", {"for_weights": True}), "wake")

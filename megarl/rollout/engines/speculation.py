@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -13,25 +13,42 @@ from megarl.config.rollout import RolloutConfig
 
 HEAD = "mtp_head"  # its name among the modules of `with_head`
 OF_HEAD = ("model_type", "architectures", "n_predict")  # keys of config.json by which vLLM builds a head
-# Of a step with drafts, at most. Beyond, an H100's GEMMs are compute-bound, so rejected drafts cost as much as tokens.
-# vLLM's CUDA graphs cover twice as many.
-DRAFTED_TOKENS = 256
+LOOKUP = {"prompt_lookup_min": 1, "prompt_lookup_max": 8}  # vLLM's default, 5-grams alone, gains a quarter as much
+USUAL_GRAPH_TOKENS = 512  # up to which vLLM captures CUDA graphs by itself
+OWN_SIZES = {"cudagraph_capture_sizes", "max_cudagraph_capture_size"}
 Overrides = dict[str, Any] | Callable[[Any], Any]
 
 
-def speculation_options(rollout: RolloutConfig, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the changes to these arguments of vllm.LLM; none unless they, or `rollout`, ask for speculation."""
-    counted = {"per_request_spec_decode_metrics": "summary"}
+def speculation_options(
+    rollout: RolloutConfig,
+    options: dict[str, Any],
+    schedule: Sequence[tuple[int, int, int]] = (),
+    has_head: bool = True,
+) -> dict[str, Any]:
+    """Return the changes to these arguments of vllm.LLM; none unless they, or `rollout`, ask for speculation.
+
+    `schedule` has the drafts for each range of batch sizes; without it, all batches get rollout.speculative_tokens.
+    """
+    changes: dict[str, Any] = {"per_request_spec_decode_metrics": "summary"}
     if not rollout.speculative_tokens:
-        return counted if options.get("speculative_config") else {}
-    count, slots = rollout.speculative_tokens, rollout.max_sequences
-    drafts: dict[str, Any] = {"method": "mtp", "num_speculative_tokens": count}
-    if (few := DRAFTED_TOKENS // (1 + count)) < slots:
-        drafts["num_speculative_tokens_per_batch_size"] = [(1, few, count), (few + 1, slots, 0)]
-    return counted | {
-        "speculative_config": drafts,
-        "hf_overrides": partial(_for_policy_and_head, options["hf_overrides"]),
-    }
+        return changes if options.get("speculative_config") else {}
+    drafts: dict[str, Any] = {"method": "mtp"} if has_head else {"method": "ngram_gpu", **LOOKUP}
+    drafts["num_speculative_tokens"] = rollout.speculative_tokens
+    if any(count != rollout.speculative_tokens for *_, count in schedule):
+        drafts["num_speculative_tokens_per_batch_size"] = [*schedule]
+    if has_head:
+        changes["hf_overrides"] = partial(_for_policy_and_head, options["hf_overrides"])
+    return changes | {"speculative_config": drafts} | _larger_graphs(options, schedule)
+
+
+def _larger_graphs(options: dict[str, Any], schedule: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
+    """Return the argument with which CUDA graphs cover every step with drafts, unless the user has chosen sizes."""
+    fullest = {sequences * (1 + drafts) for _, sequences, drafts in schedule if drafts}
+    compilation = options.get("compilation_config") or {}
+    if max(fullest, default=0) <= USUAL_GRAPH_TOKENS or not isinstance(compilation, dict) or OWN_SIZES & {*compilation}:
+        return {}
+    sizes = {1, 2, 4, *range(8, 256, 8), *range(256, 512, 16), *range(512, max(fullest), 32), *fullest}
+    return {"compilation_config": compilation | {"cudagraph_capture_sizes": sorted(sizes)}}
 
 
 def _for_policy_and_head(overrides: Overrides, hf_config: Any) -> Any:

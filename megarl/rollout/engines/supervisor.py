@@ -40,7 +40,7 @@ class Supervisor:
         self._waves = start_waves(config, len(self._places))
         # vLLM measures a GPU's free memory when it starts: two engines that share one must not start together.
         self._locks = [asyncio.Lock() if len(self._waves) > 1 else nullcontext() for _ in self._places]
-        self._may_restart = asyncio.Event()
+        self._may_restart = asyncio.Event()  # set while the engines are awake
         self._may_restart.set()
 
     async def start(self) -> None:
@@ -111,7 +111,8 @@ class Supervisor:
                     one.postpone_restart()
             await asyncio.sleep(POLL_SECONDS)
         self.mark_stale(self.receivers())
-        await self.command(self.receivers(), CallEngine("sleep"))
+        arguments = {"keeps_responses": True} if self.config.carries_over else {}
+        await self.command(self.receivers(), CallEngine("sleep", arguments))
 
     async def wake(self) -> None:
         await self.command(self.receivers(), CallEngine("wake"))
@@ -182,9 +183,10 @@ class Supervisor:
             limit, slept = self.config.rollout.stall_seconds, time.monotonic()
             await asyncio.sleep(tick := min(limit / 10, 1.0))
             paused = time.monotonic() - slept - tick  # how long this process stood still, and most likely the engines
-            updating = any(replica.reply for replica in self.replicas)
+            # An engine may wait for others that still finish their responses, or sleep with unfinished ones.
+            may_wait = any(replica.reply for replica in self.replicas) or not self._may_restart.is_set()
             for replica in self.replicas:
-                if updating and not replica.reply:  # it waits for engines that still finish their responses
+                if may_wait and not replica.reply:
                     replica.mark_progress()
                 replica.check_progress(limit, paused if paused > tick else 0.0, self.say)
 

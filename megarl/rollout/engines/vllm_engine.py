@@ -90,7 +90,7 @@ class Engine:
         self.cache_tokens: int = (kv_cache.kv_cache_size_tokens or 0) if kv_cache.enable_prefix_caching else 0
         self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
         self._logprobs: dict[int, TokenLogprobs] = {}  # likewise
-        self._interruptions = Counter[str]()  # by weight syncs, which vLLM counts as preemptions
+        self._interruptions = Counter[str]()  # by weight syncs and sleep, which vLLM counts as preemptions
         self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
         # Every sync registers the adapter. If vLLM ever lost it, its loader would fail on this path.
         self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
@@ -119,9 +119,8 @@ class Engine:
         return self.update is not None and self.version is not None and not any(map(self._holds, self._running))
 
     def start_update(self) -> None:
-        assert self.update
+        assert self.update and not self._core.batch_queue, "a token in flight would get the wrong weight version"
         self.version = None
-        self.settle()
         self._received = False
 
     def call_workers(self, method: str, arguments: list[Any] | None = None) -> list[Any]:
@@ -137,7 +136,7 @@ class Engine:
         """Serve the new weights, whose checksums are the learner's. Responses in progress continue with them."""
         if not (self.update and self.update.update == update and self._received):
             raise WeightTransferError(f"it has not received the weights of sync {update}")
-        self._interruptions.update(request.request_id for request in self._core.scheduler.running)
+        self._count_interruptions()
         # Recompute running responses; else their next tokens would come from keys and values of the old weights.
         self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
         for number, changes in self._running.items():
@@ -147,13 +146,18 @@ class Engine:
                 changes[-1] = (tokens, version)
         self.version, self.update = version, None
 
-    def settle(self) -> None:
-        """Finish the batch that vLLM's async scheduling runs ahead, before weights or caches change under it.
+    def settle(self) -> list[tuple[int, Response]]:
+        """Finish the batch that vLLM's async scheduling runs ahead, and schedule no other; return what `step` does.
 
-        Responses in progress are never interrupted under async scheduling, so that batch has finished ones only.
+        Call this before weights or caches change. Then every sampled token has arrived, so its version is known.
         """
-        while self._core.batch_queue and not self._running:
-            self.llm.llm_engine.step()
+        finished: list[tuple[int, Response]] = []
+        if self._core.batch_queue:
+            self._core.pause_scheduler(mode="keep", clear_cache=False)
+            while self._core.batch_queue:
+                finished += self.step()
+            self._core.resume_scheduler()
+        return finished
 
     def verify_weights(self) -> None:
         """Raise DamagedWeights if the weights have changed since the workers remembered them; then serve nothing."""
@@ -162,15 +166,15 @@ class Engine:
             self.version = None
             raise DamagedWeights(f"weights have changed since they were synced: {listed(damaged)}")
 
-    def sleep(self) -> None:
-        """Free the GPU memory, while nothing is being generated; the weights are lost."""
-        if self._running or self._waiting:
+    def sleep(self, keeps_responses: bool = False) -> None:
+        """Free the GPU memory; the weights are lost. Kept responses stay on the host, to be prefilled after `wake`."""
+        if (self._running or self._waiting) and not keeps_responses:
             raise RuntimeError("it can't sleep: responses are being generated")
         if "weights" not in self._asleep:
             self.version = None
-            self.settle()
+            self._count_interruptions()
             self.llm.collective_rpc("discard_weights_on_cpu")
-            self.llm.sleep(level=2)
+            self.llm.sleep(level=2, mode="keep")
             self._asleep = {"weights", "kv_cache"}
 
     def wake(self, for_weights: bool = False) -> None:
@@ -289,6 +293,9 @@ class Engine:
             return 0
         new = set(request.images).difference(*(other.images for _, other in self._scheduled.values()))
         return sum(map(self._images.tokens, new))
+
+    def _count_interruptions(self) -> None:
+        self._interruptions.update(request.request_id for request in self._core.scheduler.running)
 
     def _holds(self, number: int) -> bool:
         """Whether this response keeps an update waiting."""

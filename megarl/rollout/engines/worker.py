@@ -57,6 +57,7 @@ class Worker:
         while True:
             engine = self._engine
             if engine and engine.can_update:
+                self._settle(engine)
                 self._carry_out(engine.start_update)
             elif engine and engine.can_step and not self._connection.poll():
                 self._step(engine)
@@ -75,6 +76,10 @@ class Worker:
         if not engine.can_step:
             give_back(SPARE_BYTES)
 
+    def _settle(self, engine: Engine) -> None:
+        if finished := engine.settle():
+            self._send(Finished(finished, engine.busy, engine.take_usage()))
+
     def _handle(self, message: Any) -> None:
         if isinstance(message, FindPort):
             with socket.socket() as unused:
@@ -92,10 +97,12 @@ class Worker:
             case StartUpdate():
                 engine.update = message
                 if engine.version is None:  # nothing is being generated
+                    self._settle(engine)
                     self._carry_out(engine.start_update)
             case CallWorkers(method, arguments):
                 self._carry_out(lambda: engine.call_workers(method, arguments))
             case CallEngine(method, named):
+                self._settle(engine)
                 self._carry_out(lambda: getattr(engine, method)(**named))
 
     def _start(self, start: Start) -> list[int]:

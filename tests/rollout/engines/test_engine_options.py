@@ -42,12 +42,6 @@ def test_without_images_arguments_for_pixels_are_accepted_and_load_no_processor(
     assert engine_options(config_of("rollout.vllm.mm_processor_kwargs={size: 1}")) == engine_options(config_of())
 
 
-@pytest.mark.parametrize(("slots", "tiers"), [(85, None), (256, [(1, 85, 2), (86, 256, 0)])])
-def test_only_small_batches_draft(slots, tiers):
-    options = engine_options(config_of("rollout.speculative_tokens=2", f"rollout.max_sequences={slots}"), on_gpu=True)
-    assert options["speculative_config"].get("num_speculative_tokens_per_batch_size") == tiers
-
-
 def test_adapters_on_a_second_stream_are_refused(monkeypatch):
     monkeypatch.setenv("VLLM_LORA_ENABLE_DUAL_STREAM", "1")
     check_adapters(config_of("learner.lora.rank=8", "rollout.lora=merged"), None, on_gpu=True)
@@ -90,7 +84,6 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.quantization_config={ignore: x}"], "expected a mapping such as"),
         (["rollout.start_seconds=5400"], "the watchdog would end the run before that; set run.stall_minutes=91"),
         (["rollout.vllm.quantization_config={ignore: [x]}"], "rollout.quantization, which is none"),
-        (["rollout.vllm.async_scheduling=true", *IN_FLIGHT], "wrong weight version"),
         (["rollout.vllm.max-num-batched-token=1"], "did you mean max_num_batched_tokens?"),
         (["rollout.vllm.enable_chunked_prefill=true"], "on CPUs"),
         (["rollout.quantization=fp8_per_block", CORRECTED], "can't quantize fp32 weights; set model.precision=bf16"),
@@ -141,14 +134,14 @@ def test_every_argument_that_megarl_sets_exists_and_is_owned_or_harmless():
     from fnmatch import filter as matching
 
     options, known, free = every_option(), engine_arguments(), set()
-    assert set(options) <= set(known) and options["async_scheduling"] is False
+    assert set(options) <= set(known) and "async_scheduling" not in options
     for name in options:
         try:
             check_not_owned({name: None})
             free.add(name)
         except UserError:
             pass
-    assert free == {"disable_log_stats", "async_scheduling", "quantization_config"}
+    assert free == {"disable_log_stats", "quantization_config"}
     unknown = {pattern for text in OWNED.values() for pattern in text.split() if not matching(known, pattern)}
     assert unknown <= {"masked_token_ids", "sleep_mode_backend", "model_share_config"}  # of the current stack
 

@@ -275,8 +275,9 @@ def configured(pool):
         ({"rollout": {"weight_update": "drain"}}, None),
         ({"rollout": {"weight_update": "in_flight"}}, 1),
         ({"schedule": {"partial_rollouts": 12}}, 12),
+        ({"rollout": {"weight_update": "carry_over", "stall_seconds": 2.0}}, 1),
     ],
-    ids=["drain", "in_flight", "partial"],
+    ids=["drain", "in_flight", "partial", "carry_over"],
 )
 def test_new_weights_wait_for_responses_as_far_as_the_config_says(pool, learner, configured, tmp_path, how, least):
     """Each token is of the version that it is said to be of, also behind a change of the weights."""
@@ -288,8 +289,15 @@ def test_new_weights_wait_for_responses_as_far_as_the_config_says(pool, learner,
     before = AutoModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)
     learn(learner, batch_of(*responses(pool)))
 
+    def sync():
+        if pool.config.carries_over:
+            pool.sleep(briefly=True)
+            time.sleep(1.5 * pool.config.rollout.stall_seconds)  # an engine that sleeps isn't stalled
+        pool.update_weights(learner.hf_weights(), 1)
+        pool.wake()
+
     def update(process):
-        updating = threading.Thread(target=pool.update_weights, args=(learner.hf_weights(), 1))
+        updating = threading.Thread(target=sync)
         updating.start()
         time.sleep(0.5)  # for the engine to have been told, before it goes on
         process.send_signal(signal.SIGCONT)

@@ -12,7 +12,7 @@ from megarl.planner.flops import Gpu
 from megarl.planner.memory import Budget
 from megarl.rollout.engines.usage import Usage
 from megarl.runtime.memory import GIB
-from simulation.engine_model import EngineModel, Job
+from simulation.engine_model import Decoding, EngineModel, Job
 from simulation.steps import SimulatedEngine, Simulation
 
 
@@ -64,7 +64,8 @@ class LockstepModel:
 
     def seconds(self, steps: int) -> float:
         tokens = sum(len(rank.running) + rank.prefill for rank in self._busy)
-        return steps * self._rates.step(tokens, max(rank.mean_read(steps) for rank in self._busy))
+        step = self._rates.step(tokens, max(rank.mean_read(steps) for rank in self._busy))
+        return steps * Decoding().with_host(step, max(len(rank.running) for rank in self._busy))
 
     def advance(self, steps: int) -> list[Job]:
         return [job for rank in self._busy for job in rank.advance(steps)]

@@ -7,13 +7,37 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, OrderedDict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from megarl.planner.drafts import Drafter, Schedule
 from megarl.planner.engine_rates import EngineRates
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_engine import FULL_CACHE
 
 BLOCK = 16
+# Seconds of vLLM's Python in a step, and for each of its sequences: about a quarter of what a loaded 2 GHz core took.
+HOST_STEP, HOST_SEQUENCE = 1.5e-3, 20e-6
+
+
+@dataclass(frozen=True)
+class Decoding:
+    """How an engine decodes. Async scheduling lets the host prepare a step while the GPU runs the one before."""
+
+    async_scheduling: bool = True
+    drafter: Drafter | None = None  # every sequence has its mean acceptance
+    schedule: Schedule = field(default_factory=list)
+
+    def with_host(self, gpu_seconds: float, sequences: int) -> float:
+        host = HOST_STEP + sequences * HOST_SEQUENCE
+        return max(gpu_seconds, host) if self.async_scheduling else gpu_seconds + host
+
+    def token_seconds(self, rates: EngineRates, sequences: int, cached: float, prefill: int) -> float:
+        """Return the time in which each sequence gains one token. No drafts are counted beside a prefill."""
+        if prefill or not self.drafter:
+            return self.with_host(rates.step(sequences + prefill, cached), sequences)
+        drafts = next(drafts for _, most, drafts in self.schedule if sequences <= most)
+        step = self.drafter.step_seconds(rates, sequences, cached, drafts)
+        return self.with_host(step, sequences) / self.drafter.tokens(drafts)
 
 
 @dataclass(eq=False)
@@ -32,8 +56,8 @@ class Job:
 class EngineModel:
     """Call `schedule`, let `seconds(steps)` pass for as many steps as it allows or fewer, and call `advance`."""
 
-    def __init__(self, rates: EngineRates, slots: int) -> None:
-        self.rates, self.slots, self.usage = rates, slots, Usage()
+    def __init__(self, rates: EngineRates, slots: int, decoding: Decoding | None = None) -> None:
+        self.rates, self.slots, self.usage, self._decoding = rates, slots, Usage(), decoding or Decoding()
         self.prefill = 0  # tokens of the scheduled step
         self.running: dict[int, Job] = {}
         self._waiting = deque[Job]()
@@ -72,7 +96,8 @@ class EngineModel:
         return 1 if self.prefill else max(min(self._ends[0][0] - self._step, self._room // len(self.running)), 1)
 
     def seconds(self, steps: int) -> float:
-        return steps * self.rates.step(len(self.running) + self.prefill, self.mean_read(steps)) + self._attention
+        each = self._decoding.token_seconds(self.rates, len(self.running), self.mean_read(steps), self.prefill)
+        return steps * each + self._attention
 
     def mean_read(self, steps: int) -> float:
         """Return the cached tokens that one of these steps reads."""

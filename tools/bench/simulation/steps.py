@@ -42,6 +42,7 @@ class SimulatedEngine:
         self._timer: asyncio.Handle | None = None
         self._began, self._steps, self._reported = 0.0, 0, 0.0
         self._was_full, self._between_steps = False, between_steps
+        self._has_slept = False
 
     def send(self, message: Any) -> None:
         if not isinstance(message, Submit):  # an aborted request runs on, and its response is ignored
@@ -60,6 +61,14 @@ class SimulatedEngine:
             self._timer = self._loop.call_soon(self._schedule)
         else:
             self._interrupt(self._loop.time())
+
+    def sleep(self) -> None:
+        """Lose the KV cache after the current step, so that responses in progress are prefilled again."""
+        if self.model:
+            self._has_slept = True
+            self.wake()
+        else:
+            self.model.reset_cache()
 
     async def receive(self) -> Any:
         if isinstance(message := await self._said.get(), WorkerDied):
@@ -90,6 +99,9 @@ class SimulatedEngine:
             responses = [(number, Response(zeros, zeros, "stop", zeros)) for number, zeros in ended]
             self._said.put_nowait(Finished(responses, 0.0, usage) if ended else Progress(0, 0.0, usage))
             self.model.usage, self._was_full, self._reported = usage.continued(), usage.is_full, now
+        if self._has_slept:
+            self._has_slept = False
+            self.model.reset_cache()
         self._between_steps(self)
         if self.model:
             self._schedule()
@@ -142,6 +154,22 @@ class Simulation:
         usage = usage_metrics([replica.take_usage() for replica in self.replicas])
         figures = {"seconds": clock() - began, "bound": self._bound.seconds()} | self._bound.mean_lengths
         return rollout, figures | {"hits": usage["engines/prefix_cache_hit_rate"]}
+
+    async def carried_steps(self, warm_up: int, measured: int) -> dict[str, float]:
+        """Return the figures of a mean step under rollout.weight_update=carry_over. The clock stands still in sleep."""
+        clock, ends, tasks = asyncio.get_running_loop().time, [], list[asyncio.Task[Rollout]]()
+        for step in range(warm_up + measured):
+            while len(tasks) <= step + self.config.schedule.max_staleness:
+                sampling = sample_step(self.config, self._prompts, len(tasks), self.sample, barriers=False)
+                tasks.append(asyncio.create_task(sampling))
+            await tasks[step]
+            ends.append(clock())
+            for replica in self.replicas:
+                replica.engine.sleep()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        return {"seconds": (ends[-1] - ends[warm_up - 1]) / measured} | self._bound.mean_lengths
 
     async def sample(
         self, prompts: list[Prompt], n: int, sampling: Sampling, due: int, first: int = 0, **_: Any

@@ -15,7 +15,7 @@ import torch
 from megarl.planner.engine_rates import EngineRates
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_engine import FULL_CACHE
-from simulation.engine_model import BLOCK, Job
+from simulation.engine_model import BLOCK, Decoding, Job
 
 BATCHED_TOKENS, POSITIONS = 16384, 131072
 
@@ -85,7 +85,8 @@ class VllmModel:
             (self._live[name][1].num_computed_tokens, new) for name, new in self._plan.num_scheduled_tokens.items()
         ]
         attention = sum(self.rates.attention(end - new, end) for end, new in parts if new > 1)
-        return self.rates.step(self._plan.total_num_scheduled_tokens, sum(end for end, _ in parts)) + attention
+        step = self.rates.step(self._plan.total_num_scheduled_tokens, sum(end for end, _ in parts))
+        return Decoding().with_host(step, len(parts)) + attention
 
     def advance(self, steps: int) -> list[Job]:
         from vllm.v1.outputs import ModelRunnerOutput

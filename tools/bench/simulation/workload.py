@@ -57,3 +57,12 @@ WORKLOADS = {
     "235b": Workload("qwen3_235b_a22b", 3500),
     "agents": Workload("qwen3_4b", 180, AGENTS, prompt=2000, turns=30),
 }
+LONG = ("rollout.max_response_tokens=32000", "learner.micro_batch_tokens=33024", "learner.world_size=128")
+LONG += ("learner.recompute=full",)
+LONG_WORKLOADS = {
+    "30b_long": Workload("qwen3_30b_a3b", 9000, (*LONG, "rollout.engines=32")),
+    "32b_long": Workload("qwen3_32b", 9000, (*LONG, "rollout.engines=32")),
+    "235b_long": Workload(
+        "qwen3_235b_a22b", 9000, (*LONG, "learner.context_parallel_size=2", "rollout.gpu_memory_utilization=0.75")
+    ),
+}

@@ -1,0 +1,90 @@
+"""The number of drafts for each batch size, the engine's arguments for it, and the replay of recorded responses."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from sync_table import H100, shipped
+
+from megarl.config import load_config
+from megarl.planner.drafts import GRAPH_TOKENS, Drafter
+from megarl.planner.engine_rates import engine_rates
+from megarl.planner.step_time import Lengths, compute_seconds
+from megarl.rollout.engines.options import engine_options
+from megarl.rollout.engines.speculation import speculation_options
+
+sys.path.append(str(Path(__file__).parents[2] / "tools/bench"))
+import drafts as replay  # noqa: E402
+
+DRAFTS = "rollout.speculative_tokens=4"
+CARRIED = ("schedule.max_staleness=1", "rollout.weight_update=carry_over", "recipe.old_policy=rollout")
+
+
+def schedule_of(name, *settings):
+    config, arch, memory = shipped(name, DRAFTS, *settings)
+    return config, Drafter.of(config, arch).schedule(engine_rates(config, arch, memory, H100), config)
+
+
+@pytest.mark.parametrize("name", ["qwen2_5_math_7b", "qwen3_4b", "qwen3_30b_a3b", "qwen3_235b_a22b"])
+def test_every_batch_size_has_a_number_of_drafts_that_a_cuda_graph_covers(name):
+    config, schedule = schedule_of(name)
+    assert [size for first, last, _ in schedule for size in range(first, last + 1)] == [
+        *range(1, config.rollout.max_sequences + 1)
+    ]
+    options = speculation_options(config.rollout, {}, schedule, has_head=False)
+    sizes = options.get("compilation_config", {}).get("cudagraph_capture_sizes")
+    for fullest in (last * (1 + drafts) for _, last, drafts in schedule if drafts):
+        assert fullest in sizes if sizes else fullest <= 512
+        assert fullest <= GRAPH_TOKENS
+
+
+def test_compute_bound_batches_get_no_drafts_and_those_that_read_long_contexts_do():
+    (_, short), (_, long) = schedule_of("qwen2_5_math_7b"), schedule_of("qwen3_4b")
+    assert short[0][2] == 4 and short[-1][2] == 0
+    assert all(drafts for first, _, drafts in long if first <= 128)
+
+
+def test_the_users_own_graph_sizes_stay():
+    config, _ = schedule_of("qwen3_4b")
+    own = {"compilation_config": {"cudagraph_capture_sizes": [4, 8]}}
+    assert "compilation_config" not in speculation_options(config.rollout, own, [(1, 256, 2)], has_head=False)
+    changed = speculation_options(config.rollout, {"compilation_config": {"mode": 0}}, [(1, 250, 2)], has_head=False)
+    assert changed["compilation_config"]["mode"] == 0
+    assert changed["compilation_config"]["cudagraph_capture_sizes"][-1] == 750
+
+
+@pytest.mark.parametrize("family", ["qwen2", "glm4_moe", "nemotron_latent"])  # GLM's config.json names a head
+def test_a_checkpoint_without_a_usable_head_drafts_n_grams(family, tiny_model):
+    config = load_config("quickstart", [f"model.path={tiny_model(family)}", DRAFTS])
+    drafts = engine_options(config, on_gpu=True)["speculative_config"]
+    assert (drafts["method"], drafts["prompt_lookup_min"], drafts["prompt_lookup_max"]) == ("ngram_gpu", 1, 8)
+
+
+def test_the_plan_follows_the_acceptance_and_carry_over_removes_the_tail():
+    def generation(*settings, acceptance=None):
+        config, arch, memory = shipped("qwen3_30b_a3b", *settings)
+        lengths = Lengths(150, 3000, acceptance=acceptance)
+        return compute_seconds(config, arch, memory, config.learner.world_size, H100, lengths)["generation"]
+
+    plain, never, seldom, often = generation(), *(generation(DRAFTS, acceptance=tokens) for tokens in (1, 1.37, 2))
+    assert often < seldom == generation(DRAFTS) < plain < never < 1.05 * plain
+    assert generation(*CARRIED) < plain
+
+
+@pytest.mark.parametrize(
+    ("prompt", "response", "steps"),
+    [
+        ([1], [2, 3, 4, 5], 4),  # nothing repeats
+        ([1, 2, 3, 4, 5, 1], [2, 3, 4, 5, 9, 8], 2),  # four drafts and the policy's own token, then one more
+        ([1, 2, 7, 3, 2, 8, 1, 2], [7, 3, 9], 1),  # the longest match wins over the latest
+        ([1, 5, 1, 6, 1], [5, 9], 2),  # of equally long matches, the latest
+    ],
+)
+def test_the_replay_counts_the_steps_of_vllms_lookup(prompt, response, steps):
+    trace = prompt + response, [False] * len(prompt) + [True] * len(response)
+    assert replay.decode_steps(trace, replay.match_ends(trace[0]), drafts=4) == steps
+
+
+def test_a_folder_without_a_journal_is_refused_in_one_line(tmp_path):
+    with pytest.raises(SystemExit, match="has no complete step"):
+        replay.main([str(tmp_path)])
