@@ -56,9 +56,9 @@ MISTAKES = {
     "unknown key": (None, ["run.step=3"], "run.step is not a known key", "did you mean steps?"),
     "tensor parallel size": (
         None,
-        ["learner.tensor_model_parallel_size=4"],
-        "learner.tensor_model_parallel_size=4 does not divide this model's 4 query heads, 2 key-value heads",
-        "it allows 1 or 2",
+        ["learner.tensor_model_parallel_size=3"],
+        "learner.tensor_model_parallel_size=3 does not divide this model's 4 query heads, 2 key-value heads",
+        "it allows 1, 2 or 4",
     ),
     "malformed row": (
         lambda folder: (folder / "rows.jsonl").open("a").write('{"question": "2+2="}\n' * 2),  # too many to drop
