@@ -11,6 +11,7 @@ import torch
 from dealing import learn
 from fork_ranks import AGAIN
 from layout_ranks import Layout, config_for, make_batch
+from model_families import FAMILIES
 
 from megarl.algorithms.recipes import RECIPES
 from megarl.config import LoraConfig
@@ -39,6 +40,10 @@ CASES = {  # ranks -> what -> layouts
         "padded buckets": {name: LAYOUTS[name] for name in ("PP=2", "DP=2")},
         "padded buckets per rank": {name: LAYOUTS[name] for name in ("PP=2", "DP=2", "TP=2")},
         "late experts per rank": {name: OF_EXPERTS[name] for name in ("PP=2", "EP=2", "DP=2")},
+        # By their families' names: models whose layers differ in shape.
+        "gemma4_moe": {name: OF_EXPERTS[name] for name in ("TP=2 SP", "PP=2", "EP=2")},
+        "gemma4_e": {name: LAYOUTS[name] for name in ("TP=2", "DP=2")},
+        "nemotron_latent": {name: OF_EXPERTS[name] for name in ("TP=2 SP", "PP=2", "EP=2")},
     },
     3: {
         **{name: {"PP=3 VPP=2": Layout(pp=3, vpp=2), "PP=3": Layout(pp=3)} for name in ("deep", "deep adapters")},
@@ -113,7 +118,7 @@ def main() -> None:
     folder, dense, experts, late, tied, biased, *cases = sys.argv[1:]
     case, *left = [case for case in cases if not Path(folder, f"{case}.pt").exists()]
     models = {"model": dense, "adapters": dense, "late": late, "padded": tied, "biased": biased}
-    model = models.get(case.split()[0], experts)
+    model = str(Path(folder, "models", case)) if case in FAMILIES else models.get(case.split()[0], experts)
     results = go_around(Path(folder, case), model, case, CASES[int(os.environ["WORLD_SIZE"])][case])
     if int(os.environ["RANK"]) == 0:
         torch.save(results, Path(folder, f"{case}.pt"))

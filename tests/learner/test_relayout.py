@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from model_families import FAMILIES
 from relayout_ranks import CASES
 from tiny_models import make_model
 
@@ -19,6 +20,8 @@ def results(run_ranks, qwen3, qwen3_moe, deep, gpt_oss, tmp_path_factory, reques
     folder = tmp_path_factory.mktemp("relayout")
     late = make_model(folder / "late", "glm4_moe", first_k_dense_replace=2)
     tied = make_model(folder / "tied", "llama", hidden_size=192)  # the embedding's bucket isn't a multiple of 128
+    for family in selected & FAMILIES.keys():
+        make_model(folder / "models" / family, family)
 
     @cache
     def run(ranks, cases):
