@@ -159,8 +159,8 @@ class Mamba2(MegatronModule):
     def sharded_state_dict(self, prefix: str = "", sharded_offsets: Any = (), metadata: Any = None) -> dict[str, Any]:
         """Store each section of a fused parameter apart, so that another tensor-parallel size can load it."""
         state = super().sharded_state_dict(prefix, sharded_offsets, metadata)
-        own = dict(self.named_parameters(recurse=False))
-        state |= make_sharded_tensors_for_checkpoint(own, prefix, dict.fromkeys(own, 0), sharded_offsets)
+        params = dict(self.named_parameters(recurse=False))
+        state |= make_sharded_tensors_for_checkpoint(params, prefix, dict.fromkeys(params, 0), sharded_offsets)
         fused = {"in_proj.weight": self.in_proj.sections, "conv_weight": self.convolved, "conv_bias": self.convolved}
         in_sections = original(ssm_utils, "_split_tensor_factory")
         for name, sections in fused.items():

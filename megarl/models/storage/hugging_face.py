@@ -106,8 +106,8 @@ class HuggingFaceFiles(StoredTensors):
         self._adapter = PeftAdapter(adapter) if adapter else None
         stored, wrapper = stored_tensors(Path(folder)), wrapper_of(folder)
         carried = {name for name in stored if wrapper.carries(name)} if wrapper else _named_mtp(folder, stored)
-        own = {name: tensor for name, tensor in stored.items() if name not in carried}
-        super().__init__(own, may_be_transposed=bool(wrapper and wrapper.transposes_experts))
+        trained = {name: tensor for name, tensor in stored.items() if name not in carried}
+        super().__init__(trained, may_be_transposed=bool(wrapper and wrapper.transposes_experts))
         index, files = weight_files(Path(folder))
         present = {file.name for file in Path(folder).iterdir() if file.name.endswith((".safetensors", INDEX))}
         beside = [name for name in self._stored if name != HEAD and not name.startswith(("model.", "lm_head."))]
