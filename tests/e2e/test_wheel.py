@@ -63,7 +63,13 @@ def test_every_package_that_megarl_imports_is_declared():
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and not node.level:
                 imported.add(node.module.partition(".")[0])
-    packages = {"megatron": "megatron_core", "yaml": "pyyaml", "PIL": "pillow", "ruamel": "ruamel.yaml"}
+    packages = {
+        "megatron": "megatron_core",
+        "yaml": "pyyaml",
+        "PIL": "pillow",
+        "ruamel": "ruamel.yaml",
+        "fla": "fla_core",
+    }
     packages |= {"openai_harmony": "oss_harmony", "xgrammar": "vllm"}  # which pins it
     needed = {packages.get(name, name) for name in imported - sys.stdlib_module_names - {"megarl"}}
     of_another_interpreter = {"verifiers"}  # its pins contradict ours: see environment.python

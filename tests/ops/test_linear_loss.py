@@ -28,10 +28,10 @@ def test_a_bfloat16_gradient_takes_the_place_of_the_logits(ops, logits, monkeypa
         options["logit_stats"]["BLOCK_V"] = options["logit_grad"]["BLOCK_V"] = 256
     logit_grad = ops.logit_grad
 
-    def without_a_race(x, *arguments):
+    def without_a_race(x, *arguments, **options):
         out = arguments[-1]
         assert out.dtype == x.dtype or out[0, -1].data_ptr() < x.data_ptr(), "a GPU's programs run in any order"
-        return logit_grad(x, *arguments)
+        return logit_grad(x, *arguments, **options)
 
     one, two = (trained(3, WIDTH, 1001, dtype=torch.bfloat16) for _ in range(2))
     squares(*(expected := linear_logprob(*two, logits_dtype=logits))).backward()
