@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Set
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -25,10 +25,10 @@ from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
 from megarl.types import Metrics, Rollout, Sample, SampleGroup, Untrustworthy
 
-PROBE_GROUPS = 64
-PROBE_TOKENS = 256  # that each engine is judged on, at least, if the step has so many of it
-# Limits of the mean |log-prob difference|. Rounding exceeds them only in a few responses, as where it changes the
-# experts of a prompt's token.
+PROBE_GROUPS = 64  # groups of an evaluation that the learner scores
+PROBE_TOKENS = 256  # each engine is judged on at least this many tokens, if it generated so many in the step
+# Limits of the mean |log-prob difference|, by precision. Rounding exceeds them only in a few responses, such as those
+# where it changes the experts of a prompt's token.
 LIMITS = {"fp32": 1e-3, "bf16": 0.1, "fp8": 0.2}
 LIMIT_KEY = "rollout.max_logprob_difference"
 
@@ -41,46 +41,59 @@ class Mismatch(NamedTuple):
     """How far an engine's log-probs are from the learner's."""
 
     mean: float  # |difference| per token; infinite if one of the engine's log-probs isn't finite
-    tokens: int
-    prompts: int
+    tokens: int  # how many tokens were compared
+    prompts: int  # how many distinct prompts those tokens answer
 
     def exceeds(self, limit: float) -> bool:
+        """Return whether the mean log-prob difference is above `limit`, or is NaN or Inf."""
         return not (math.isfinite(self.mean) and self.mean <= limit)
 
     def __str__(self) -> str:
+        """Describe the mismatch in words that complete the sentence "The engine's log-probs ..."."""
         if not math.isfinite(self.mean):
             return "are NaN or Inf"
         return f"differ from the learner's by {self.mean:.2g} on average in {self.tokens:,} tokens"
 
 
-Judge = Callable[[dict[int, Mismatch], float], None]  # (by engine, the limit); is called on all ranks alike
+# Takes each engine's mismatch and the limit, and raises to refuse the samples. All ranks call it with equal arguments.
+Judge = Callable[[dict[int, Mismatch], float], None]
 
 
 def refuse(of_engines: dict[int, Mismatch], limit: float) -> None:
-    """The judge that takes no second look. Raises MismatchError."""
+    """Raise MismatchError if any engine's mismatch exceeds the limit. This default Judge never samples again."""
     for engine, mismatch in of_engines.items():
         if mismatch.exceeds(limit):
             raise MismatchError(f"the log-probs of rollout engine {engine} {mismatch}; {LIMIT_KEY} is {limit:g}")
 
 
 def is_truncated(sampling: RolloutConfig | EvalConfig) -> bool:
-    """Whether the engine renormalises over the likeliest tokens, so that its log-probs aren't the learner's."""
-    return sampling.truncates_alone if isinstance(sampling, RolloutConfig) else sampling.top_p < 1 or sampling.top_k > 0
+    """Return whether top-p or top-k sampling makes the engine's log-probs differ from the learner's.
+
+    The engine renormalises over the likeliest tokens. The learner does so too only with rollout.sampling_mask.
+    """
+    if isinstance(sampling, RolloutConfig):
+        return sampling.truncates_alone
+    return sampling.top_p < 1 or sampling.top_k > 0
 
 
 def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None = None) -> float:
-    """`sampling`: the section by which the responses were sampled; if it truncates, no limit applies."""
+    """Return the largest mean |log-prob difference| that is tolerated between an engine and the learner.
+
+    The limit is rollout.max_logprob_difference, or else a default for the precision and the temperature. It is
+    infinite if `sampling`, the config section by which the responses were sampled, passes `is_truncated`.
+    """
     precision = "fp8" if config.rollout.fp8_setting else config.model.precision
     temperature = min(used_temperature(config.rollout.temperature), 1)
-    limit = config.rollout.max_logprob_difference or _at_temperature(LIMITS[precision], temperature)
+    limit = config.rollout.max_logprob_difference or _limit_at_temperature(LIMITS[precision], temperature)
     return math.inf if sampling and is_truncated(sampling) else limit
 
 
-def _at_temperature(limit: float, temperature: float) -> float:
-    """A temperature T divides the logits' errors, which count only where the likeliest tokens are close.
+def _limit_at_temperature(limit: float, temperature: float) -> float:
+    """Widen a mismatch limit for a temperature T <= 1: divide it by sqrt(T), or by T if T is below twice the limit.
 
-    While errors are well below T, that is a share T of the tokens, so a mean varies by 1 / sqrt(T) times as much.
-    Larger errors reorder the likeliest tokens however low T is, so the mean itself grows as 1 / T.
+    The logits' errors are divided by T, and matter only where the likeliest tokens are close. While errors are well
+    below T, that is a fraction T of the tokens, so a mean varies by 1 / sqrt(T) times as much. Larger errors reorder
+    the likeliest tokens however low T is, so the mean itself grows as 1 / T.
     """
     return limit / (temperature if temperature < 2 * limit else math.sqrt(temperature))
 
@@ -88,87 +101,122 @@ def _at_temperature(limit: float, temperature: float) -> float:
 def step_agreement(
     config: Config, ranks: Ranks, step: int, sampled: Deal, learned: Deal, updates: list[Update]
 ) -> Metrics:
-    """Return a step's mismatch/*: of all its samples if the learner scored them first, else of the first mini-batch.
+    """Return a step's mismatch/* metrics, which compare the engines' log-probs with the learner's. Collective.
 
-    All samples include those that the recipe rejects for their mismatch. If older weights sampled some tokens,
-    mismatch/lag_<k> is the mean |log-prob difference| of those that were sampled k versions earlier. Collective.
+    `sampled` and `learned` are the rank's batch before and after `Learner.annotate`. If the learner computed old
+    log-probs, the metrics cover all samples, including those that the recipe rejects for their mismatch. Otherwise
+    they cover the first mini-batch. If older weights sampled some tokens, mismatch/lag_<k> is the mean |log-prob
+    difference| of those that were sampled k versions earlier.
     """
     batch, logprobs = sampled.batch, learned.batch.old_logprobs
-    if not _scores_all(config):
+    if not _learner_computes_old_logprobs(config):
         if not updates:
             return {}
         batch, logprobs = updates[0].share.batch, updates[0].logprobs
     assert logprobs is not None and batch.rollout_logprobs is not None and batch.weight_versions is not None
     sums = Sums(ranks)
     add_mismatch(sums, logprobs, batch.rollout_logprobs, batch.drawn_mask)
-    most = config.schedule.max_staleness
-    lags = range(most + 1) if most else ()
-    for k in lags:
-        chosen = (batch.drawn_mask > 0) & (step - batch.weight_versions == k)
-        sums.add(f"lag_{k}", (logprobs - batch.rollout_logprobs)[chosen].abs())
+    max_staleness = config.schedule.max_staleness
+    lags = range(max_staleness + 1) if max_staleness else ()
+    for lag in lags:
+        has_lag = (batch.drawn_mask > 0) & (step - batch.weight_versions == lag)
+        sums.add(f"lag_{lag}", (logprobs - batch.rollout_logprobs)[has_lag].abs())
     metrics = mismatch_metrics(sums.reduce())
-    by_lag = {k: sums.mean(f"lag_{k}") for k in lags if f"lag_{k}" in sums}
-    if by_lag.keys() <= {0}:
+    mean_by_lag = {lag: sums.mean(f"lag_{lag}") for lag in lags if f"lag_{lag}" in sums}
+    if mean_by_lag.keys() <= {0}:  # no token is stale
         return metrics
-    return metrics | {f"mismatch/lag_{k}": mean for k, mean in by_lag.items()}
+    return metrics | {f"mismatch/lag_{lag}": mean for lag, mean in mean_by_lag.items()}
 
 
-def _scores_all(config: Config) -> bool:
-    """Whether a step's old log-probs are the learner's own, of all of its samples."""
+def _learner_computes_old_logprobs(config: Config) -> bool:
+    """Return whether the learner computes old log-probs for all samples of a step, instead of none or the engine's."""
     return config.recipe.old_policy != "rollout" and config.recipe.needs_old_logprobs(config.updates_per_step)
 
 
+class _SampleDifference(NamedTuple):
+    """How far one sample's rollout log-probs are from the learner's."""
+
+    engine: int
+    prompt_id: int  # id() of the Prompt
+    total: float  # the sum of |log-prob difference| over the sampled tokens
+    tokens: int
+
+
 class Differences:
-    """The |log-prob differences| of samples, by their engine. Collective; only rank 0 has the samples."""
+    """Collects the |log-prob differences| of samples, and averages them by engine.
+
+    Every method is collective. Only rank 0 has the samples.
+    """
 
     def __init__(self, mesh: Mesh) -> None:
+        """Start with no recorded log-prob differences."""
         self._mesh = mesh
-        self._of_samples: dict[int, tuple[int, int, float, int]] = {}  # id -> engine, id of the prompt, sum, tokens
-        self._has_diverged = False
+        self._by_sample: dict[int, _SampleDifference] = {}  # by id() of the Sample
+        self._has_diverged = False  # whether some log-prob of the learner was NaN or Inf
 
     def add(
         self, kept: Kept | None, count: int, numbers: Tensor, batch: Batch, logprobs: Tensor, version: int | None
     ) -> None:
-        """Take the learner's log-probs of this rank's sequences `numbers`, of `count` in all. Only samples whose tokens
-        are all by the weights of `version` count; None: all samples."""
+        """Record on rank 0 how far each sample's rollout log-probs are from the learner's `logprobs`. Collective.
+
+        `kept` holds `count` samples, and this rank's `batch` holds those with the indices `numbers`. Samples that
+        recipe.group_hook has added are ignored. Unless `version` is None, so are samples with a token by another
+        weight version. All ranks note whether `logprobs` has NaN or Inf.
+        """
         assert batch.rollout_logprobs is not None
-        own, rows = batch.mask > 0, torch.zeros(count, 3, dtype=torch.float64)
+        is_sampled = batch.mask > 0
+        rows = torch.zeros(count, 3, dtype=torch.float64)  # per sample: summed difference, tokens, non-finite tokens
         if self._mesh.reports:
-            columns = (logprobs.double() - batch.rollout_logprobs).abs(), own.double(), (~logprobs.isfinite()).double()
-            rows[numbers] = torch.stack([batch.of_sequences(torch.where(own, x, 0.0)) for x in columns], dim=1)
-        self._has_diverged |= bool(self._mesh.sum(rows)[:, 2].any())
-        for number, (total, tokens, _) in enumerate(rows.tolist() if kept else ()):
-            assert kept
-            if tokens and _is_by(sample := kept.sample(number), version):
-                self._of_samples[id(sample)] = sample.engine, id(kept.prompt(number)), total, int(tokens)
+            differences = (logprobs.double() - batch.rollout_logprobs).abs()
+            columns = (differences, is_sampled.double(), (~logprobs.isfinite()).double())
+            sums = [batch.of_sequences(torch.where(is_sampled, column, 0.0)) for column in columns]
+            rows[numbers] = torch.stack(sums, dim=1)
+        self._mesh.sum(rows)
+        self._has_diverged |= bool(rows[:, 2].any())
+        if not kept:
+            return
+        for number, (total, tokens, _) in enumerate(rows.tolist()):
+            if not tokens:
+                continue
+            sample = kept.sample(number)
+            if _is_comparable(sample, version):
+                prompt_id = id(kept.prompt(number))
+                self._by_sample[id(sample)] = _SampleDifference(sample.engine, prompt_id, total, int(tokens))
 
     def score(self, learner: Learner, kept: Kept | None) -> None:
+        """Scatter rank 0's samples, run the policy on them, and record their log-prob differences. Collective."""
         deal = scatter(learner, kept)
         if len(deal.plan):
-            self.add(
-                kept, len(deal.plan), deal.plan.numbers(deal.rank), deal.batch, learner.score(deal.whole())[0], None
-            )
+            numbers = deal.plan.numbers(deal.rank)
+            logprobs, _ = learner.score(deal.whole())
+            self.add(kept, len(deal.plan), numbers, deal.batch, logprobs, None)
 
     def of_engines(self) -> dict[int, Mismatch]:
-        """Raises MismatchError if the learner's own log-probs aren't finite."""
+        """Return on all ranks each engine's mismatch, averaged over the tokens of its recorded samples. Collective.
+
+        Raises MismatchError if the learner's own log-probs weren't finite.
+        """
         if self._has_diverged:
             raise MismatchError("the learner's log-probs are NaN or Inf: the weights have diverged, or a GPU is faulty")
-        found = {}
-        for engine, rows in groupby(sorted(self._of_samples.values()), itemgetter(0)):
-            _, prompts, totals, tokens = zip(*rows, strict=True)
-            mean = sum(totals) / sum(tokens)
-            found[engine] = Mismatch(math.inf if math.isnan(mean) else mean, sum(tokens), len(set(prompts)))
-        return self._mesh.broadcast(found)
+        mismatches = {}
+        for engine, group in groupby(sorted(self._by_sample.values()), attrgetter("engine")):
+            samples = list(group)
+            tokens = sum(sample.tokens for sample in samples)
+            mean = sum(sample.total for sample in samples) / tokens
+            prompts = len({sample.prompt_id for sample in samples})
+            mismatches[engine] = Mismatch(math.inf if math.isnan(mean) else mean, tokens, prompts)
+        return self._mesh.broadcast(mismatches)
 
 
 class Probe:
-    """Measures mismatch/probe, and has `judge` look at each engine's responses by the current weights.
+    """Compares each engine's log-probs with the learner's, has `judge` decide on them, and measures mismatch/probe.
 
-    It covers responses that the recipe may not learn from: an engine that serves nonsense answers everything wrongly,
-    and most recipes skip such groups. They are the rollout's probe and the first PROBE_TOKENS of each engine.
+    Only responses by the current weights are compared: those of the rollout's probe, and the first PROBE_TOKENS of each
+    engine. They include responses that the recipe may not learn from, because an engine that serves nonsense answers
+    everything wrongly, and most recipes skip such groups.
 
-    With the step's `batch` and `plan`, it also takes all log-probs that the step computes before its weights change,
-    scores none of those a second time, and waits for `complete`. Collective; only rank 0 has rollout and batch.
+    With the step's `batch` and `plan`, the probe also uses all log-probs that the step computes before its weights
+    change, scores none of those a second time, and judges in `complete`. Collective; only rank 0 has rollout and batch.
     """
 
     def __init__(
@@ -181,127 +229,177 @@ class Probe:
         judge: Judge = refuse,
         step: int = -1,
     ) -> None:
-        self._config, self._batch, self._plan, self._judge = config, batch, plan, judge
-        self._version = step if config.schedule.max_staleness else None
-        self._differences, self._of_probe = Differences(learner.mesh), Differences(learner.mesh)
-        self._scored: tuple[Deal, Deal] | None = None
+        """Score the rollout's probe and each engine's first samples, except those that the first update will run.
+
+        Without a `plan`, `judge` is called at once, and may raise. The default judge is also called at once if no
+        sample is left to the first update.
+        """
+        self._config = config
+        self._batch = batch
+        self._plan = plan  # None once `complete` has been called
+        self._judge = judge
+        self._version = step if config.schedule.max_staleness else None  # None: all samples are by the current weights
+        self._sample_differences = Differences(learner.mesh)
+        self._probe_differences = Differences(learner.mesh)
+        self._scored_batches: tuple[Deal, Deal] | None = None  # the rank's batch before and after `Learner.annotate`
         self.metrics: Metrics = {}
-        rest: Kept | None = None
-        left: set[int] = set()
+        to_score_now: Kept | None = None
+        deferred_ids: set[int] = set()  # id() of the samples whose log-probs the first update will compute
         if rollout:
             # An update doesn't run the responses that it rejects for their mismatch.
-            runs = _run_first(plan) if batch and plan and learner.recipe.rejection == "none" else []
-            left = {id(batch.sample(i)) for i in runs if batch and _is_by(batch.sample(i), self._version)}
-            rest = _all_of(_first_of_each_engine(rollout, self._version), without=left)
-        self._differences.score(learner, rest)
-        has_probe, waits = learner.mesh.broadcast((bool(rollout and rollout.probe), bool(left)))
+            if batch and plan and learner.recipe.rejection == "none":
+                update_samples = [batch.sample(i) for i in _first_update_sequences(plan)]
+                deferred_ids = {id(sample) for sample in update_samples if _is_comparable(sample, self._version)}
+            to_score_now = _samples_to_score(_first_samples_of_engines(rollout, self._version), without=deferred_ids)
+        self._sample_differences.score(learner, to_score_now)
+        has_probe, has_deferred = learner.mesh.broadcast((bool(rollout and rollout.probe), bool(deferred_ids)))
         if has_probe:
-            self._of_probe.score(learner, _all_of(rollout.probe) if rollout else None)
-        if plan is None or (judge is refuse and not waits):
-            self._check()
+            self._probe_differences.score(learner, _samples_to_score(rollout.probe) if rollout else None)
+        if plan is None or (judge is refuse and not has_deferred):
+            self._judge_engines()
 
     def add_scored(self, sampled: Deal, learned: Deal) -> None:
-        """Note the deals before and after `annotate`: the old log-probs are complete with the first update."""
-        self._scored = (sampled, learned) if _scores_all(self._config) else None
+        """Remember the rank's batch before and after `Learner.annotate`, if the learner computes old log-probs.
+
+        `complete` compares those log-probs with the engines', because the first update may still have to fill some in.
+        """
+        self._scored_batches = (sampled, learned) if _learner_computes_old_logprobs(self._config) else None
 
     def complete(self, update: Update | None = None) -> Update | None:
-        """Judge, with the log-probs of the step's first update if it has one; later calls pass. Returns the update."""
-        plan, self._plan = self._plan, None
+        """Add the step's own log-probs to the comparison, call the judge, which may raise, and return `update`.
+
+        These are the old log-probs if the learner computed them, else those of `update`, the step's first update. Later
+        calls do nothing, and neither does a probe without a plan.
+        """
+        plan = self._plan
+        self._plan = None
         if plan is None:
             return update
-        if self._scored:
-            sampled, logprobs = self._scored[0], self._scored[1].batch.old_logprobs
+        differences = self._sample_differences
+        if self._scored_batches:
+            sampled, learned = self._scored_batches
+            logprobs = learned.batch.old_logprobs
             assert logprobs is not None
-            numbers = plan.numbers(sampled.rank)
-            self._differences.add(self._batch, len(plan), numbers, sampled.batch, logprobs, self._version)
+            differences.add(self._batch, len(plan), plan.numbers(sampled.rank), sampled.batch, logprobs, self._version)
         elif update:
             share = update.share
             assert share.numbers is not None
-            self._differences.add(self._batch, len(plan), share.numbers, share.batch, update.logprobs, self._version)
-        self._check()
+            differences.add(self._batch, len(plan), share.numbers, share.batch, update.logprobs, self._version)
+        self._judge_engines()
         return update
 
-    def _check(self) -> None:
-        """An engine counts with the worse of its samples and its probe, so that neither dilutes the other."""
-        of_samples, of_probe = self._differences.of_engines(), self._of_probe.of_engines()
-        can_agree, worse = not is_truncated(self._config.rollout), dict(of_probe)
-        for engine, one in of_samples.items():
-            if one.exceeds(worse.get(engine, Mismatch(-1, 0, 0)).mean if can_agree else math.inf):
-                worse[engine] = one
-        self._judge(worse, mismatch_limit(self._config))
-        if shown := [*(of_probe or of_samples).values()]:
-            total = sum(one.mean * one.tokens for one in shown)
-            self.metrics = {"mismatch/probe": total / sum(one.tokens for one in shown)}
+    def _judge_engines(self) -> None:
+        """Pass each engine's mismatch to the judge, which may raise, and then set mismatch/probe in `metrics`.
+
+        An engine is judged on the worse of its samples and its probe, so that neither dilutes the other. Samples from
+        a truncated distribution count only if their log-probs aren't finite. The metric is the mean over the probe's
+        tokens or, without a probe, over the samples' tokens.
+        """
+        sample_mismatches = self._sample_differences.of_engines()
+        probe_mismatches = self._probe_differences.of_engines()
+        samples_are_truncated = is_truncated(self._config.rollout)
+        worst = dict(probe_mismatches)
+        for engine, mismatch in sample_mismatches.items():
+            if samples_are_truncated:
+                is_worse = not math.isfinite(mismatch.mean)
+            else:
+                is_worse = engine not in probe_mismatches or mismatch.exceeds(probe_mismatches[engine].mean)
+            if is_worse:
+                worst[engine] = mismatch
+        self._judge(worst, mismatch_limit(self._config))
+        reported = list((probe_mismatches or sample_mismatches).values())
+        if reported:
+            total = sum(mismatch.mean * mismatch.tokens for mismatch in reported)
+            self.metrics = {"mismatch/probe": total / sum(mismatch.tokens for mismatch in reported)}
 
 
-def _is_by(sample: Sample, version: int | None) -> bool:
-    """Whether an engine is judged on this sample: it is a prompt's own, and by this version of the weights."""
+def _is_comparable(sample: Sample, version: int | None) -> bool:
+    """Return whether an engine may be judged on this sample.
+
+    It may unless recipe.group_hook added the sample, or a weight version other than `version` sampled one of its
+    tokens. None accepts every version.
+    """
     return not sample.added and (version is None or bool((sample.weight_versions == version).all()))
 
 
-def _first_of_each_engine(rollout: Rollout, version: int | None) -> list[SampleGroup]:
-    """Return each engine's first samples by these weights, in whole groups, and any whose log-probs aren't finite."""
-    tokens, chosen = Counter[int](), []
+def _first_samples_of_engines(rollout: Rollout, version: int | None) -> list[SampleGroup]:
+    """Return each engine's first samples by this weight version, group by group, until the engine has PROBE_TOKENS.
+
+    Replaced groups count too. Every sample whose rollout log-probs aren't finite is included as well.
+    """
+    tokens_by_engine = Counter[int]()
+    chosen_groups = []
     for group in (*rollout.groups, *rollout.replaced):
-        wanted = [
-            one
-            for one in group.samples
-            if (tokens[one.engine] < PROBE_TOKENS and _is_by(one, version))
-            or not np.isfinite(one.rollout_logprobs).all()
+        chosen_samples = [
+            sample
+            for sample in group.samples
+            if (tokens_by_engine[sample.engine] < PROBE_TOKENS and _is_comparable(sample, version))
+            or not np.isfinite(sample.rollout_logprobs).all()
         ]
-        for sample in wanted:
-            tokens[sample.engine] += sample.own_tokens
-        chosen += [SampleGroup(group.prompt, wanted)] if wanted else []
-    return chosen
+        for sample in chosen_samples:
+            tokens_by_engine[sample.engine] += sample.own_tokens
+        if chosen_samples:
+            chosen_groups.append(SampleGroup(group.prompt, chosen_samples))
+    return chosen_groups
 
 
-def _run_first(plan: Plan) -> list[int]:
-    """Return the sequences that the step's first update runs."""
-    first = next((update for i, update in enumerate(plan.updates) if plan.of_update(i).any()), [])
-    responses = plan.responses.tolist()
-    return [i for cuts in first for cut in cuts for i in cut if responses[i]]
+def _first_update_sequences(plan: Plan) -> list[int]:
+    """Return the indices of the sequences that the step's first non-empty update runs, on all ranks."""
+    first_update = next((update for i, update in enumerate(plan.updates) if plan.of_update(i).any()), [])
+    response_tokens = plan.responses.tolist()
+    micro_batches = [micro_batch for rank_micro_batches in first_update for micro_batch in rank_micro_batches]
+    return [i for micro_batch in micro_batches for i in micro_batch if response_tokens[i]]
 
 
 def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | None, judge: Judge = refuse) -> Metrics:
-    """Return eval/* of the policy on some evaluation samples: entropy, agreement with the engine, KL to the reference.
+    """Score some evaluation samples with the learner, call `judge` on the engines' mismatch, and return eval/* metrics.
 
-    The KL, if there is a reference, is k1 and k3 per token, and kl_sequence, the log-ratio of whole responses. Empty if
-    the sampling temperature differs from the one that the policy is trained at; without the agreement if the evaluation
-    truncates. Collective; only rank 0 has the groups.
+    The metrics are the policy's entropy, its mismatch with the engines unless the evaluation uses top-p or top-k, and
+    its KL to the reference if there is one: k1 and k3 per token, and kl_sequence, the log-ratio of whole responses.
+    Nothing is scored or returned if the evaluation's temperature differs from the training temperature. Collective;
+    only rank 0 has the groups.
     """
     if used_temperature(config.eval.temperature) != used_temperature(config.rollout.temperature):
         return {}
-    kept = None if groups is None else _all_of(probed_evaluation(groups))
-    deal, differences = scatter(learner, kept), Differences(learner.mesh)
+    kept = None if groups is None else _samples_to_score(probed_evaluation(groups))
+    deal = scatter(learner, kept)
+    differences = Differences(learner.mesh)
     logprobs, entropy = learner.score(deal.whole())
     differences.add(kept, len(deal.plan), deal.plan.numbers(deal.rank), deal.batch, logprobs, None)
     judge(differences.of_engines(), mismatch_limit(config, config.eval))
-    sums, response = Sums(learner.mesh), deal.batch.mask > 0
+    sums = Sums(learner.mesh)
+    is_sampled = deal.batch.mask > 0
     assert deal.batch.rollout_logprobs is not None
     add_mismatch(sums, logprobs, deal.batch.rollout_logprobs, deal.batch.mask)
-    sums.add("entropy", entropy[response])
+    sums.add("entropy", entropy[is_sampled])
     if learner.reference is not None:
-        reference, _ = learner.score(deal.whole(), reference=True)
+        ref_logprobs, _ = learner.score(deal.whole(), reference=True)
         for estimator in ("k1", "k3"):
-            sums.add(f"kl_{estimator}", kl_estimate(estimator, logprobs, reference)[response])
-        sums.add("kl_sequence", deal.batch.of_sequences((logprobs - reference).double() * deal.batch.mask))
-    measured = mismatch_metrics(sums.reduce())
-    agreement = {} if is_truncated(config.eval) else measured
-    means = [name for name in ("entropy", "kl_k1", "kl_k3", "kl_sequence") if name in sums]
-    return {f"eval/{name}": value for name, value in agreement.items()} | {f"eval/{n}": sums.mean(n) for n in means}
+            sums.add(f"kl_{estimator}", kl_estimate(estimator, logprobs, ref_logprobs)[is_sampled])
+        sums.add("kl_sequence", deal.batch.of_sequences((logprobs - ref_logprobs).double() * deal.batch.mask))
+    mismatch = mismatch_metrics(sums.reduce())
+    metrics: Metrics = {}
+    if not is_truncated(config.eval):
+        metrics |= {f"eval/{name}": value for name, value in mismatch.items()}
+    for name in ("entropy", "kl_k1", "kl_k3", "kl_sequence"):
+        if name in sums:
+            metrics[f"eval/{name}"] = sums.mean(name)
+    return metrics
 
 
 def probed_evaluation(groups: list[SampleGroup]) -> list[SampleGroup]:
-    """Return the first PROBE_GROUPS groups, and the first of each engine that has none of them."""
-    chosen, engines = [], set[int]()
-    for place, group in enumerate(groups):
-        own = {sample.engine for sample in group.samples}
-        chosen += [group] if place < PROBE_GROUPS or own - engines else []
-        engines |= own
-    return chosen
+    """Return the evaluation's groups that the learner scores: the first PROBE_GROUPS, and each engine's first group."""
+    chosen_groups = []
+    seen_engines: set[int] = set()
+    for index, group in enumerate(groups):
+        engines = {sample.engine for sample in group.samples}
+        if index < PROBE_GROUPS or engines - seen_engines:
+            chosen_groups.append(group)
+        seen_engines |= engines
+    return chosen_groups
 
 
-def _all_of(groups: list[SampleGroup], without: Set[int] = frozenset()) -> Kept:
-    """The samples of these groups, to be scored; not those whose id is in `without`."""
+def _samples_to_score(groups: list[SampleGroup], without: Set[int] = frozenset()) -> Kept:
+    """Select all samples of these groups for scoring, with advantage 0, except those whose id() is in `without`."""
     keep = [id(sample) not in without for group in groups for sample in group.samples]
     return Kept(groups, Credit(torch.tensor(keep, dtype=torch.bool), torch.zeros(len(keep))))

@@ -23,7 +23,8 @@ from megarl.ops.linear import listed_logprobs
 from megarl.ops.linear_loss import TileLoss, linear_loss
 from megarl.ops.transfer import upload
 
-TokenLoss = Callable[[Tensor, torch.device], TileLoss]  # i64[K], response tokens of the batch -> their loss, in parts
+# (indices i64[K] of response tokens in the batch, device) -> the function that computes their loss, tile by tile
+TokenLoss = Callable[[Tensor, torch.device], TileLoss]
 
 
 def policy_head(
@@ -37,18 +38,22 @@ def policy_head(
     top_k: int = 0,
     loss: TokenLoss | None = None,
 ) -> Head:
-    """Return a head: hidden states of a micro-batch -> (log-probs, entropies) of response tokens, 0 elsewhere; with
-    `top_k`, also their KL to the teacher. `dtype` is that of the logits.
+    """Return a function that applies the output layer to the hidden states of a micro-batch.
 
-    With `loss`, the head's last output is the loss, and it adds the output layer's gradient to main_grad at once.
+    The function returns (log-probs, entropies) of the response tokens, 0 elsewhere, and with `top_k` also their KL to
+    the teacher. `dtype` is that of the logits. With `loss`, its last output is the loss, and it adds the output
+    layer's gradient to main_grad at once.
     """
     scale = _loss_scale(module, mesh.device) if loss else None
 
     def head(hidden: Tensor, micro: MicroBatch) -> Outputs:
-        ids, teacher = _likeliest(batch, micro, top_k, vocab_size) if top_k else (None, None)
+        """Return per-token (log-probs, entropies), followed by the loss or the top-k KL if either was requested."""
+        teacher_ids = teacher_logprobs = None
+        if top_k:
+            teacher_ids, teacher_logprobs = _teacher_top_k(batch, micro, top_k, vocab_size)
         allowed = batch.allowed(micro.token.flatten(), vocab_size)
-        if allowed and ids is not None and teacher is not None:
-            teacher = within_grammar(ids, teacher, *allowed)
+        if allowed and teacher_ids is not None and teacher_logprobs is not None:
+            teacher_logprobs = within_grammar(teacher_ids, teacher_logprobs, *allowed)
         keep = (micro.of_token(batch.mask) > 0).flatten()
         given = hidden.flatten(0, 1), output_weight(module), upload(micro.targets, hidden.device).flatten()
         options: dict[str, Any] = {
@@ -63,43 +68,55 @@ def policy_head(
         }
         if loss:
             of_tile = loss(micro.token.flatten()[keep], hidden.device)
-            logprobs, entropy, total = linear_loss(*given, of_tile, scale=scale, **options)
-            return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape), total
-        logprobs, entropy, listed = listed_logprobs(*given, listed=ids, **options)
-        more = [] if teacher is None else [top_k_kl(listed, upload(teacher, hidden.device))]
-        return tuple(values.view(micro.targets.shape) for values in (logprobs, entropy, *more))
+            logprobs, entropy, total_loss = linear_loss(*given, of_tile, scale=scale, **options)
+            return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape), total_loss
+        logprobs, entropy, top_k_logprobs = listed_logprobs(*given, listed=teacher_ids, **options)
+        outputs = [logprobs, entropy]
+        if teacher_logprobs is not None:
+            outputs.append(top_k_kl(top_k_logprobs, upload(teacher_logprobs, hidden.device)))
+        return tuple(values.view(micro.targets.shape) for values in outputs)
 
     return head
 
 
 def value_head(output: Tensor, micro: MicroBatch) -> Outputs:
+    """Return the critic's output [B, S, 1] as the only per-token output: its values [B, S]."""
     return (output.squeeze(-1),)
 
 
 def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
-    """Return the recipe's loss on the micro-batches of an update, from the outputs of `policy_head`."""
-    inputs, sequence, prompt = _loss_inputs(recipe, share), share.batch.sequence_of_token, share.batch.prompt_of_token
+    """Return a function that computes the recipe's loss on one micro-batch of `share` from `policy_head`'s outputs."""
+    inputs = _loss_inputs(recipe, share)
+    sequence = share.batch.sequence_of_token
+    prompt = share.batch.prompt_of_token
 
     def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
+        """Return the policy loss of a micro-batch from the head's log-probs, entropies and, if present, top-k KL."""
         logprobs, entropy, *divergence = outputs
 
-        def of_token(values: Tensor) -> Tensor:
+        def to_device(values: Tensor) -> Tensor:
+            """Return the micro-batch's entries of a per-token array of the batch, flat and on the device."""
             return upload(micro.of_token(values), logprobs.device).flatten()
 
-        def counted(index: Tensor) -> Tensor:  # renumbered from 0: no need to ask the device for the maximum
+        def renumbered(index: Tensor) -> Tensor:
+            """Return the micro-batch's entries of a per-token index, renumbered from 0, flat and on the device.
+
+            With dense numbers, the loss needn't ask the device for their maximum.
+            """
             return upload(micro.of_token(index).unique(return_inverse=True)[1], logprobs.device).flatten()
 
+        responses = None
+        if recipe.token_objective:
+            responses = response_places(micro.of_token(share.batch.mask), micro.of_token(sequence), micro.token)
         tokens = Tokens(
             logprobs=logprobs.flatten(),
             entropy=entropy.flatten(),
-            sequence=counted(sequence),
-            prompt=counted(prompt),
+            sequence=renumbered(sequence),
+            prompt=renumbered(prompt),
             top_k_kl=divergence[0].flatten() if divergence else None,
-            responses=response_places(micro.of_token(share.batch.mask), micro.of_token(sequence), micro.token)
-            if recipe.token_objective
-            else None,
+            responses=responses,
             of_step=share.of_step,
-            **{name: of_token(values) for name, values in inputs.items()},
+            **{name: to_device(values) for name, values in inputs.items()},
         )
         return policy_loss(recipe, tokens)
 
@@ -107,30 +124,43 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
 
 
 def token_loss_of(recipe: Recipe, share: Share) -> TokenLoss:
-    """Return the loss of an update for `policy_head` to compute; the recipe must pass `is_per_token`."""
+    """Return the recipe's loss on `share` in the form that `policy_head` computes inside the output layer, by tiles.
+
+    The recipe must pass `is_per_token`.
+    """
     inputs = _loss_inputs(recipe, share)
 
-    def of_tokens(tokens: Tensor, device: torch.device) -> TileLoss:
+    def make_tile_loss(tokens: Tensor, device: torch.device) -> TileLoss:
+        """Upload the loss's inputs for these tokens of the batch; return the loss function of a tile of them."""
         table = upload(torch.stack([values[tokens].float() for values in inputs.values()]), device)
 
         def loss(logprobs: Tensor, entropy: Tensor, rows: slice) -> Tensor:
-            given: dict[str, Any] = {"sequence": None, "prompt": None, **dict(zip(inputs, table[:, rows], strict=True))}
-            return policy_loss(recipe, _TileTokens(logprobs=logprobs, entropy=entropy, **given))
+            """Return the summed policy loss of one tile, which holds the `rows` of the uploaded tokens."""
+            tile_inputs: dict[str, Any] = {"sequence": None, "prompt": None}
+            tile_inputs.update(zip(inputs, table[:, rows], strict=True))
+            return policy_loss(recipe, _TileTokens(logprobs=logprobs, entropy=entropy, **tile_inputs))
 
         return loss
 
-    return of_tokens
+    return make_tile_loss
 
 
 class _TileTokens(Tokens):
-    """Response tokens only. A tile cuts through sequences, so it has no `sequence`: a loss that reads it must fail."""
+    """The tokens of one tile, all of which are response tokens.
+
+    A tile cuts through sequences, so its `sequence` is None: a loss that reads that field must fail.
+    """
 
     def on_mask(self, values: Tensor) -> Tensor:
+        """Return the values unchanged, since every token of a tile is on the loss mask."""
         return values
 
 
 def _loss_inputs(recipe: Recipe, share: Share) -> dict[str, Tensor]:
-    """Return the fields of `Tokens` that are known before an update, f[T] each."""
+    """Return by name the fields of `Tokens` that are known before an update's forward pass, f[T] each.
+
+    Fields that the batch lacks are left out. So are the old log-probs if the update's own log-probs equal them.
+    """
     assert share.weights is not None, "weights are those of an update"
     batch = share.batch
     inputs = {
@@ -149,30 +179,39 @@ def _loss_inputs(recipe: Recipe, share: Share) -> dict[str, Tensor]:
 
 
 def _loss_scale(module: Stage, device: torch.device) -> Tensor:
-    """f32[]: the factor by which Megatron's schedule multiplies a loss before its backward pass."""
-    one, scaled = torch.ones((), device=device), module.config.grad_scale_func
-    return scaled(one).reshape(()) if scaled else one
+    """Return f32[]: the factor by which Megatron's schedule multiplies a loss before its backward pass."""
+    unit_loss = torch.ones((), device=device)
+    scale_loss = module.config.grad_scale_func
+    return scale_loss(unit_loss).reshape(()) if scale_loss else unit_loss
 
 
 def value_loss_of(recipe: Recipe, share: Share) -> Loss:
-    """Return the critic's loss on the micro-batches of an update, from the outputs of `value_head`."""
+    """Return a function that computes the critic's loss on one micro-batch of `share` from `value_head`'s outputs."""
     old_values, returns = share.batch.values, share.batch.returns
     assert old_values is not None and returns is not None
-    weights = share.batch.mask / share.tokens  # the mean over tokens
+    weights = share.batch.mask / share.tokens  # the loss is the mean over the update's response tokens
 
     def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
+        """Return a micro-batch's part of the update's mean value loss, from the critic's values."""
         (values,) = outputs
-        old, target, weight = (upload(micro.of_token(x), values.device) for x in (old_values, returns, weights))
-        return value_loss(recipe, values, old, target, weight)
+        micro_old_values = upload(micro.of_token(old_values), values.device)
+        micro_returns = upload(micro.of_token(returns), values.device)
+        micro_weights = upload(micro.of_token(weights), values.device)
+        return value_loss(recipe, values, micro_old_values, micro_returns, micro_weights)
 
     return loss
 
 
-def _likeliest(batch: Batch, micro: MicroBatch, top_k: int, vocabulary: int) -> tuple[Tensor, Tensor]:
-    """Return the teacher's likeliest tokens and their log-probs, [N, k] each; -inf for one that the policy lacks."""
+def _teacher_top_k(batch: Batch, micro: MicroBatch, top_k: int, vocab_size: int) -> tuple[Tensor, Tensor]:
+    """Return (ids, log-probs) of the served teacher's k likeliest tokens at each of a micro-batch's N positions.
+
+    Both are [N, k]. An entry has the id 0 and the log-prob -inf if the policy's vocabulary lacks its token, if its
+    position is not in the loss, or if the batch has no teacher's outputs.
+    """
     tokens = micro.token.flatten().clamp(min=0)
     if batch.teacher_ids is None or batch.teacher_logprobs is None:
         return torch.zeros(len(tokens), top_k, dtype=torch.int64), torch.full((len(tokens), top_k), -torch.inf)
-    ids, counts = batch.teacher_ids[tokens].long(), (micro.of_token(batch.mask) > 0).flatten()[:, None]
-    is_listed = counts & (ids < vocabulary)
+    ids = batch.teacher_ids[tokens].long()
+    is_in_loss = (micro.of_token(batch.mask) > 0).flatten()[:, None]
+    is_listed = is_in_loss & (ids < vocab_size)
     return ids * is_listed, torch.where(is_listed, batch.teacher_logprobs[tokens, 1:], -torch.inf)

@@ -22,7 +22,7 @@ from megarl.runtime.phases import get_on
 
 Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch
 Head = Callable[[Tensor, MicroBatch], Outputs]  # the model's output of a micro-batch -> Outputs
-Loss = Callable[[Outputs, MicroBatch], Tensor]  # Outputs of a micro-batch -> sum
+Loss = Callable[[Outputs, MicroBatch], Tensor]  # Outputs of a micro-batch -> the sum of its tokens' losses
 
 
 def run_pass(
@@ -36,45 +36,56 @@ def run_pass(
     routes: Routes | None = None,
     images: PassImages | None = None,
 ) -> tuple[Tensor, float]:
-    """Run `chunks`, this rank's part of a model; return the head's outputs and the loss of all ranks. Collective.
+    """Run `chunks`, this rank's part of a model, over the micro-batches with Megatron's schedule. Collective.
 
-    The outputs are f32[width, T], 0 on ranks that don't hold the last stage. With `loss` the pass also runs backward,
-    and leaves the gradient in the model's main_grad. `routes` records the chosen experts; routes in the batch are
-    followed. Nothing here waits for the device between micro-batches.
+    Return (the head's first `width` outputs f32[width, T] on the CPU, the loss summed over all ranks). The outputs are
+    0 on ranks that don't hold the last stage. With `loss` the pass also runs backward, and leaves the gradient in the
+    model's main_grad. `routes` records the experts that the routers choose; routes in the batch are replayed. Nothing
+    here waits for the device between micro-batches.
 
     With loss="in head", the head returns one more output: the loss of this context-parallel rank's tokens.
     """
-    result = torch.zeros(width, len(batch.tokens), device=mesh.device)
-    total = torch.zeros(1, dtype=torch.float64, device=mesh.device)
-    balances = loss is not None and chunks[0].config.router_aux_loss
+    batch_outputs = torch.zeros(width, len(batch.tokens), device=mesh.device)
+    total_loss = torch.zeros(1, dtype=torch.float64, device=mesh.device)
+    has_aux_loss = loss is not None and chunks[0].config.router_aux_loss
 
     def forward_step(iterator: Iterator[MicroBatch], model: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
+        """Run one model chunk on the next micro-batch; return (its output, the loss function for Megatron to call)."""
         micro = next(iterator)
         get_on()
-        own, rejoin = _context_part(mesh, micro)
-        packed = _packed(micro, mesh.device)
+        cp_part, gather_parts = _context_parallel_part(mesh, micro)
+        packed = _packed_sequences(micro, mesh.device)
         if packed and batch.routes is not None:
-            packed.routes = upload(of_micro_batch(batch.routes, own, mesh, model.config), mesh.device)
-        padding = upload(padding_mask(own, mesh, model.module).contiguous(), mesh.device) if balances else None
-        inputs = images.add_to(packed, micro, own) if images and packed else own.inputs
+            packed.routes = upload(of_micro_batch(batch.routes, cp_part, mesh, model.config), mesh.device)
+        padding = upload(padding_mask(cp_part, mesh, model.module).contiguous(), mesh.device) if has_aux_loss else None
+        inputs = images.add_to(packed, micro, cp_part) if images and packed else cp_part.inputs
         # No positions: only learned position embeddings need them, and no model family has these.
         output = model(upload(inputs, mesh.device), None, None, packed_seq_params=packed, padding_mask=padding)
         if packed and routes:
-            routes.keep(own, packed)
+            routes.keep(cp_part, packed)
 
         def loss_function(output: Tensor) -> tuple[Tensor, Tensor, dict[str, Any]]:
-            found = head(output, own)
-            outputs = tuple(rejoin(values) for values in found[:width])
-            value = loss(outputs, micro) if callable(loss) else found[width] if loss else outputs[0].sum() * 0
-            real = (micro.token >= 0).flatten().nonzero().flatten()
-            values = torch.stack(outputs).detach().float().flatten(1)[:, upload(real, mesh.device)]
-            result.index_copy_(1, upload(micro.token.flatten()[real], mesh.device), values)
-            total.add_(value.detach())
-            return value, torch.zeros((), dtype=torch.int, device=output.device), {}
+            """Apply the head and the loss to the last stage's output, and add both results to those of the pass.
+
+            Return what Megatron expects: (the micro-batch's loss, a token count of 0, no metrics).
+            """
+            head_outputs = head(output, cp_part)
+            outputs = tuple(gather_parts(values) for values in head_outputs[:width])
+            if callable(loss):
+                micro_loss = loss(outputs, micro)
+            elif loss == "in head":
+                micro_loss = head_outputs[width]
+            else:
+                micro_loss = outputs[0].sum() * 0
+            real_positions = (micro.token >= 0).flatten().nonzero().flatten()  # neither padding nor repeated
+            real_outputs = torch.stack(outputs).detach().float().flatten(1)[:, upload(real_positions, mesh.device)]
+            batch_outputs.index_copy_(1, upload(micro.token.flatten()[real_positions], mesh.device), real_outputs)
+            total_loss.add_(micro_loss.detach())
+            return micro_loss, torch.zeros((), dtype=torch.int, device=output.device), {}
 
         return output, loss_function
 
-    if balances:
+    if has_aux_loss:
         weigh_balance(chunks[0].config, mesh, sum(int((micro.computed >= 0).sum()) for micro in micros))
     with torch.set_grad_enabled(loss is not None):
         get_forward_backward_func()(
@@ -88,14 +99,16 @@ def run_pass(
         )
     for chunk in chunks:  # a later pipeline stage would keep its last input, and that input's gradient
         get_attr_wrapped_model(chunk, "set_input_tensor")(None)
-    counts = mesh.tp_rank == 0 if loss == "in head" else mesh.reports
-    return result.cpu(), float(mesh.sum(total.cpu() * counts))
+    # Count each token's loss once. In the head, each context-parallel rank has computed only its part of the loss.
+    contributes_loss = mesh.tp_rank == 0 if loss == "in head" else mesh.reports
+    return batch_outputs.cpu(), float(mesh.sum(total_loss.cpu() * contributes_loss))
 
 
-def _context_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[Tensor], Tensor]]:
-    """Return this context-parallel rank's part of a micro-batch, and what joins all ranks' values to [1, S].
+def _context_parallel_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[Tensor], Tensor]]:
+    """Return (this context-parallel rank's part of a micro-batch, a function that gathers all ranks' values to [1, S]).
 
-    A loss of whole sequences is then computed by every rank, and its gradient goes back to its own part.
+    After the gather, every rank computes the loss of whole sequences, and the gradient flows back to the rank's part.
+    Without context parallelism, the part is the whole micro-batch and the function is the identity.
     """
     if mesh.cp_size == 1:
         return micro, lambda values: values
@@ -103,14 +116,16 @@ def _context_part(mesh: Mesh, micro: MicroBatch) -> tuple[MicroBatch, Callable[[
     parts = context_parts(micro.cu_seqlens, mesh.cp_size, is_tree=micro.prefix is not None)
     order = upload(parts.flatten().argsort(), mesh.device)
 
-    def rejoin(values: Tensor) -> Tensor:
-        ranks = gather_from_sequence_parallel_region(
+    def gather_parts(values: Tensor) -> Tensor:
+        """All-gather per-token values over the context-parallel group; return [1, S], in the micro-batch's order."""
+        gathered = gather_from_sequence_parallel_region(
             values.flatten(), tensor_parallel_output_grad=False, group=mesh.cp_group
         )
-        return ranks[order].unsqueeze(0)
+        return gathered[order].unsqueeze(0)
 
-    return micro.part(parts[mesh.cp_rank]), rejoin
+    return micro.part(parts[mesh.cp_rank]), gather_parts
 
 
-def _packed(micro: MicroBatch, device: torch.device) -> PackedSequences | None:
+def _packed_sequences(micro: MicroBatch, device: torch.device) -> PackedSequences | None:
+    """Return the model's `packed_seq_params` for a packed micro-batch, or None for a padded one."""
     return None if micro.cu_seqlens is None else PackedSequences.of(micro.cu_seqlens, micro.prefix, device)

@@ -10,35 +10,49 @@ from megarl.learner.modules.routing import engine_routes
 
 
 def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = False) -> Deal:
-    """Return this rank's part of a step's sequences. Collective; only rank 0's `sequences` count.
+    """Plan a step's updates and micro-batches on rank 0, send each rank its sequences, and return this rank's batch.
 
-    `to_learn`: sequences without a gradient are counted but sent nowhere, unless their KL is to be measured.
+    Collective; only rank 0's `sequences` are read. With `to_learn`, sequences that would have no gradient count in the
+    loss's denominator but are sent to no rank, unless their KL is to be measured.
     """
-    config, schedule, mesh = learner.config.learner, learner.config.schedule, learner.mesh
+    mesh = learner.mesh
     plan = parts = None
     if mesh.rank == 0:
         assert sequences is not None
-        is_costly = mesh.cp_size > 1 and mesh.device.type == "cuda"
-        rules = Rules(
-            mesh.dp_size,
-            config.micro_batch_tokens,
-            config.packing,
-            learner.share_prompts,
-            pairs=learner.recipe.objective == "dpo",
-            multiple=learner.token_multiple,
-            pad_each=mesh.cp_size > 1,
-            minibatch_prompts=schedule.minibatch_prompts,
-            needs_advantage=to_learn
-            and needs_advantage(learner.recipe)
-            and learner.reference is None
-            and not learner.is_taught
-            and not config.router_aux_loss,
-            worth_sharing=WORTH_EXCHANGING if is_costly else WORTH_SHARING,
-        )
-        plan = make_plan(sequences, rules)
+        plan = make_plan(sequences, _planning_rules(learner, to_learn))
         parts = (sequences.select(plan.numbers(rank)) for rank in range(mesh.dp_size))
-    plan, part = mesh.broadcast(plan), mesh.scatter(parts)
+    plan = mesh.broadcast(plan)
+    part = mesh.scatter(parts)
     batch = part.batch()
     if isinstance(part, Samples) and part.routes is not None:
         batch.routes = engine_routes(learner.policy.module, part.routes, batch.cu_seqlens, batch.parents)
     return Deal(plan, mesh.dp_rank, batch)
+
+
+def _planning_rules(learner: Learner, to_learn: bool) -> Rules:
+    """Return the rules for cutting a step into updates and micro-batches, from the learner's config, layout and recipe.
+
+    With `to_learn`, the rules skip sequences with advantage 0 if neither the loss nor a KL metric needs them.
+    """
+    config = learner.config.learner
+    mesh = learner.mesh
+    is_sharing_costly = mesh.cp_size > 1 and mesh.device.type == "cuda"
+    skips_zero_advantage = (
+        to_learn
+        and needs_advantage(learner.recipe)
+        and learner.reference is None
+        and not learner.is_taught
+        and not config.router_aux_loss
+    )
+    return Rules(
+        mesh.dp_size,
+        config.micro_batch_tokens,
+        config.packing,
+        learner.share_prompts,
+        pairs=learner.recipe.objective == "dpo",
+        multiple=learner.token_multiple,
+        pad_each=mesh.cp_size > 1,
+        minibatch_prompts=learner.config.schedule.minibatch_prompts,
+        needs_advantage=skips_zero_advantage,
+        worth_sharing=WORTH_EXCHANGING if is_sharing_costly else WORTH_SHARING,
+    )
