@@ -1,15 +1,15 @@
 """Grade responses as they arrive, with one reward or a weighted sum.
 
-This process does extraction, exact comparison and guards. Everything else goes to workers that can be killed, each
-distinct answer once. A worker has a memory cap and a budget of CPU time: a verdict must not depend on how busy the
-machine is.
+This process extracts answers, compares them exactly and applies the guards. All other work goes to worker processes,
+which can be killed, and each distinct answer goes there only once. A worker has a memory cap and a budget of CPU time,
+because a verdict must not depend on how busy the machine is.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
@@ -27,12 +27,12 @@ from megarl.workers.process import Node
 
 CACHED_VERDICTS = 1 << 14
 MAX_REFERENCE_CHARACTERS = 4096
-CORES_PER_WORKER = 4  # the other cores are for engines, ranks and the thread that asks the workers
-MOST_WORKERS = 16
-MAX_CACHED_CHARACTERS = 1024  # longest answer or reference whose verdict is cached
+CORES_PER_WORKER = 4  # the other cores are for engines, ranks and the thread that calls the workers
+MAX_WORKERS = 16
+MAX_CACHED_CHARACTERS = 1024  # the longest answer or ground truth whose verdict is cached
 
 T = TypeVar("T")
-Question = tuple[str, str]  # extracted answer, reference answer
+Question = tuple[str, str]  # (extracted answer, ground truth), which a reward compares
 Progress = Callable[[int], object]  # called with the number of responses in the batch that have a verdict
 
 
@@ -49,35 +49,43 @@ class Verdict:
 
 
 def worker_count(cores: int) -> int:
-    """Return the number of workers for a pool that shares the machine with other work."""
-    return min(max(cores // CORES_PER_WORKER, 1), MOST_WORKERS)
+    """Return how many reward workers to run on a machine with this many cores, which it shares with other work."""
+    return min(max(cores // CORES_PER_WORKER, 1), MAX_WORKERS)
 
 
 class Group:
-    """The responses to one prompt. A batched reward waits until each was given to `submit` or `skip`."""
+    """The responses to one prompt. A batched reward waits until all were passed to the pool's `submit` or `skip`."""
 
     def __init__(self, prompt: Prompt, size: int, state: TrainerState | None = None) -> None:
-        self.prompt, self.state = prompt, state or TrainerState()
+        self.prompt = prompt
+        self.state = state or TrainerState()
         self.completions: dict[int, Completion] = {}
-        self.complete = asyncio.Event()
-        self.calls: dict[str, asyncio.Task[dict[int, Score]]] = {}  # of each batched reward
-        self._missing = size
+        self.complete = asyncio.Event()  # set once all `size` responses have been added or skipped
+        self.calls: dict[str, asyncio.Task[dict[int, Score]]] = {}  # by name, the one call of each batched reward
+        self._missing_responses = size
 
     def add(self, index: int, completion: Completion | None) -> None:
+        """Store the group's response `index`, or count it as skipped if None. The last response sets `complete`."""
         if completion is not None:
             self.completions[index] = completion
-        self._missing -= 1
-        if not self._missing:
+        self._missing_responses -= 1
+        if not self._missing_responses:
             self.complete.set()
 
 
 class RewardPool:
-    """Grade responses with one reward. Use as a context manager, or call `close`. Any thread may call it.
+    """Grades responses with one reward, which may be a weighted sum. Any thread may call its methods.
 
-    cpu_seconds: CPU time for one response; more is TIMEOUT. wall_seconds: limit for a call that waits (default 30 times
-    the CPU budget). memory_bytes: address space of a worker. recycle_after: calls after which a worker is replaced.
-    settings: the config's section `reward`, for the judge and the code reward. nodes: other nodes for workers. log:
-    the file for what they print. The others are as in that section. `checked` counts the calls that workers were given.
+    Use the pool as a context manager, or call `close`. The attribute `checked` counts the calls sent to workers.
+    Arguments are as in the config's section `reward`; in particular:
+
+    - `cpu_seconds` is the CPU time for one response. A response that takes more gets the status TIMEOUT.
+    - `wall_seconds` limits a call that waits instead of computing. The default is 30 times `cpu_seconds`.
+    - `memory_bytes` limits a worker's address space.
+    - `recycle_after` is the number of calls after which a worker is replaced.
+    - `settings` is the whole section `reward`, for the judge and the code reward.
+    - `nodes` are the other nodes that run workers.
+    - `log` is the file for what the workers of the user's functions print.
     """
 
     def __init__(
@@ -100,22 +108,35 @@ class RewardPool:
         python: str | None = None,
         log: Path | None = None,
     ) -> None:
+        """Check and store the settings. No thread or worker starts before the pool's first use."""
         if min(workers, recycle_after, concurrency) < 1 or cpu_seconds <= 0:
             raise UserError("reward: workers, recycle_after, concurrency and cpu_seconds must be positive")
-        self.workers, self.recycle_after, self.concurrency = workers, recycle_after, concurrency
-        self.cpu_seconds, self.wall_seconds = cpu_seconds, wall_seconds or 30 * cpu_seconds
-        self.correct_at, self.grade_truncated = correct_at, grade_truncated or reward_named(reward).grades_truncated
+        self.workers = workers
+        self.recycle_after = recycle_after
+        self.concurrency = concurrency
+        self.cpu_seconds = cpu_seconds
+        self.wall_seconds = wall_seconds or 30 * cpu_seconds
+        self.correct_at = correct_at
+        self.grade_truncated = grade_truncated or reward_named(reward).grades_truncated
         self.checked = 0
-        self._correct_term, self._python, self._log = None if correct_term == "sum" else correct_term, python, log
-        self._name, self._reward, self._parts = reward, reward_named(reward, lenient), parts_of(reward, lenient)
-        self._memory_bytes, self._settings, self._nodes, self._say = memory_bytes, settings or {}, nodes, say
+        self._correct_term = None if correct_term == "sum" else correct_term
+        self._python = python
+        self._log = log
+        self._name = reward
+        self._reward = reward_named(reward, lenient)
+        self._parts = parts_of(reward, lenient)  # by name: the terms of a sum, or the only reward
+        self._memory_bytes = memory_bytes
+        self._settings = settings or {}
+        self._nodes = nodes
+        self._say = say
         self._files = Snapshot(self._parts)
+        # The LRU cache of verdicts, and the comparisons that workers are running. Keys are (part's name, question).
         self._cache: OrderedDict[tuple[str, Question], Verdict] = OrderedDict()
-        self._asked: dict[tuple[str, Question], asyncio.Task[Verdict]] = {}
-        self._warned: set[str] = set()
-        self._workers: dict[str, Workers] = {}
+        self._pending_comparisons: dict[tuple[str, Question], asyncio.Task[Verdict]] = {}
+        self._warned_parts: set[str] = set()  # the parts whose warning has been shown
+        self._workers: dict[str, Workers] = {}  # by the part's name
         self._background: Background | None = None
-        self._batches: set[Future[Any]] = set()
+        self._blocking_calls: set[Future[Any]] = set()  # the calls of `grade` and `check` in progress
         self._lock = threading.RLock()
 
     def __enter__(self) -> RewardPool:
@@ -125,108 +146,138 @@ class RewardPool:
         self.close()
 
     def close(self) -> None:
-        """End all workers, once other threads' calls of `grade` are done. A later call starts new ones."""
+        """Wait for other threads' calls of `grade`, and then end all workers. Using the pool again starts new ones."""
         with self._lock:
-            wait(self._batches.copy())
+            wait(self._blocking_calls.copy())
             if self._background:
                 self._background.close()
-            self._background, self._asked = None, {}
+            self._background = None
+            self._pending_comparisons = {}
 
     def check(self) -> None:
-        """Start a worker for each reward and wait until they are ready. Raises UserError if one can't be used."""
+        """Start a worker for each part of the reward, and wait for them. Raises UserError if a part is unusable."""
 
-        async def ready() -> None:
+        async def wait_for_workers() -> None:
             await asyncio.gather(*(workers.ready() for workers in self._workers.values()))
 
-        self._run(ready())
+        self._run_blocking(wait_for_workers())
 
     def submit(self, group: Group, index: int, completion: Completion) -> Future[Verdict]:
-        """Start grading a group's response, and return at once."""
+        """Start grading the group's response `index` in the background, and return the future of its verdict.
 
-        async def verdict() -> Verdict:
-            return self.unless_restated(await self._verdict(group, index, completion), group.prompt)
+        An answer that only repeats the problem gets a score of 0.
+        """
 
-        return self._loop().start(verdict())
+        async def grade_response() -> Verdict:
+            verdict = await self._grade_response(group, index, completion)
+            return self.unless_restated(verdict, group.prompt)
+
+        return self._background_loop().start(grade_response())
 
     def skip(self, group: Group, index: int) -> None:
-        """Leave a response out of its group: it has its verdict from elsewhere."""
-        self._loop().loop.call_soon_threadsafe(group.add, index, None)
+        """Tell batched rewards not to wait for the group's response `index`, whose verdict comes from elsewhere."""
+        self._background_loop().loop.call_soon_threadsafe(group.add, index, None)
 
     def reference(self, prompt: Prompt) -> str:
-        """Return the `reference` that `grade` needs for a problem."""
+        """Return the `reference` text that `grade` needs for this problem: its ground truth, as the reward reads it."""
         return self._reward.reference(prompt)
 
     def grade(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress | None = None) -> list[Verdict]:
-        """Return one verdict per (response text, reference, truncated), in order.
+        """Grade items of (response text, reference, whether truncated), and block until all verdicts are in.
 
-        A reference is a problem's answer, or what `reference` returns. Items with the same one are a group.
+        The verdicts are returned in the order of the items. A reference is a problem's ground truth, or the text that
+        the method `reference` returns. Items with the same reference form a group. `on_progress` is called with the
+        number of items graded so far.
         """
-        return self._run(self._grade(items, on_progress or (lambda done: None)))
+        return self._run_blocking(self._grade_items(items, on_progress or (lambda done: None)))
 
     def unless_restated(self, verdict: Verdict, prompt: Prompt) -> Verdict:
-        """Return the verdict, changed to wrong if the answer only repeats the problem."""
+        """Return the verdict, changed to a score of 0 (and CORRECT to WRONG) if its answer only repeats the problem."""
         return _unless_restated(self._reward, verdict, prompt)
 
     def scored(self, score: float) -> Verdict:
-        """Return the verdict for a score that an environment gave."""
-        return self._of_score(Score(float(score)), "the environment's score")
+        """Return the verdict for a score that an environment gave, with the status that `correct_at` implies."""
+        return self._verdict_from_score(Score(float(score)), "the environment's score")
 
-    def _loop(self) -> Background:
+    def _background_loop(self) -> Background:
+        """Return the pool's background event loop. If there is none, start one and set up each part's `Workers`."""
         with self._lock:
             if self._background is None:
-                times = self.cpu_seconds, self.wall_seconds
-                limits = Limits(self.workers, True, self.concurrency, *times, self._memory_bytes, self.recycle_after)
-                for name, part in self._parts.items():
-                    load, own = Load(name, self._settings, self._memory_bytes), part.limits(limits, self._settings)
-                    self._workers[name] = Workers(
-                        load,
-                        own,
-                        self._files,
-                        self._nodes,
-                        self._say,
-                        *((self._python, self._log) if ":" in name else ()),
-                    )
+                self._create_workers()
                 self._background = Background("rewards")
             return self._background
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _create_workers(self) -> None:
+        """Create the `Workers` for each part of the reward, with that part's limits. Their processes start later."""
+        limits = Limits(
+            workers=self.workers,
+            all_nodes=True,
+            concurrency=self.concurrency,
+            cpu_seconds=self.cpu_seconds,
+            wall_seconds=self.wall_seconds,
+            memory_bytes=self._memory_bytes,
+            recycle_after=self.recycle_after,
+        )
+        for name, part in self._parts.items():
+            load = Load(name, self._settings, self._memory_bytes)
+            part_limits = part.limits(limits, self._settings)
+            is_custom_function = ":" in name
+            python = self._python if is_custom_function else None
+            log = self._log if is_custom_function else None
+            self._workers[name] = Workers(load, part_limits, self._files, self._nodes, self._say, python, log)
+
+    def _run_blocking(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the pool's event loop, block until it is done, and return its result.
+
+        `close` waits for the coroutine. If this call is interrupted, the coroutine is cancelled.
+        """
         with self._lock:
-            self._batches.add(batch := self._loop().start(coroutine))
+            future = self._background_loop().start(coroutine)
+            self._blocking_calls.add(future)
         try:
-            return batch.result()
+            return future.result()
         except BaseException:
-            batch.cancel()
+            future.cancel()
             raise
         finally:
-            self._batches.discard(batch)
+            self._blocking_calls.discard(future)
 
-    async def _grade(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress) -> list[Verdict]:
-        places = defaultdict[str, list[int]](list)
-        for place, (_, reference, _) in enumerate(items):
-            places[reference].append(place)
-        groups = {reference: Group(prompt_of(reference), len(alike)) for reference, alike in places.items()}
+    async def _grade_items(self, items: Sequence[tuple[str, str, bool]], on_progress: Progress) -> list[Verdict]:
+        """Grade items of (response text, reference, whether truncated) concurrently; return their verdicts in order.
+
+        Items with the same reference form a group. `on_progress` is called with the number of items graded so far. The
+        first exception is raised, and cancels the remaining items.
+        """
+        group_sizes = Counter(reference for _, reference, _ in items)
+        groups = {reference: Group(prompt_of(reference), size) for reference, size in group_sizes.items()}
         tasks = [
-            asyncio.create_task(self._verdict(groups[reference], place, Completion(text, truncated)))
-            for place, (text, reference, truncated) in enumerate(items)
+            asyncio.create_task(self._grade_response(groups[reference], index, Completion(text, truncated)))
+            for index, (text, reference, truncated) in enumerate(items)
         ]
         try:
-            await asyncio.sleep(0)  # all that need no worker are done
+            await asyncio.sleep(0)  # lets the tasks that need no worker finish
             finished = asyncio.Queue[asyncio.Task[Verdict]]()
-            left = [task for task in tasks if not task.done() or task.exception()]
-            for task in left:
+            remaining = [task for task in tasks if not task.done() or task.exception()]
+            for task in remaining:
                 task.add_done_callback(finished.put_nowait)
-            for done in range(len(tasks) - len(left), len(tasks)):
+            for graded_count in range(len(tasks) - len(remaining), len(tasks)):
                 if finished.empty():
-                    on_progress(done)
-                (await finished.get()).result()
+                    on_progress(graded_count)
+                finished_task = await finished.get()
+                finished_task.result()  # raises the task's exception, if it has one
             on_progress(len(tasks))
             return [task.result() for task in tasks]
         finally:
             for task in tasks:
-                if not task.cancel() and not task.cancelled():
-                    task.exception()  # only the first is raised; asyncio would log the others
+                was_running = task.cancel()
+                if not was_running and not task.cancelled():
+                    task.exception()  # only the first exception is raised; asyncio would log any that nobody retrieves
 
-    async def _verdict(self, group: Group, index: int, completion: Completion) -> Verdict:
+    async def _grade_response(self, group: Group, index: int, completion: Completion) -> Verdict:
+        """Add a response to its group, grade it with every part of the reward, and return the combined verdict.
+
+        Unless `grade_truncated` is set, a truncated or empty response gets TRUNCATED or NO_ANSWER without grading.
+        """
         group.add(index, completion)
         if not self.grade_truncated:
             if completion.truncated:
@@ -234,116 +285,166 @@ class RewardPool:
             if not completion.text:
                 return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
         if self._reward.weights:
-            verdicts = await asyncio.gather(*(self._of_part(name, group, index) for name in self._parts))
-            return self._summed(dict(zip(self._parts, verdicts, strict=True)), group.prompt)
-        return await self._of_part(next(iter(self._parts)), group, index)
+            verdicts = await asyncio.gather(*(self._grade_with_part(name, group, index) for name in self._parts))
+            return self._combine_verdicts(dict(zip(self._parts, verdicts, strict=True)), group.prompt)
+        return await self._grade_with_part(next(iter(self._parts)), group, index)
 
-    def _summed(self, verdicts: dict[str, Verdict], prompt: Prompt) -> Verdict:
-        """A part that fails leaves the response without a verdict. One that abstains leaves it to the others."""
+    def _combine_verdicts(self, verdicts: dict[str, Verdict], prompt: Prompt) -> Verdict:
+        """Combine one response's verdicts from the parts of a sum into a verdict with their weighted total score.
+
+        If a part has failed (TIMEOUT or ERROR), its failure is the result. A part that abstains is left out of the sum,
+        and a part whose answer only repeats the problem scores 0. With reward.correct_term, that part decides whether
+        the response is correct; otherwise the total does.
+        """
         for name, verdict in verdicts.items():
             if verdict.status.failed:
                 return Verdict(verdict.status, None, f"{name}: {verdict.reason}")
         extra = {key: value for verdict in verdicts.values() for key, value in verdict.extra.items()}
         decided = {
-            name: _unless_restated(self._parts[name], one, prompt)
-            for name, one in verdicts.items()
-            if one.status.is_verdict
+            name: _unless_restated(self._parts[name], verdict, prompt)
+            for name, verdict in verdicts.items()
+            if verdict.status.is_verdict
         }
-        parts = {name: verdict.score or 0.0 for name, verdict in decided.items()}
-        total = replace(self._of_score(Score(self._reward.total(parts) if parts else None, extra=extra)), parts=parts)
-        if not (parts and self._correct_term):
-            return total
-        own = decided.get(self._correct_term, Verdict(RewardStatus.WRONG, None, "no verdict"))
-        status = RewardStatus.CORRECT if own.status is RewardStatus.CORRECT else RewardStatus.WRONG
-        return replace(total, status=status, extracted=own.extracted)
+        part_scores = {name: verdict.score or 0.0 for name, verdict in decided.items()}
+        total_score = self._reward.total(part_scores) if part_scores else None
+        combined = replace(self._verdict_from_score(Score(total_score, extra=extra)), parts=part_scores)
+        if not (part_scores and self._correct_term):
+            return combined
+        term_verdict = decided.get(self._correct_term, Verdict(RewardStatus.WRONG, None, "no verdict"))
+        status = RewardStatus.CORRECT if term_verdict.status is RewardStatus.CORRECT else RewardStatus.WRONG
+        return replace(combined, status=status, extracted=term_verdict.extracted)
 
-    async def _of_part(self, name: str, group: Group, index: int) -> Verdict:
-        reward, completion = self._parts[name], group.completions[index]
+    async def _grade_with_part(self, name: str, group: Group, index: int) -> Verdict:
+        """Return the verdict that the reward part `name` gives the group's response `index`.
+
+        A part without a scorer compares the extracted answer with the ground truth. A scorer runs in a worker: once per
+        group if it is batched, or else once per response. A failed call gives a TIMEOUT or ERROR verdict. Only the
+        first warning of each scorer is shown.
+        """
+        reward = self._parts[name]
+        completion = group.completions[index]
         if reward.scorer is None:
-            return await self._compared(name, *reward.question_of(completion.text, group.prompt))
+            answer, reference = reward.question_of(completion.text, group.prompt)
+            return await self._compare_answer(name, answer, reference)
         try:
             if await self._workers[name].is_batched():
                 if name not in group.calls:
-                    group.calls[name] = asyncio.create_task(self._group_scores(name, group))
-                score = (await asyncio.shield(group.calls[name]))[index]
+                    group.calls[name] = asyncio.create_task(self._score_group(name, group))
+                group_scores = await asyncio.shield(group.calls[name])
+                score = group_scores[index]
             else:
-                (score,) = await self._call(name, Batch(group.prompt, [completion], group.state))
+                (score,) = await self._call_worker(name, Batch(group.prompt, [completion], group.state))
         except NoVerdict as failure:
             return Verdict(failure.status, None, str(failure))
-        if score.warning and name not in self._warned:
-            self._warned.add(name)
+        if score.warning and name not in self._warned_parts:
+            self._warned_parts.add(name)
             self._say(f"warning: reward {name} {score.warning}")
-        return self._of_score(score)
+        return self._verdict_from_score(score)
 
-    async def _group_scores(self, name: str, group: Group) -> dict[int, Score]:
+    async def _score_group(self, name: str, group: Group) -> dict[int, Score]:
+        """Wait for the whole group, and return its scores by response index from one call of batched reward `name`."""
         await group.complete.wait()
         indices = sorted(group.completions)
         batch = Batch(group.prompt, [group.completions[index] for index in indices], group.state)
-        return dict(zip(indices, await self._call(name, batch, len(indices)), strict=True))
+        scores = await self._call_worker(name, batch, len(indices))
+        return dict(zip(indices, scores, strict=True))
 
-    async def _call(self, name: str, argument: Batch | Question, responses: int = 1) -> list[Score]:
+    async def _call_worker(self, name: str, argument: Batch | Question, responses: int = 1) -> list[Score]:
+        """Have a worker of the reward part `name` score a batch or a question, and count the call in `checked`.
+
+        Return one score per response. The time limits grow with `responses`. Raises NoVerdict if the call fails.
+        """
         self.checked += 1
         if self._python and isinstance(argument, Batch):
             argument = argument.without_numpy()
         return await self._workers[name].call(argument, responses)
 
-    async def _compared(self, name: str, answer: str, reference: str) -> Verdict:
-        reward, key = self._parts[name], (name, (answer, reference))
+    async def _compare_answer(self, name: str, answer: str, reference: str) -> Verdict:
+        """Return the verdict of reward part `name` on an extracted answer, given the ground truth `reference`.
+
+        An empty answer is NO_ANSWER, unless the reward reads whole responses. Otherwise the first of these decides: the
+        cache, the exact comparison, the guards (a refusal is a wrong answer), or a worker. Concurrent calls with the
+        same answer and ground truth share one worker call.
+        """
+        reward = self._parts[name]
+        key = (name, (answer, reference))
         if not answer and not reward.whole_response:
             return Verdict(RewardStatus.NO_ANSWER, None, "no answer")
         if key in self._cache:
             self._cache.move_to_end(key)
             return self._cache[key]
-        if key not in self._asked:
-            if (fast := reward.fast_verdict(answer, reference)) is not None:
-                return self._remember(key, self._of_score(Score(fast), "exact comparison"))
-            if refusal := _refusal(reward, answer, reference):
-                return self._remember(key, self._of_score(Score(False), f"guard: {refusal}"))
-            self._asked[key] = asyncio.create_task(self._checked(name, (answer, reference)))
-        return await asyncio.shield(self._asked[key])
+        if key not in self._pending_comparisons:
+            is_correct = reward.fast_verdict(answer, reference)
+            if is_correct is not None:
+                return self._cache_verdict(key, self._verdict_from_score(Score(is_correct), "exact comparison"))
+            if refusal := _guard_refusal(reward, answer, reference):
+                return self._cache_verdict(key, self._verdict_from_score(Score(False), f"guard: {refusal}"))
+            self._pending_comparisons[key] = asyncio.create_task(self._compare_in_worker(name, (answer, reference)))
+        return await asyncio.shield(self._pending_comparisons[key])
 
-    async def _checked(self, name: str, question: Question) -> Verdict:
+    async def _compare_in_worker(self, name: str, question: Question) -> Verdict:
+        """Have a worker of reward part `name` compare (answer, ground truth), and return the verdict.
+
+        The comparison is removed from the pending ones, and its verdict is cached unless it is a failure. A timeout
+        counts as wrong if the reward's `outweighs` says so, as for an answer much larger than the ground truth.
+        """
         try:
-            (score,) = await self._call(name, question)
-            verdict = self._of_score(score)
+            (score,) = await self._call_worker(name, question)
+            verdict = self._verdict_from_score(score)
         except NoVerdict as failure:
             verdict = Verdict(failure.status, None, str(failure))
             if failure.status is RewardStatus.TIMEOUT and self._parts[name].outweighs(*question):
-                verdict = self._of_score(Score(False), f"{failure}, and much more than the ground truth")
+                verdict = self._verdict_from_score(Score(False), f"{failure}, and much more than the ground truth")
         finally:
-            del self._asked[name, question]
-        return self._remember((name, question), verdict)
+            del self._pending_comparisons[name, question]
+        return self._cache_verdict((name, question), verdict)
 
-    def _remember(self, key: tuple[str, Question], verdict: Verdict) -> Verdict:
+    def _cache_verdict(self, key: tuple[str, Question], verdict: Verdict) -> Verdict:
+        """Put the verdict for (part's name, (answer, ground truth)) in the LRU cache, and return it.
+
+        The answer is recorded in the verdict as `extracted`, unless the reward reads whole responses. Failures,
+        abstentions, and verdicts on texts longer than MAX_CACHED_CHARACTERS are returned but not cached.
+        """
         name, question = key
-        verdict = verdict if self._parts[name].whole_response else replace(verdict, extracted=question[0])
+        answer, _ = question
+        if not self._parts[name].whole_response:
+            verdict = replace(verdict, extracted=answer)
         if verdict.status.is_verdict and max(map(len, question)) <= MAX_CACHED_CHARACTERS:
             self._cache[key] = verdict
             if len(self._cache) > CACHED_VERDICTS:
                 self._cache.popitem(last=False)
         return verdict
 
-    def _of_score(self, score: Score, reason: str = "checked") -> Verdict:
+    def _verdict_from_score(self, score: Score, reason: str = "checked") -> Verdict:
+        """Convert a score to a verdict, whose status is CORRECT if the score is True or a number >= `correct_at`.
+
+        Other scores are WRONG. Without `correct_at`, the status is SCORED instead. A score without a value gives ERROR
+        if it has an error message, or else ABSTAINED.
+        """
         if score.value is None:
             status = RewardStatus.ERROR if score.error else RewardStatus.ABSTAINED
             return Verdict(status, None, score.error or "no verdict", extra=score.extra)
         if self.correct_at is None:
             return Verdict(RewardStatus.SCORED, None, reason, float(score.value), extra=score.extra)
-        right = score.value if isinstance(score.value, bool) else score.value >= self.correct_at
-        status = RewardStatus.CORRECT if right else RewardStatus.WRONG
+        is_correct = score.value if isinstance(score.value, bool) else score.value >= self.correct_at
+        status = RewardStatus.CORRECT if is_correct else RewardStatus.WRONG
         return Verdict(status, None, reason, float(score.value), extra=score.extra)
 
 
-def _refusal(reward: Reward, answer: str, reference: str) -> str | None:
-    """Return why no worker may see this question, or None."""
-    if (refusal := reward.guard(answer)) is not None:
+def _guard_refusal(reward: Reward, answer: str, reference: str) -> str | None:
+    """Return why this answer or ground truth must not be sent to a worker, or None if both may be sent."""
+    refusal = reward.guard(answer)
+    if refusal is not None:
         return refusal
     if len(reference) > MAX_REFERENCE_CHARACTERS and not reward.whole_response:
         return "the ground truth is too long to compare with"
-    return (refusal := reward.guard(reference)) and f"of the ground truth: {refusal}"
+    if refusal := reward.guard(reference):
+        return f"of the ground truth: {refusal}"
+    return None
 
 
 def _unless_restated(reward: Reward, verdict: Verdict, prompt: Prompt) -> Verdict:
+    """Return the verdict, changed to a score of 0 (and CORRECT to WRONG) if its answer only repeats the problem."""
     if not verdict.score or not verdict.extracted:
         return verdict
     if not reward.restates(verdict.extracted, prompt.text, prompt.answer):

@@ -17,7 +17,7 @@ from megarl.monitoring.logger import RunLog
 from megarl.resharding.boxes import Source
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.clock import Clock
-from megarl.rollout.weight_sync.coordinator import WeightSync
+from megarl.rollout.weight_sync.coordinator import PausedEngines, WeightSync
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.runtime.memory import GIB
 
@@ -25,66 +25,86 @@ if TYPE_CHECKING:
     from megarl.learner.learner import Learner
     from megarl.learner.mesh import Mesh
 
-Weights = Callable[[], AbstractContextManager[Source]]  # provides this rank's shards; collective
-RESENT = 1  # how often a failed weight sync is repeated
+Weights = Callable[[], AbstractContextManager[Source]]  # its context yields this rank's weight shards; collective
+SYNC_RETRIES = 1  # how many times a failed weight sync is repeated
 
 
 class Placement(ABC):
-    """Every method is collective. Only rank 0 has the pool."""
+    """Coordinates weight syncs and the use of GPU memory between the learner and the engines.
+
+    Every method is collective: all ranks must call it. Only rank 0 has the pool of engines.
+    """
 
     def __init__(self, config: Config, mesh: Mesh, manifest: Manifest, log: RunLog, pool: RolloutPool | None) -> None:
-        self.config, self._mesh, self._log, self._pool = config, mesh, log, pool
+        self.config = config
+        self._mesh = mesh
+        self._log = log
+        self._pool = pool
         self._clock = pool.clock if pool else Clock()
         self.weight_sync = WeightSync(mesh, manifest, self._clock)
         self._has_adapters = bool(manifest.adapted)
-        self.version = 0  # of the last sync
-        self.stop_engines: Callable[[], None] | None = None  # set when a rollout is given up unfinished
+        self.version = 0  # the weight version of the last sync
+        self.stop_engines: Callable[[], None] | None = None  # set when an unfinished rollout is abandoned
         self._wake_check = WakeCheck(mesh.rank, mesh.device)
 
     @abstractmethod
     def after_update(self, learner: Learner, version: int) -> None:
-        """The learner has new weights."""
+        """React to the learner's new weights: sync them to the engines now, or leave that to the engines' next turn."""
 
     @abstractmethod
     def turn(self, learner: Learner, version: int) -> AbstractContextManager[None]:
-        """Within the block the engines serve `version`, and the learner computes nothing."""
+        """Return a context within which the engines serve weight `version` and the learner must not compute."""
 
     def weights_of(self, learner: Learner) -> Weights:
+        """Return a function that opens this rank's weight shards for a sync, with LoRA adapters if engines use them."""
         return partial(learner.shards, adapters=True) if self._has_adapters else learner.shards
 
     def claim_memory(self) -> None:
-        """On a GPU, wait until the engines have measured its memory and taken their share, before the learner's."""
+        """On GPUs, wait until the engines have measured and taken their memory, before the learner allocates any."""
         if self._mesh.device.type == "cuda":
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until the engines have started."""
+        """Block all ranks until the engines have started."""
         if self._pool:
             self._pool.wait_ready()
         self._mesh.barrier()
 
     def sync(self, weights: Weights, version: int, only_stale: bool = False) -> None:
-        """Send weights to the engines, whose samples carry `version` from now on."""
-        self.version, pool = version, self._pool
-        self._verify()
+        """Send weights to all engines, or only to stale ones. Their samples carry `version` from now on.
+
+        The old weights are verified first, if that is due. A failed transfer is repeated up to SYNC_RETRIES times;
+        then its WeightTransferError is raised.
+        """
+        self.version = version
+        self._verify_engine_weights()
         with weights() as source:
-            for attempt in range(RESENT + 1):
+            for attempt in range(SYNC_RETRIES + 1):
                 try:
-                    with pool.updating(version, only_stale) if pool else nullcontext() as update:
-                        self.weight_sync.run(source, update)
+                    with self._pause_engines(version, only_stale) as paused_engines:
+                        self.weight_sync.run(source, paused_engines)
                     break
                 except WeightTransferError as error:
-                    if attempt == RESENT:
+                    if attempt == SYNC_RETRIES:
                         raise
                     self._log.say(f"{error}; repeating the weight sync")
-        self._log_times()
+        self._log_sync_times()
 
     def sync_restarted(self, weights: Weights) -> None:
-        """Give restarted engines the weights that are being served."""
+        """Send the weights to restarted engines only, under the version that the other engines are serving."""
         self.sync(weights, self.version, only_stale=True)
 
-    def _verify(self) -> None:
-        """Check the weights that the engines have served, if that is due. Raises DamagedWeights."""
+    def _pause_engines(self, version: int, only_stale: bool) -> AbstractContextManager[PausedEngines | None]:
+        """Return a context that pauses the engines for a weight sync and yields them; without a pool it yields None."""
+        if self._pool:
+            return self._pool.updating(version, only_stale)
+        return nullcontext()
+
+    def _verify_engine_weights(self) -> None:
+        """Check that the engines' weights haven't changed since the last sync, if rollout.verify_every asks for it.
+
+        If they have changed, all ranks raise DamagedWeights under rollout.damaged_weights=end; otherwise it is logged.
+        """
         damage = None
         if self._pool:
             try:
@@ -96,30 +116,37 @@ class Placement(ABC):
                 raise damage
             self._log.say(f"{damage}; continuing with freshly synced weights")
 
-    def _log_times(self) -> None:
+    def _log_sync_times(self) -> None:
+        """Log the seconds spent on each part of weight syncs since the last call, as the times weights_<part>."""
         for part, seconds in self._clock.take().items():
             self._log.add_time(f"weights_{part}", seconds)
 
 
 class DisaggregatedPlacement(Placement):
-    """Engines have memory of their own and never sleep. Colocated ones may too, under schedule.max_staleness."""
+    """The placement of engines that have their own GPU memory and never sleep.
+
+    Under schedule.max_staleness, colocated engines may use it too.
+    """
 
     def after_update(self, learner: Learner, version: int) -> None:
+        """Sync the learner's new weights to the engines at once."""
         with self._log.phase("weight_sync"):
             self.sync(self.weights_of(learner), version)
 
     def turn(self, learner: Learner, version: int) -> AbstractContextManager[None]:
-        return learner.offload.training_state()  # which only frees caches: learner.offload is none
+        """Return the context for a rollout, which only frees the learner's caches: the engines have their weights."""
+        return learner.offload.training_state()  # with this placement, the setting learner.offload is none
 
 
 class ColocatedPlacement(Placement):
-    """Learner and engines take turns with the same GPUs."""
+    """The placement in which the learner and the engines take turns on the same GPUs."""
 
     def after_update(self, learner: Learner, version: int) -> None:
-        """Sleeping engines would lose the weights again: they get them when their turn begins."""
+        """Do nothing: sleeping engines can't keep weights, so they get the new ones when their next turn begins."""
 
     @contextmanager
     def turn(self, learner: Learner, version: int) -> Iterator[None]:
+        """Hand the GPUs to the engines for the block, with the learner's weights as `version`; then take them back."""
         with learner.offload.training_state():  # 1. The optimizer state leaves the GPU.
             with self._log.phase("weight_sync"):
                 self.sync(self.weights_of(learner), version)  # 2. Engines wake their weight memory; the sync fills it.
@@ -129,28 +156,39 @@ class ColocatedPlacement(Placement):
                 self.sleep()  # 4. Engines sleep, which discards their weights; then the learner's memory returns.
 
     def sync(self, weights: Weights, version: int, only_stale: bool = False) -> None:
+        """Send weights to the engines as `Placement.sync` does, once every rank has made room on its GPU.
+
+        Unless only stale engines are synced, first warn if this GPU has too little free memory for its engines to wake.
+        """
         if not only_stale:
             self._wake_check.before_wake(self.config.learner.offload == "all")
         self._mesh.barrier()  # every GPU has room for the engines' weights
         super().sync(weights, version, only_stale)
 
     def wake(self) -> None:
+        """Wait until all ranks have made room on their GPUs; then have the engines reallocate their KV caches."""
         self._mesh.barrier()  # every GPU has room for the KV cache
         if self._pool:
             self._pool.wake()
 
     def sleep(self) -> None:
-        if self.stop_engines:  # their rollout was given up unfinished
+        """Put the engines to sleep, and block all ranks until the engines' GPU memory is free.
+
+        The engines' weights are verified first, if that is due. If their rollout was abandoned unfinished, the engines
+        are stopped instead.
+        """
+        if self.stop_engines:
             self.stop_engines()
         else:
-            self._verify()
-            self._log_times()
+            self._verify_engine_weights()
+            self._log_sync_times()
             if self._pool:
                 self._pool.sleep(briefly=self.config.carries_over)  # later steps' requests wait for the next turn
         self._mesh.barrier()  # before any rank takes its GPU again
         self._wake_check.after_sleep()
 
     def claim_memory(self) -> None:
+        """On GPUs, wait until the engines have started; then put them to sleep and measure the memory that frees."""
         super().claim_memory()
         if self._mesh.device.type == "cuda":
             self._wake_check.before_sleep()
@@ -159,7 +197,10 @@ class ColocatedPlacement(Placement):
             self._mesh.barrier()
 
     def sync_restarted(self, weights: Weights) -> None:
-        """They sleep first, so that this takes no more memory than any other sync."""
+        """Put all engines to sleep, send them the weights of the current version again, and wake them.
+
+        This is how restarted engines get weights. Sleeping first keeps the sync's memory within that of any other sync.
+        """
         if self._pool:
             self._pool.sleep(briefly=True)
         super().sync_restarted(weights)
@@ -167,31 +208,43 @@ class ColocatedPlacement(Placement):
 
 
 class WakeCheck:
-    """Warn before a wake that can't succeed: vLLM's own error would name neither the cause nor the setting."""
+    """Warns if a GPU has too little free memory for its engines to wake.
+
+    vLLM's own error would name neither the cause nor the setting to change.
+    """
 
     def __init__(self, rank: int, device: torch.device) -> None:
-        self._rank, self._on_gpu = rank, device.type == "cuda"
-        self._awake: int | None = None  # free bytes before the first sleep
-        self._needed: int | None = None  # what that sleep has freed
+        self._rank = rank
+        self._on_gpu = device.type == "cuda"
+        self._awake: int | None = None  # the GPU's free bytes before the engines' first sleep
+        self._needed: int | None = None  # the bytes that the first sleep freed, which the engines need to wake
 
     def before_sleep(self) -> None:
+        """Record the GPU's free memory before the engines' first sleep. After that sleep, or on a CPU, do nothing."""
         if self._on_gpu and self._needed is None:
             self._awake = torch.cuda.mem_get_info()[0]
 
     def after_sleep(self) -> None:
+        """Record the GPU memory freed by the engines' first sleep, which they need to wake. Later calls do nothing."""
         if self._awake is not None and self._needed is None:
             self._needed = torch.cuda.mem_get_info()[0] - self._awake
 
     def before_wake(self, weights_leave: bool = False) -> None:
-        """Call this before the weight sync. `weights_leave`: the learner will offload what it still holds."""
+        """Print a warning if the GPU has less free memory than the engines need to wake. Call this before the sync.
+
+        With `weights_leave`, the learner will offload the memory that it still holds, so that memory counts as free.
+        """
         if not self._needed:
             return
-        held = torch.cuda.memory_reserved()
-        free, held = torch.cuda.mem_get_info()[0] + held * weights_leave, held * (not weights_leave)
-        if free < self._needed:
+        learner_bytes = torch.cuda.memory_reserved()
+        free_bytes = torch.cuda.mem_get_info()[0]
+        if weights_leave:
+            free_bytes += learner_bytes
+            learner_bytes = 0
+        if free_bytes < self._needed:
             print(
-                f"megarl: warning: rank {self._rank}'s GPU has {free / GIB:.1f} GiB free, and its engines need "
-                f"{self._needed / GIB:.1f} to wake (the learner holds {held / GIB:.1f}, and "
+                f"megarl: warning: rank {self._rank}'s GPU has {free_bytes / GIB:.1f} GiB free, and its engines need "
+                f"{self._needed / GIB:.1f} to wake (the learner holds {learner_bytes / GIB:.1f}, and "
                 "NCCL more); lower rollout.gpu_memory_utilization, or use learner.offload",
                 file=sys.stderr,
             )

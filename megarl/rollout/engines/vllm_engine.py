@@ -1,4 +1,4 @@
-"""vLLM inside an engine's process: steps of generation, the weight version of each token, and sleep."""
+"""Drives vLLM inside an engine's process: generation steps, the weight version of each token, and sleep."""
 
 from __future__ import annotations
 
@@ -34,43 +34,60 @@ from megarl.runtime.patches import expect, patch
 from megarl.runtime.phases import phase
 from megarl.runtime.processes import SCRATCH
 
-FULL_CACHE = 0.9  # share of the KV cache from which waiting requests are taken to wait for it
-# On a CPU, an encoder takes seconds for an image, and a step with a batch of them would pass for a hang. So a step
-# takes no further image once its own have this many tokens.
+FULL_CACHE = 0.9  # if this fraction of the KV cache is in use, waiting requests are assumed to wait for cache space
+# On a CPU, the vision encoder takes seconds per image, so a step with a batch of images would look like a hang. A step
+# therefore takes no further image once its new images have this many tokens.
 CPU_IMAGE_TOKENS = 256
-Waiting = tuple[int, int, Request, Sampling]  # due, number, ...: a heap of them is in the order in which they start
+# A waiting request: (training step, request number, request, sampling). A heap of these is in starting order.
+Waiting = tuple[int, int, Request, Sampling]
 
 
 def import_vllm() -> None:
-    """Import what an engine needs. Where nothing is compiled, vLLM needn't load Inductor's lowerings to patch them."""
-    unused = ["torch._inductor.lowering"] if os.environ.get("TORCH_COMPILE_DISABLE") == "1" else []
+    """Import the vLLM modules that an engine needs.
+
+    If torch.compile is disabled, Inductor's lowerings are hidden from vLLM, which would load them only to patch them.
+    """
+    unused_modules = ["torch._inductor.lowering"] if os.environ.get("TORCH_COMPILE_DISABLE") == "1" else []
     with importing():
-        with hidden(*unused):
+        with hidden(*unused_modules):
             import vllm
         import vllm.entrypoints.llm  # noqa: F401
 
 
 def use_scratch() -> None:
-    """Have vLLM's rendezvous file and sockets made in the folder that the parent removes. Call this after the imports,
-    which choose the folders of caches that are to stay."""
+    """Put temporary files, such as vLLM's rendezvous file and sockets, in the scratch folder that the parent removes.
+
+    Call this after importing vLLM: the imports choose the folders of caches, which must outlive the scratch folder.
+    """
     if scratch := os.environ.get(SCRATCH):
         tempfile.tempdir = scratch
         os.environ.setdefault("VLLM_RPC_BASE_PATH", scratch)
 
 
 def tokenizer_options(model: str) -> dict[str, Any]:
-    """Return further arguments of vllm.LLM: a corrected copy, in the scratch folder, of a tokenizer that transformers
-    would misread. vLLM decodes with it to find stop strings."""
+    """Return the `tokenizer` argument for vllm.LLM if transformers would misread the model's tokenizer, or else {}.
+
+    The argument names a corrected copy, which this writes to the scratch folder. vLLM decodes with the tokenizer to
+    find stop strings.
+    """
     if not tokenizer_corrections(model):
         return {}
-    copy_model_files(model, copy := Path(tempfile.mkdtemp(prefix="tokenizer")))
-    return {"tokenizer": str(copy)}
+    folder = Path(tempfile.mkdtemp(prefix="tokenizer"))
+    copy_model_files(model, folder)
+    return {"tokenizer": str(folder)}
 
 
 class Engine:
-    """vLLM's LLM, the requests that wait for it, and the version of the weights that sampled each token."""
+    """Wraps vLLM's LLM with a queue of waiting requests, and tracks the weight version that sampled each token.
+
+    The trainer calls some methods by name, through the message `CallEngine`.
+    """
 
     def __init__(self, options: dict[str, Any], ends: Sequence[int], manifest: Manifest) -> None:
+        """Build vllm.LLM from `options`, and prepare its workers for syncs of the tensors in `manifest`.
+
+        `ends` are the ids of further tokens that end a response. The engine serves nothing before its first sync.
+        """
         expect_latent_attention(options)
         import_vllm()
         use_scratch()
@@ -79,77 +96,101 @@ class Engine:
         from vllm.platforms import current_platform
 
         if current_platform.is_cpu():
-            os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would replace kv_cache_memory_bytes
-            torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))  # a fork has its parent's number
+            os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # this variable would override kv_cache_memory_bytes
+            torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))  # a fork inherits its parent's count
         options = release_options() | options
         EngineArgs(**options)  # refuses unknown keys of nested options, which LLM would drop silently
         self.llm = LLM(**options, **tokenizer_options(options["model"]))
         self._core: Any = self.llm.llm_engine.engine_core.engine_core  # type: ignore[attr-defined]  # in this process
         self._usage = Usage(cache_bytes=max(int(self._core.available_gpu_memory_for_kv_cache), 0))
         kv_cache = self._core.vllm_config.cache_config
+        # The capacity of the prefix cache in tokens; 0 without prefix caching.
         self.cache_tokens: int = (kv_cache.kv_cache_size_tokens or 0) if kv_cache.enable_prefix_caching else 0
-        self._scheduled: dict[int, tuple[Any, Request]] = {}  # for each response in progress: vLLM's request, and ours
-        self._logprobs: dict[int, TokenLogprobs] = {}  # likewise
-        self._interruptions = Counter[str]()  # by weight syncs and sleep, which vLLM counts as preemptions
+        # By request number, for each response in progress: vLLM's request and megarl's request.
+        self._scheduled: dict[int, tuple[Any, Request]] = {}
+        self._logprobs: dict[int, TokenLogprobs] = {}  # by request number, for each response in progress
+        # By vLLM's request id: interruptions by weight syncs and sleep, which vLLM counts as preemptions.
+        self._interruptions = Counter[str]()
         self.llm.collective_rpc("prepare_sync", args=(asdict(manifest),))
-        # Every sync registers the adapter. If vLLM ever lost it, its loader would fail on this path.
+        # Every sync registers the adapter. If vLLM ever lost the adapter, loading it from os.devnull would fail.
         self._adapter = LoRARequest("policy", ADAPTER_ID, os.devnull) if manifest.adapted else None
         self._images = ImageInputs(self.llm, options) if "mm_processor_kwargs" in options else None
-        self._image_tokens = CPU_IMAGE_TOKENS if current_platform.is_cpu() else math.inf
-        self._grammars: Grammars | None = None  # from the first request that has one
+        self._image_tokens = CPU_IMAGE_TOKENS if current_platform.is_cpu() else math.inf  # the limit for one step
+        self._grammars: Grammars | None = None  # created for the first request that has a grammar
         self._captures_routes = options.get("enable_return_routed_experts", False)
-        self.slots, self.ends = options["max_num_seqs"], ends
-        self.version: int | None = None  # of the weights served; None: none yet, or an update is unfinished or failed
-        self.update: StartUpdate | None = None  # requested and not finished yet
-        self._received = False  # whether all workers have all slices of that update
-        self.busy = 0.0
+        self.slots = options["max_num_seqs"]
+        self.ends = ends
+        # The version of the weights being served. None without valid weights, as during or after a failed update.
+        self.version: int | None = None
+        self.update: StartUpdate | None = None  # the weight update that is requested and not finished yet
+        self._update_is_received = False  # whether all workers have received all slices of that update
+        self.busy = 0.0  # seconds spent generating
         self._asleep: set[str] = set()  # vLLM's tags of the memory that it has freed
         self._waiting: list[Waiting] = []
-        # For each response in progress: (first token, version) at every change of the weights.
+        # By request number, for each response in progress: (index of the first token, weight version) for each
+        # version that the response is sampled with.
         self._running: dict[int, list[tuple[int, int]]] = {}
 
     @property
     def can_step(self) -> bool:
-        serves = self.version is not None and not self._asleep
-        return serves and bool(self._running or self._waiting and not self.update)
+        """Whether the engine is awake, has valid weights, and has a response in progress or a request to start.
+
+        Waiting requests don't count while a weight update is pending.
+        """
+        is_serving = self.version is not None and not self._asleep
+        return is_serving and bool(self._running or (self._waiting and not self.update))
 
     @property
     def can_update(self) -> bool:
-        """Whether an update is requested and no response keeps it waiting."""
-        return self.update is not None and self.version is not None and not any(map(self._holds, self._running))
+        """Whether a weight update is pending, the old weights are still served, and no response delays the update."""
+        return self.update is not None and self.version is not None and not any(map(self._delays_update, self._running))
 
     def start_update(self) -> None:
+        """Begin the pending weight update: stop serving until `finish_update`. No batch may be in flight."""
         assert self.update and not self._core.batch_queue, "a token in flight would get the wrong weight version"
         self.version = None
-        self._received = False
+        self._update_is_received = False
 
     def call_workers(self, method: str, arguments: list[Any] | None = None) -> list[Any]:
-        """Return each worker's result of a step of the weight sync. Raises WeightTransferError if one fails."""
+        """Call the weight-sync method of this name on every vLLM worker, and return each worker's result.
+
+        `arguments` has one argument per worker. A successful "receive" marks the pending update as received. Raises
+        WeightTransferError if a worker fails.
+        """
         results: list[Any] = self.llm.collective_rpc("call_sync", args=(method, arguments))
         for worker, result in enumerate(results):
             if isinstance(result, SyncFailure):
                 raise result.error.prefixed(f"worker {worker}:")
-        self._received |= method == "receive"
+        if method == "receive":
+            self._update_is_received = True
         return results
 
     def finish_update(self, update: int, version: int) -> None:
-        """Serve the new weights, whose checksums are the learner's. Responses in progress continue with them."""
-        if not (self.update and self.update.update == update and self._received):
+        """Start serving the weights of sync number `update` as `version`, once their checksums match the learner's.
+
+        The prefix cache is reset, and responses in progress continue with the new weights. Raises WeightTransferError
+        if the workers have not received that sync.
+        """
+        if not (self.update and self.update.update == update and self._update_is_received):
             raise WeightTransferError(f"it has not received the weights of sync {update}")
         self._count_interruptions()
-        # Recompute running responses; else their next tokens would come from keys and values of the old weights.
+        # Recompute running responses, or their next tokens would come from keys and values of the old weights.
         self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
         for number, changes in self._running.items():
-            if (tokens := self._tokens(number)) > changes[-1][0]:
+            tokens = self._tokens(number)
+            last_change, _ = changes[-1]
+            if tokens > last_change:
                 changes.append((tokens, version))
-            else:
+            else:  # the previous version has sampled none of this response's tokens
                 changes[-1] = (tokens, version)
-        self.version, self.update = version, None
+        self.version = version
+        self.update = None
 
     def settle(self) -> list[tuple[int, Response]]:
-        """Finish the batch that vLLM's async scheduling runs ahead, and schedule no other; return what `step` does.
+        """Finish the batches that vLLM's async scheduling has in flight, without scheduling new ones.
 
-        Call this before weights or caches change. Then every sampled token has arrived, so its version is known.
+        Return (request number, response) for each response that finishes. Call this before weights or caches change:
+        afterwards every sampled token has arrived, so its weight version is known.
         """
         finished: list[tuple[int, Response]] = []
         if self._core.batch_queue:
@@ -160,14 +201,19 @@ class Engine:
         return finished
 
     def verify_weights(self) -> None:
-        """Raise DamagedWeights if the weights have changed since the workers remembered them; then serve nothing."""
-        damaged = [f"{name} (worker {i})" for i, names in enumerate(self.call_workers("damaged")) for name in names]
+        """Stop serving and raise DamagedWeights if any weight differs from the checksum taken after its sync."""
+        names_by_worker = self.call_workers("damaged")
+        damaged = [f"{name} (worker {worker})" for worker, names in enumerate(names_by_worker) for name in names]
         if damaged:
             self.version = None
             raise DamagedWeights(f"weights have changed since they were synced: {listed(damaged)}")
 
     def sleep(self, keeps_responses: bool = False) -> None:
-        """Free the GPU memory; the weights are lost. Kept responses stay on the host, to be prefilled after `wake`."""
+        """Free the engine's GPU memory, which discards its weights and its KV cache.
+
+        With `keeps_responses`, unfinished responses stay on the host and are prefilled again after `wake`. Without it,
+        unfinished requests raise RuntimeError.
+        """
         if (self._running or self._waiting) and not keeps_responses:
             raise RuntimeError("it can't sleep: responses are being generated")
         if "weights" not in self._asleep:
@@ -178,28 +224,36 @@ class Engine:
             self._asleep = {"weights", "kv_cache"}
 
     def wake(self, for_weights: bool = False) -> None:
-        """Take the GPU memory again; with `for_weights`, only the part that holds the weights."""
-        if wanted := self._asleep & ({"weights"} if for_weights else self._asleep):
+        """Reallocate the GPU memory that `sleep` freed; with `for_weights`, only the memory for the weights."""
+        tags = {"weights"} if for_weights else self._asleep
+        wanted = self._asleep & tags
+        if wanted:
             self.llm.wake_up(tags=sorted(wanted))
             self._asleep -= wanted
 
     def profile(self, on: bool) -> None:
-        """Start recording a trace of the engine, or write it."""
+        """Start recording a profiler trace of the engine if `on`, or else stop and write the trace."""
         if on:
             self.llm.start_profile()
         else:
             self.llm.stop_profile()
 
     def submit(self, requests: list[tuple[int, Request]], sampling: Sampling, fresh: bool = True) -> None:
+        """Add (request number, request) pairs to the waiting queue, from which `begin` starts them.
+
+        With `fresh`, an idle engine first empties its prefix cache and its image encoder's cache, so that results
+        don't depend on earlier requests.
+        """
         if fresh and not self._running and not self._waiting and self.version is not None:
             self.settle()
             self.llm.reset_prefix_cache()
-            if self._images:  # or a result's rounding would depend on the batch of an earlier step
+            if self._images:  # otherwise a result's rounding would depend on the batch of an earlier step
                 self.llm.llm_engine.reset_encoder_cache()
         for number, request in requests:
             heappush(self._waiting, (request.due, number, request, sampling))
 
     def abort(self, numbers: set[int]) -> None:
+        """Drop the requests with these numbers, whether they are running or waiting. Unknown numbers are ignored."""
         running = numbers & self._running.keys()
         self.llm.llm_engine.abort_request([str(number) for number in running])
         for number in running:
@@ -211,44 +265,53 @@ class Engine:
         self._waiting = sorted(waiting for waiting in self._waiting if waiting[1] not in numbers)
 
     def begin(self) -> list[Refused]:
-        """Pass waiting requests to vLLM as far as it has room; return those that it refuses."""
-        refused, spent = [], 0
+        """Start waiting requests in vLLM, earliest training step first, and return those that vLLM refuses.
+
+        This stops when all slots are taken or the step's limit on image tokens is reached. No request starts while a
+        weight update is pending.
+        """
+        refused = []
+        step_image_tokens = 0
         while self._waiting and not self.update and len(self._running) < self.slots:
-            if new := self._new_image_tokens(self._waiting[0][2]):
-                if spent >= self._image_tokens:
+            _, _, next_request, _ = self._waiting[0]
+            if new_image_tokens := self._new_image_tokens(next_request):
+                if step_image_tokens >= self._image_tokens:
                     break
-                spent += new
+                step_image_tokens += new_image_tokens
             _, number, request, sampling = heappop(self._waiting)
             try:
                 self._add(number, request, sampling)
-            except Exception as error:  # concerns only this request, and says what is wrong with it
+            except Exception as error:  # the error concerns only this request, and says what is wrong with it
                 refused.append(Refused(number, told(error)))
         return refused
 
     def step(self) -> list[tuple[int, Response]]:
-        """Run one step of generation; return the responses that it finishes, with their numbers."""
+        """Run one vLLM step and record its usage. Return (request number, response) for each finished response."""
         with phase("generation") as generation:
             outputs: list[Any] = [output for output in self.llm.llm_engine.step() if output.finished]
             finished = [(int(output.request_id), self._response(output)) for output in outputs]
         self.busy += generation.seconds
-        usage, scheduler = self._usage, self._core.scheduler
-        filled = scheduler.kv_cache_manager.usage
+        usage = self._usage
+        scheduler = self._core.scheduler
+        cache_fraction = scheduler.kv_cache_manager.usage
         usage.seconds += generation.seconds
-        usage.filled_seconds += filled * generation.seconds
-        usage.peak = max(usage.peak, filled)
-        usage.is_full = filled >= FULL_CACHE and scheduler.get_request_counts()[1] > 0
+        usage.filled_seconds += cache_fraction * generation.seconds
+        usage.peak = max(usage.peak, cache_fraction)
+        # get_request_counts returns the numbers of running and of waiting requests.
+        usage.is_full = cache_fraction >= FULL_CACHE and scheduler.get_request_counts()[1] > 0
         return finished
 
     def take_usage(self) -> Usage:
-        """Return the usage since the last call."""
+        """Return the engine's KV cache usage since the last call, and reset the counters."""
         usage, self._usage = self._usage, self._usage.continued()
         return usage
 
     def tokens(self) -> int:
-        """Return the number of tokens of all responses in progress."""
+        """Return the total number of tokens generated so far for all responses in progress."""
         return sum(map(self._tokens, self._running))
 
     def _add(self, number: int, request: Request, sampling: Sampling) -> None:
+        """Add one request to vLLM's scheduler, and start tracking its log-probs, grammar masks and weight versions."""
         from vllm import SamplingParams
         from vllm.inputs import tokens_input
         from vllm.platforms import current_platform
@@ -256,15 +319,15 @@ class Engine:
 
         if request.grammar and not self._grammars:
             self._grammars = Grammars(self._core.structured_output_manager, waits=current_platform.is_cpu())
-        vocabulary = self.llm.llm_engine.model_config.get_vocab_size()
-        ranked = min(listed_tokens(sampling.top_k), vocabulary) if sampling.keeps_support else 0
+        vocabulary_size = self.llm.llm_engine.model_config.get_vocab_size()
+        top_logprobs = min(listed_tokens(sampling.top_k), vocabulary_size) if sampling.keeps_support else 0
         params = SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
             top_k=sampling.top_k,
             max_tokens=sampling.max_tokens,
             seed=request.seed,
-            logprobs=ranked,
+            logprobs=top_logprobs,
             stop=list(sampling.stop),
             stop_token_ids=[] if sampling.ignore_eos else list(self.ends),
             ignore_eos=sampling.ignore_eos,
@@ -274,106 +337,142 @@ class Engine:
             output_kind=RequestOutputKind.FINAL_ONLY,
             routed_experts_prompt_start=request.routes_from,
             structured_outputs=StructuredOutputsParams(**request.grammar.parameters) if request.grammar else None,
-            skip_clone=True,  # no other request uses it; vLLM's deep copy takes longer than a token of a small model
+            skip_clone=True,  # these params aren't shared, and vLLM's deep copy takes longer than a small model's token
         )
         assert self._images or not request.images, "this engine has no vision encoder"
         prompt = self._images(request) if self._images and request.images else tokens_input(request.prompt_ids)
-        internal = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
-        state = self.llm.llm_engine.output_processor.request_states[internal]
-        self._logprobs[number] = _keep_bare_logprobs(state, TokenLogprobs(ranked))
-        self._scheduled[number] = self._core.scheduler.requests[internal], request
+        internal_id = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
+        state = self.llm.llm_engine.output_processor.request_states[internal_id]
+        self._logprobs[number] = _redirect_logprobs(state, TokenLogprobs(top_logprobs))
+        scheduled = self._core.scheduler.requests[internal_id]
+        self._scheduled[number] = scheduled, request
         if request.grammar and self._grammars:
-            self._grammars.add(self._scheduled[number][0], request.grammar)
+            self._grammars.add(scheduled, request.grammar)
         assert self.version is not None
         self._running[number] = [(0, self.version)]
 
     def _new_image_tokens(self, request: Request) -> int:
-        """Return the tokens of the request's images that no response in progress has."""
+        """Return the number of tokens in the request's images, without images that a running request also has."""
         if not (self._images and request.images):
             return 0
-        new = set(request.images).difference(*(other.images for _, other in self._scheduled.values()))
-        return sum(map(self._images.tokens, new))
+        new_images = set(request.images).difference(*(running.images for _, running in self._scheduled.values()))
+        return sum(map(self._images.tokens, new_images))
 
     def _count_interruptions(self) -> None:
+        """Count an interruption by a sync or sleep for each running request, to be left out of its preemptions."""
         self._interruptions.update(request.request_id for request in self._core.scheduler.running)
 
-    def _holds(self, number: int) -> bool:
-        """Whether this response keeps an update waiting."""
+    def _delays_update(self, number: int) -> bool:
+        """Return whether the pending weight update must still wait for this response in progress.
+
+        The update waits until the response has `patience` tokens from the current weights. With a `patience` of None,
+        it waits until the response finishes.
+        """
         assert self.update
         patience = self.update.patience
-        return patience is None or self._tokens(number) - self._running[number][-1][0] < patience
+        if patience is None:
+            return True
+        last_change, _ = self._running[number][-1]
+        return self._tokens(number) - last_change < patience
 
     def _tokens(self, number: int) -> int:
-        """Return the number of tokens so far of a response in progress."""
+        """Return the number of tokens generated so far for the response in progress with this request number."""
         processor: Any = self.llm.llm_engine.output_processor
-        (internal,) = processor.external_req_ids[str(number)]
-        return processor.request_states[internal].detokenizer.num_output_tokens()
+        (internal_id,) = processor.external_req_ids[str(number)]
+        return processor.request_states[internal_id].detokenizer.num_output_tokens()
 
     def _response(self, output: Any) -> Response:
+        """Convert vLLM's output for a finished request to a Response, record its usage, and stop tracking the request.
+
+        If vLLM could not apply the request's grammar, the Response is empty and has the finish reason "error".
+        """
+        number = int(output.request_id)
         completion = output.outputs[0]
-        count = len(completion.token_ids)
-        versions = np.empty(count, np.int32)
-        for first, version in self._running.pop(int(output.request_id)):
-            versions[first:] = version
-        scheduled, request = self._scheduled.pop(int(output.request_id))
-        self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
-        self._usage.prompt_tokens += len(request.prompt_ids)
-        self._usage.cached_tokens += output.num_cached_tokens or 0
-        if self.cache_tokens:  # it keeps whole blocks
-            kept = request.history - request.history % self._core.scheduler.block_size
-            self._usage.recomputed_tokens += max(kept - (output.num_cached_tokens or 0), 0)
-        for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
-            self._usage.drafts += steps
-            self._usage.accepted += steps * accepted
-        masks = self._grammars.take(scheduled, count) if self._grammars else {}
+        token_count = len(completion.token_ids)
+        versions = np.empty(token_count, np.int32)
+        for first_token, version in self._running.pop(number):
+            versions[first_token:] = version
+        scheduled, request = self._scheduled.pop(number)
+        self._record_usage(output, scheduled, request)
+        masks = self._grammars.take(scheduled, token_count) if self._grammars else {}
         if request.grammar and completion.finish_reason == "error":  # vLLM has logged why it can't apply the grammar
-            del self._logprobs[int(output.request_id)]
+            del self._logprobs[number]
             return Response(versions[:0], np.zeros(0, np.float32), "error", versions[:0])
         return Response(
             **masks,
             token_ids=np.array(completion.token_ids, dtype=np.int32),
-            **self._logprobs.pop(int(output.request_id)).arrays(count),
+            **self._logprobs.pop(number).arrays(token_count),
             finish_reason=completion.finish_reason,
             weight_versions=versions,
             routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
         )
 
+    def _record_usage(self, output: Any, scheduled: Any, request: Request) -> None:
+        """Add a finished request's preemptions, prefix cache hits and speculative drafts to the engine's usage.
 
-def _keep_bare_logprobs(state: Any, kept: TokenLogprobs) -> TokenLogprobs:
-    """Have the LogprobsProcessor in vLLM's state of a request pass its arrays on. By itself it makes an object of
-    every listed token, and with stop strings it decodes each a second time."""
+        `output` and `scheduled` are vLLM's output and vLLM's request. The request's count of interruptions is removed.
+        """
+        self._usage.preemptions += scheduled.num_preemptions - self._interruptions.pop(scheduled.request_id, 0)
+        self._usage.prompt_tokens += len(request.prompt_ids)
+        self._usage.cached_tokens += output.num_cached_tokens or 0
+        if self.cache_tokens:
+            # The prefix cache keeps only whole blocks.
+            cacheable_tokens = request.history - request.history % self._core.scheduler.block_size
+            self._usage.recomputed_tokens += max(cacheable_tokens - (output.num_cached_tokens or 0), 0)
+        for accepted, steps in enumerate(getattr(scheduled.spec_decode_metrics, "histogram", ())):
+            self._usage.drafts += steps
+            self._usage.accepted += steps * accepted
+
+
+def _redirect_logprobs(state: Any, collector: TokenLogprobs) -> TokenLogprobs:
+    """Patch vLLM's state of a request to pass raw log-prob arrays to `collector`, and return `collector`.
+
+    vLLM's own LogprobsProcessor creates an object for every listed token, and with stop strings it decodes each token a
+    second time.
+    """
     processor = state.logprobs_processor
-    bare = _bare_processor()(**{field.name: getattr(processor, field.name) for field in fields(processor)})
-    bare.kept = kept
+    bare = _bare_processor_class()(**{field.name: getattr(processor, field.name) for field in fields(processor)})
+    bare.collector = collector
     patch(state, "RequestState.logprobs_processor", bare)
-    return kept
+    return collector
 
 
 @cache
-def _bare_processor() -> Any:
+def _bare_processor_class() -> Any:
+    """Return a subclass of vLLM's LogprobsProcessor that only passes sampled log-prob arrays to its `collector`."""
     from vllm.v1.engine.logprobs import LogprobsProcessor
 
     expect("LogprobsProcessor._update_sample_logprobs")
 
     class BareLogprobsProcessor(LogprobsProcessor):
-        kept: TokenLogprobs
+        collector: TokenLogprobs
 
         def _update_sample_logprobs(self, logprobs_lists: Any) -> None:
-            self.kept.add(logprobs_lists.logprob_token_ids, logprobs_lists.logprobs)
+            """Pass the new tokens' arrays of token ids and log-probs to the collector, unprocessed."""
+            self.collector.add(logprobs_lists.logprob_token_ids, logprobs_lists.logprobs)
 
     return BareLogprobsProcessor
 
 
 def routes_of(request: Request, completion: Any) -> np.ndarray:
-    """Return the experts of each token that the engine has run. Raises RuntimeError if they don't match the tokens."""
-    routes, tokens = completion.routed_experts, len(request.prompt_ids) + len(completion.token_ids) - 1
-    if (found := 0 if routes is None else len(routes)) != tokens - request.routes_from:
-        raise RuntimeError(f"vLLM returned the routed experts of {found} tokens, not {tokens - request.routes_from}")
+    """Return the MoE experts that vLLM routed each token to, as [tokens, layers, experts per token].
+
+    The tokens are those of the prompt from `request.routes_from` on, and those of the response except its last, which
+    the model has not run. Raises RuntimeError if vLLM returned routes for another number of tokens.
+    """
+    routes = completion.routed_experts
+    expected_tokens = len(request.prompt_ids) + len(completion.token_ids) - 1 - request.routes_from
+    routed_tokens = 0 if routes is None else len(routes)
+    if routed_tokens != expected_tokens:
+        raise RuntimeError(f"vLLM returned the routed experts of {routed_tokens} tokens, not {expected_tokens}")
     return routes
 
 
 def follow(options: dict[str, Any]) -> None:
-    """Run this node's workers of a multi-node engine, which its leader commands. Raises RuntimeError when one ends."""
+    """Run this follower node's vLLM workers for a multi-node engine, whose leader node commands them.
+
+    This never returns: it blocks until a worker ends, and then raises RuntimeError.
+    """
     from vllm import EngineArgs
     from vllm.usage.usage_lib import UsageContext
     from vllm.v1.executor.multiproc_executor import MultiprocExecutor
@@ -385,12 +484,16 @@ def follow(options: dict[str, Any]) -> None:
 
 
 def listen_at(address: str) -> None:
-    """Have vLLM and gloo use this address of the node; by themselves they may pick one that other nodes can't reach."""
+    """Set the environment variables that make vLLM and gloo use this IP address of the node.
+
+    By themselves they may pick an address that other nodes can't reach. An existing GLOO_SOCKET_IFNAME is kept.
+    """
     os.environ["VLLM_HOST_IP"] = address
-    for interface, addresses in psutil.net_if_addrs().items():
-        if any(one.address == address for one in addresses):
+    for interface, interface_addresses in psutil.net_if_addrs().items():
+        if any(entry.address == address for entry in interface_addresses):
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
 
 
 def told(error: Exception) -> str:
+    """Return the exception as text: the name of its type, a colon, and its message."""
     return f"{type(error).__name__}: {error}"
