@@ -2,7 +2,7 @@
 
 Every rank of the tensor-parallel group reduces its slice of the vocabulary to four numbers per token (`logit_stats`);
 one all-gather and a merge in rank order make the result bitwise the same on all ranks. The backward pass computes the
-tiles again, so nothing of the logits' size is kept. `linear_loss.py` saves that GEMM where the loss allows it.
+tiles again, so no tensor of the logits' size is kept. `linear_loss.py` saves this extra GEMM where the loss allows it.
 """
 
 from __future__ import annotations
@@ -35,30 +35,32 @@ def linear_logprob(
     allowed: tuple[Tensor, Tensor] | None = None,
     soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return (log-probs, entropies), each f32[T], in nats, of softmax(hidden @ weight.T / temperature).
+    """Return (the targets' log-probs, entropies), each f32[T], in nats, of softmax(hidden @ weight.T / temperature).
 
-    If `weight.main_grad` exists (Megatron's, float32), every backward pass adds the weight's gradient to it, whichever
-    gradients were asked for, and doesn't return it. The hidden states' gradient is summed over the tensor-parallel
-    group. Both are products with the logits' gradient, which is rounded to the hidden states' type.
+    Both results are differentiable, and only one tile of the logits exists at a time. If `weight.main_grad` exists
+    (Megatron's float32 buffer), every backward pass adds the weight's gradient to that buffer instead of returning it,
+    whichever gradients were asked for. The hidden states' gradient is summed over the tensor-parallel group. Both
+    gradients are GEMMs with the logits' gradient, which is first rounded to the hidden states' dtype.
 
     Args:
         hidden: [T, H], the same on all ranks of the group.
-        weight: [V/tp, H], this rank's rows of the output layer, of the hidden states' type.
+        weight: [V/tp, H], this rank's rows of the output layer, in the hidden states' dtype.
         targets: i64[T], global token ids.
-        keep: bool[T], here or on the CPU; where it is False, both results are 0 and nothing is computed.
-        tp_group: the tensor-parallel group; None: the weight is whole.
-        vocab_size: rows of the weight at or beyond it are padding and hold no probability. Default: none are.
+        keep: bool[T], on the device or the CPU; where it is False, both results are 0 and nothing is computed.
+        tp_group: the tensor-parallel group; None if the weight is not sharded.
+        vocab_size: token ids from this size on are padding and get no probability. Default: there is no padding.
         temperature: applied here and nowhere else in the trainer.
-        logits_dtype: type to which the logits are rounded. float32 keeps them as exact as the products, whatever the
-            weights' type; bfloat16 is faster and costs a few hundredths of a nat.
+        logits_dtype: the dtype to which the logits are rounded. float32 keeps them as exact as the GEMM, whatever the
+            weight's dtype; bfloat16 is faster and costs a few hundredths of a nat.
         support: sampling masks, as i64[N] rows and i64[N] global token ids, on the CPU. A row's distribution is
             renormalised over its ids, which include its target. `keep` must then be on the CPU too.
-        allowed: grammar masks, likewise: i64[T] rows of a u8[M, V / 8] with a bit for each token id, whose first row
-            allows all. With `support`, which lies within them, they are not needed.
+        allowed: grammar masks, which renormalise likewise and are on the CPU too, as i64[T] row indices and a table
+            u8[M, V / 8] with a bit for each token id. The table's first row allows all ids. Grammar masks are not
+            needed with `support`, because sampling masks lie within them.
         soft_cap: the logits become soft_cap * tanh(logits / soft_cap), before temperature and masks apply.
 
-    All products of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, if
-    the matrix product computes the same bits for a row wherever it stands.
+    All GEMMs of the forward pass have the same shape. So a token's log-prob does not depend on the other tokens, as
+    long as the GEMM computes the same bits for a row at any position.
     """
     return listed_logprobs(
         hidden,
@@ -90,34 +92,46 @@ def listed_logprobs(
     allowed: tuple[Tensor, Tensor] | None = None,
     soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the results of `linear_logprob`, and f32[T, K], the log-probs of the `listed` tokens of each row.
+    """Return (the targets' log-probs f32[T], entropies f32[T], the log-probs of each row's `listed` tokens f32[T, K]).
 
-    `listed`: i64[T, K], global token ids, on the CPU as `keep` must then be; None: K is 0.
+    The distribution is softmax(hidden @ weight.T / temperature), and all results are differentiable. `listed` holds
+    global token ids, i64[T, K], on the CPU, and `keep` must then be on the CPU too. Without `listed`, K is 0. The other
+    arguments are those of `linear_logprob`.
     """
-    slice_, count = VocabularySlice(len(weight), tp_group, vocab_size), 0 if listed is None else listed.size(1)
-    own = keep, slice_.start, slice_.valid
-    masks = support and Entries(support, *own), allowed and Bitmasks(allowed, keep, slice_.start, hidden.device)
-    wanted = (
-        None
-        if listed is None
-        else Entries((torch.arange(len(listed)).repeat_interleave(count), listed.flatten()), *own)
+    shard = VocabularySlice(len(weight), tp_group, vocab_size)
+    listed_count = 0 if listed is None else listed.size(1)
+    sampling_masks = Entries(support, keep, shard.start, shard.valid) if support else None
+    grammar_masks = Bitmasks(allowed, keep, shard.start, hidden.device) if allowed else None
+    listed_entries = None
+    if listed is not None:
+        listed_rows = torch.arange(len(listed)).repeat_interleave(listed_count)
+        listed_entries = Entries((listed_rows, listed.flatten()), keep, shard.start, shard.valid)
+    scaling = (1.0 / temperature, soft_cap)
+    masks = (sampling_masks, grammar_masks)
+    logprob, entropy, relative_logprobs = _LinearLogprob.apply(
+        hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed_entries, listed_count
     )
-    logprob, entropy, above = _LinearLogprob.apply(
-        hidden, weight, targets, keep, slice_, (1.0 / temperature, soft_cap), logits_dtype, masks, wanted, count
-    )
-    return logprob, entropy, logprob[:, None] + above if count else above
+    if not listed_count:
+        return logprob, entropy, relative_logprobs  # f32[T, 0]
+    return logprob, entropy, logprob[:, None] + relative_logprobs
 
 
 class VocabularySlice:
-    """The columns of the vocabulary that this rank holds: global ids start .. start + valid, then padding."""
+    """This tensor-parallel rank's shard of the vocabulary: `valid` global token ids from `start` on, then padding."""
 
     def __init__(self, columns: int, tp_group: dist.ProcessGroup | None, vocab_size: int | None) -> None:
-        rank, size = (dist.get_rank(tp_group), dist.get_world_size(tp_group)) if tp_group is not None else (0, 1)
-        self.group, self.size, self.start = tp_group, size, rank * columns
+        """Locate this rank's shard, if each rank has `columns` token ids and those from `vocab_size` on are padding."""
+        rank = 0 if tp_group is None else dist.get_rank(tp_group)
+        self.group = tp_group
+        self.size = 1 if tp_group is None else dist.get_world_size(tp_group)  # the number of ranks
+        self.start = rank * columns
         self.valid = columns if vocab_size is None else max(0, min(columns, vocab_size - self.start))
 
     def merge(self, stats: Tensor, inv_temperature: float) -> Tensor:
-        """f[T, 4]: the statistics of the whole vocabulary, from this rank's f[T, 4]; bitwise the same on all ranks."""
+        """All-gather the tensor-parallel ranks' softmax statistics, f[T, 4], and return those of the whole vocabulary.
+
+        The statistics are those of `logit_stats`. The result, f[T, 4], is bitwise the same on all ranks.
+        """
         gathered = stats[None]
         if self.size > 1:
             gathered = stats.new_empty(self.size, *stats.shape)
@@ -125,130 +139,173 @@ class VocabularySlice:
         return implementation(stats).merge_stats(gathered, inv_temperature)
 
     def sum(self, values: Tensor) -> Tensor:
-        """Sum the values over the ranks, in place."""
+        """Sum the values over the tensor-parallel ranks with an in-place all-reduce, and return them."""
         if self.size > 1:
             dist.all_reduce(values, group=self.group)
         return values
 
 
 class _LinearLogprob(torch.autograd.Function):
-    """Its third result, the listed tokens' log-probs less the target's, is linear in the capped logits."""
+    """The autograd function of `listed_logprobs`, which computes the logits tile by tile in both passes.
+
+    Its third result is the listed tokens' log-probs minus the target's, because this difference is linear in the
+    soft-capped logits.
+    """
 
     @staticmethod
-    def forward(ctx: Any, hidden, weight, targets, keep, slice_, scaling, logits_dtype, masks, listed, count):  # type: ignore[no-untyped-def]
+    def forward(ctx: Any, hidden, weight, targets, keep, shard, scaling, logits_dtype, masks, listed, listed_count):  # type: ignore[no-untyped-def]
+        """Return (the targets' log-probs f[T], entropies f[T], listed tokens' log-probs minus the target's f[T, K]).
+
+        The logits hidden @ weight.T are computed one tile at a time and are not saved for the backward pass. Their
+        statistics are merged over the tensor-parallel ranks. Rows where `keep` is False are 0 in all results.
+        `scaling` is (1 / temperature, soft cap), and `masks` is (sampling masks, grammar masks).
+        """
         inv_temperature, soft_cap = scaling
         rows = None if keep is None else upload(keep.nonzero().flatten(), hidden.device)
-        chosen, ids = _at(hidden, rows), _at(targets, rows)
+        kept_hidden = _select_rows(hidden, rows)
+        kept_targets = _select_rows(targets, rows)
         logits_dtype = torch.promote_types(logits_dtype, hidden.dtype)
-        exact = torch.promote_types(logits_dtype, torch.float32)
+        accumulation_dtype = torch.promote_types(logits_dtype, torch.float32)
 
         ops = implementation(hidden)
         height, width = tile("forward", hidden.device)
-        columns = list(cuts(slice_.valid, width)) or [slice(0, 0)]
-        stats = torch.empty(len(columns), len(chosen), 4, dtype=exact, device=hidden.device)
-        space = _space(height, min(width, slice_.valid), logits_dtype, hidden.device)
-        mask = masking(masks[0], masks[1], height, width, hidden.device)
-        find = listed and listed.of_tiles(height, width, hidden.device)
-        above = stats.new_zeros(len(hidden), count)
-        for cut in cuts(len(chosen), height):
-            part, wanted, found = _padded(chosen[cut], height), _padded(ids[cut], height), []
-            for column in columns:
-                logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
-                start = slice_.start + column.start
-                found.append(ops.logit_stats(logits, wanted, start, inv_temperature, soft_cap=soft_cap))
-                if find:
-                    index, numbers = find(cut.start, column.start)
-                    above.view(-1)[numbers] = soft_capped(logits[index], soft_cap).to(exact)
-            stats[:, cut] = torch.stack(found)[:, : cut.stop - cut.start]
-        merged = slice_.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
-        logprob, entropy, log_s = ops.normalise(merged, inv_temperature)
-        if find:  # a log-prob is (logit - the largest) / temperature - log_s
-            of_rows = (_at(slice_.sum(above), rows) - merged[:, :1]) * inv_temperature - (log_s + logprob)[:, None]
-            above = spread(of_rows, rows, len(hidden))
+        column_slices = list(cuts(shard.valid, width)) or [slice(0, 0)]
+        stats = torch.empty(len(column_slices), len(kept_hidden), 4, dtype=accumulation_dtype, device=hidden.device)
+        buffer = _tile_buffer(height, min(width, shard.valid), logits_dtype, hidden.device)
+        apply_mask = masking(masks[0], masks[1], height, width, hidden.device)
+        find_listed = listed.of_tiles(height, width, hidden.device) if listed else None
+        listed_values = stats.new_zeros(len(hidden), listed_count)  # first soft-capped logits, then the third result
+        for tile_rows in cuts(len(kept_hidden), height):
+            tile_hidden = _pad_rows(kept_hidden[tile_rows], height)
+            tile_targets = _pad_rows(kept_targets[tile_rows], height)
+            tile_stats = []
+            for columns in column_slices:
+                logits = apply_mask(linear_logits(tile_hidden, weight[columns], buffer), tile_rows.start, columns.start)
+                first_id = shard.start + columns.start
+                tile_stats.append(ops.logit_stats(logits, tile_targets, first_id, inv_temperature, soft_cap=soft_cap))
+                if find_listed:
+                    tile_index, listed_index = find_listed(tile_rows.start, columns.start)
+                    listed_values.view(-1)[listed_index] = soft_capped(logits[tile_index], soft_cap).to(stats.dtype)
+            stats[:, tile_rows] = torch.stack(tile_stats)[:, : tile_rows.stop - tile_rows.start]
+        merged = shard.merge(ops.merge_stats(stats, inv_temperature), inv_temperature)
+        logprob, entropy, log_sum = ops.normalise(merged, inv_temperature)
+        if find_listed:  # a log-prob is (logit - the largest logit) / temperature - log_sum
+            relative_logprobs = (_select_rows(shard.sum(listed_values), rows) - merged[:, :1]) * inv_temperature
+            relative_logprobs = relative_logprobs - (log_sum + logprob)[:, None]
+            listed_values = spread(relative_logprobs, rows, len(hidden))
 
-        ctx.listed, ctx.soft_cap = listed, soft_cap
-        ctx.save_for_backward(hidden, weight, ids, rows, merged[:, 0].clone(), log_s, entropy)
-        ctx.slice, ctx.inv_temperature, ctx.logits_dtype, ctx.masks = slice_, inv_temperature, logits_dtype, masks
+        ctx.save_for_backward(hidden, weight, kept_targets, rows, merged[:, 0].clone(), log_sum, entropy)
+        ctx.listed = listed
+        ctx.soft_cap = soft_cap
+        ctx.shard = shard
+        ctx.inv_temperature = inv_temperature
+        ctx.logits_dtype = logits_dtype
+        ctx.masks = masks
         ctx.set_materialize_grads(False)
-        return *(spread(value, rows, len(hidden)) for value in (logprob, entropy)), above
+        return spread(logprob, rows, len(hidden)), spread(entropy, rows, len(hidden)), listed_values
 
     @staticmethod
-    def backward(ctx: Any, by_logprob, by_entropy, by_above):  # type: ignore[no-untyped-def]
-        hidden, weight, ids, rows, m, log_s, entropy = ctx.saved_tensors
-        chosen = _at(hidden, rows)
-        by_logprob = torch.zeros_like(log_s) if by_logprob is None else _at(by_logprob, rows)
-        by_entropy = None if by_entropy is None else _at(by_entropy, rows)
-        of_hidden = torch.zeros(chosen.shape, dtype=log_s.dtype, device=hidden.device)
-        of_weight = main_grad = getattr(weight, "main_grad", None) if ctx.needs_input_grad[1] else None
-        if main_grad is None and ctx.needs_input_grad[1]:
-            of_weight = torch.zeros(weight.shape, dtype=log_s.dtype, device=weight.device)
+    def backward(ctx: Any, grad_logprob, grad_entropy, grad_listed):  # type: ignore[no-untyped-def]
+        """Recompute the logits tile by tile, and return the gradients of the hidden states and the output weight.
 
-        ops, slice_ = implementation(hidden), ctx.slice
+        The hidden states' gradient is summed over the tensor-parallel ranks. If the weight has a `main_grad`, the
+        weight's gradient is added to that buffer, and None is returned in its place.
+        """
+        hidden, weight, kept_targets, rows, max_logit, log_sum, entropy = ctx.saved_tensors
+        kept_hidden = _select_rows(hidden, rows)
+        grad_logprob = torch.zeros_like(log_sum) if grad_logprob is None else _select_rows(grad_logprob, rows)
+        grad_entropy = None if grad_entropy is None else _select_rows(grad_entropy, rows)
+        grad_hidden = torch.zeros(kept_hidden.shape, dtype=log_sum.dtype, device=hidden.device)
+        main_grad = getattr(weight, "main_grad", None) if ctx.needs_input_grad[1] else None
+        grad_weight = main_grad
+        if main_grad is None and ctx.needs_input_grad[1]:
+            grad_weight = torch.zeros(weight.shape, dtype=log_sum.dtype, device=weight.device)
+
+        ops = implementation(hidden)
+        shard = ctx.shard
         height, width = tile("backward", hidden.device)
-        space = _space(min(height, len(chosen)), min(width, slice_.valid), ctx.logits_dtype, hidden.device)
-        # The products of the backward pass take the logits' gradient in the hidden states' type.
-        out_space = space if space.dtype == hidden.dtype else torch.empty_like(space, dtype=hidden.dtype)
-        mask = masking(ctx.masks[0], ctx.masks[1], height, width, hidden.device)
-        find = by_above is not None and ctx.listed and ctx.listed.of_tiles(height, width, hidden.device)
-        if find:
-            by_logits = (by_above * ctx.inv_temperature).flatten()
-            by_target = -_at(by_above, rows).sum(1) * ctx.inv_temperature
-        for column in cuts(slice_.valid, width):
-            for cut in cuts(len(chosen), height):
-                part, of_tokens = chosen[cut], (x[cut] for x in (m, log_s, entropy, by_logprob))
-                logits = mask(linear_logits(part, weight[column], space), cut.start, column.start)
-                if find:  # first, as the gradient may overwrite the logits
-                    index, numbers = find(cut.start, column.start)
-                    of_listed = by_logits[numbers] * soft_cap_slope(logits[index], ctx.soft_cap)
-                    place = ids[cut] - slice_.start - column.start
-                    of_target = by_target[cut] * ((place >= 0) & (place < logits.size(1)))
-                    place = place.clamp(0, logits.size(1) - 1)[:, None]
-                    of_target = of_target[:, None] * soft_cap_slope(logits.gather(1, place), ctx.soft_cap)
-                grad = ops.logit_grad(
+        buffer = _tile_buffer(min(height, len(kept_hidden)), min(width, shard.valid), ctx.logits_dtype, hidden.device)
+        # The GEMMs of the backward pass take the logits' gradient in the hidden states' dtype.
+        grad_buffer = buffer if buffer.dtype == hidden.dtype else torch.empty_like(buffer, dtype=hidden.dtype)
+        apply_mask = masking(ctx.masks[0], ctx.masks[1], height, width, hidden.device)
+        find_listed = None
+        if grad_listed is not None and ctx.listed:
+            find_listed = ctx.listed.of_tiles(height, width, hidden.device)
+            # These are the third result's gradients with respect to the soft-capped logits.
+            grad_capped_listed = (grad_listed * ctx.inv_temperature).flatten()
+            grad_capped_target = -_select_rows(grad_listed, rows).sum(1) * ctx.inv_temperature
+        for columns in cuts(shard.valid, width):
+            for tile_rows in cuts(len(kept_hidden), height):
+                tile_hidden = kept_hidden[tile_rows]
+                logits = apply_mask(linear_logits(tile_hidden, weight[columns], buffer), tile_rows.start, columns.start)
+                if find_listed:  # this comes before `logit_grad`, which may overwrite the logits
+                    tile_index, listed_index = find_listed(tile_rows.start, columns.start)
+                    listed_term = grad_capped_listed[listed_index] * soft_cap_slope(logits[tile_index], ctx.soft_cap)
+                    target_column = kept_targets[tile_rows] - shard.start - columns.start
+                    # The term is 0 in rows whose target lies outside this tile.
+                    target_term = grad_capped_target[tile_rows] * (
+                        (target_column >= 0) & (target_column < logits.size(1))
+                    )
+                    target_column = target_column.clamp(0, logits.size(1) - 1)[:, None]
+                    target_term = target_term[:, None] * soft_cap_slope(logits.gather(1, target_column), ctx.soft_cap)
+                grad_logits = ops.logit_grad(
                     logits,
-                    ids[cut],
-                    *of_tokens,
-                    None if by_entropy is None else by_entropy[cut],
-                    slice_.start + column.start,
+                    kept_targets[tile_rows],
+                    max_logit[tile_rows],
+                    log_sum[tile_rows],
+                    entropy[tile_rows],
+                    grad_logprob[tile_rows],
+                    None if grad_entropy is None else grad_entropy[tile_rows],
+                    shard.start + columns.start,
                     ctx.inv_temperature,
-                    out_space[: len(logits), : logits.size(1)],
+                    grad_buffer[: len(logits), : logits.size(1)],
                     soft_cap=ctx.soft_cap,
                 )
-                if find:
-                    grad.index_put_(index, of_listed.to(grad.dtype), accumulate=True)
-                    grad.scatter_add_(1, place, of_target.to(grad.dtype))
-                add_product(of_hidden[cut], grad, weight[column])
-                if of_weight is not None:
-                    add_product(of_weight[column], grad.t(), part)
-        of_hidden = slice_.sum(of_hidden.to(hidden.dtype))
-        returned = of_weight.to(weight.dtype) if main_grad is None and of_weight is not None else None
-        return spread(of_hidden, rows, len(hidden)), returned, *[None] * 8
+                if find_listed:
+                    grad_logits.index_put_(tile_index, listed_term.to(grad_logits.dtype), accumulate=True)
+                    grad_logits.scatter_add_(1, target_column, target_term.to(grad_logits.dtype))
+                add_product(grad_hidden[tile_rows], grad_logits, weight[columns])
+                if grad_weight is not None:
+                    add_product(grad_weight[columns], grad_logits.t(), tile_hidden)
+        grad_hidden = shard.sum(grad_hidden.to(hidden.dtype))
+        returned_grad_weight = grad_weight.to(weight.dtype) if main_grad is None and grad_weight is not None else None
+        # The other eight inputs have no gradient.
+        return spread(grad_hidden, rows, len(hidden)), returned_grad_weight, *[None] * 8
 
 
 def cuts(length: int, size: int) -> Iterator[slice]:
+    """Yield consecutive slices of `size` indices that cover range(length); the last slice may be shorter."""
     return (slice(start, min(start + size, length)) for start in range(0, length, size))
 
 
-def _space(height: int, width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return room for a tile, with rows of a multiple of 16 numbers, so that Triton doesn't split its loads."""
+def _tile_buffer(height: int, width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return an uninitialised tile whose width is rounded up to a multiple of 16, so Triton doesn't split its loads."""
     return torch.empty(height, -(-width // 16) * 16, dtype=dtype, device=device)
 
 
-def _padded(rows: Tensor, height: int) -> Tensor:
+def _pad_rows(rows: Tensor, height: int) -> Tensor:
+    """Return the tensor with rows of zeros appended, so that it has `height` rows."""
     return rows if len(rows) == height else torch.cat([rows, rows.new_zeros(height - len(rows), *rows.shape[1:])])
 
 
-def _at(values: Tensor, rows: Tensor | None) -> Tensor:
+def _select_rows(values: Tensor, rows: Tensor | None) -> Tensor:
+    """Return values[rows], or all values if `rows` is None."""
     return values if rows is None else values[rows]
 
 
 def spread(values: Tensor, rows: Tensor | None, length: int) -> Tensor:
-    """Return a tensor with the values at these rows and 0 elsewhere."""
+    """Return a tensor of `length` rows with the values at the indices `rows` and 0 elsewhere.
+
+    If `rows` is None, return the values unchanged.
+    """
     return values if rows is None else values.new_zeros(length, *values.shape[1:]).index_copy_(0, rows, values)
 
 
 def linear_logits(hidden: Tensor, weight: Tensor, space: Tensor) -> Tensor:
-    """Return hidden @ weight.T, written to the corner of `space` in its type, without rounding in between."""
+    """Write hidden @ weight.T to the top left corner of the buffer `space`, and return that corner.
+
+    The product has the buffer's dtype, and is not rounded to the inputs' dtype first.
+    """
     out = space[: len(hidden), : len(weight)]
     if hidden.dtype == out.dtype:
         return torch.mm(hidden, weight.t(), out=out)
@@ -258,7 +315,7 @@ def linear_logits(hidden: Tensor, weight: Tensor, space: Tensor) -> Tensor:
 
 
 def add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
-    """Add left @ right to `total`, summed in the total's type."""
+    """Add left @ right to `total` in place, accumulating in the dtype of `total`."""
     if left.dtype == total.dtype:
         total.addmm_(left, right)
     elif left.is_cuda:

@@ -1,7 +1,8 @@
 """A loss that is a sum over tokens, and its gradients, from hidden states in one pass over the logits: three GEMMs.
 
-A tile holds whole rows of this rank's logits. Once the ranks have merged its statistics, its tokens' losses are known,
-and so is the tile's gradient. The logits are computed in the blocks of `linear_logprob`, so both give the same bits.
+A tile holds whole rows of this rank's logits. Once the ranks have merged a tile's statistics, the losses of its tokens
+and the tile's gradient are known. The logits are computed in the blocks of `linear_logprob`, so both functions give
+bitwise equal log-probs.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from megarl.ops.sampling_masks import Bitmasks, Entries, Mask, masking
 from megarl.ops.transfer import upload
 from megarl.ops.tuning import tile, whole_rows
 
-TileLoss = Callable[[Tensor, Tensor, slice], Tensor]  # (log-probs, entropies, which of the kept tokens) -> their sum
+# Takes a tile's log-probs, its entropies, and its slice of the kept tokens. Returns the sum of those tokens' losses.
+TileLoss = Callable[[Tensor, Tensor, slice], Tensor]
 
 
 def linear_loss(
@@ -38,139 +40,194 @@ def linear_loss(
     allowed: tuple[Tensor, Tensor] | None = None,
     soft_cap: float | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the results of `linear_logprob`, without gradients, and the differentiable sum of `loss` over all tiles.
+    """Return (the targets' log-probs f32[T], entropies f32[T], the sum of `loss` over all tiles of the logits).
 
-    If `weight.main_grad` exists, this call, not the backward pass, adds the weight's gradient to it. So exactly one
-    backward pass must follow, and it fails if the gradient that reaches the sum isn't `scale`.
+    The log-probs and entropies are those of `linear_logprob`, but only the sum is differentiable. This call already
+    computes the gradients of the hidden states and the weight, and adds the weight's gradient to `weight.main_grad` if
+    that exists. So exactly one backward pass must follow, and it fails if the gradient of the sum isn't `scale`.
 
     Args:
-        loss: a torch function in which no token affects another's gradient; the same on all ranks of the group.
-        scale: f32[], the factor by which the sum will be multiplied before its backward pass; None: 1.
+        loss: a torch function in which no token affects another's gradient. It must be the same on all ranks of
+            `tp_group`.
+        scale: f32[], the factor by which the sum will be multiplied before its backward pass. Default: 1.
 
     The other arguments are those of `linear_logprob`.
     """
     assert torch.is_grad_enabled(), "without a backward pass, use linear_logprob"
-    slice_, device = VocabularySlice(len(weight), tp_group, vocab_size), hidden.device
+    shard = VocabularySlice(len(weight), tp_group, vocab_size)
+    device = hidden.device
     height, width = tile("forward", device)
-    entries = support and Entries(support, keep, slice_.start, slice_.valid)
-    mask = masking(entries, allowed and Bitmasks(allowed, keep, slice_.start, device), height, width, device)
+    sampling_masks = Entries(support, keep, shard.start, shard.valid) if support else None
+    grammar_masks = Bitmasks(allowed, keep, shard.start, device) if allowed else None
+    apply_mask = masking(sampling_masks, grammar_masks, height, width, device)
     rows = torch.arange(len(hidden), device="cpu") if keep is None else keep.nonzero().flatten()
-    count = len(rows)
-    rows = upload(torch.cat([rows, rows.new_zeros(-count % height)]), device)  # all blocks have the same height
-    chosen, ids = hidden.detach()[rows].contiguous(), targets[rows]
+    kept_count = len(rows)
+    rows = upload(torch.cat([rows, rows.new_zeros(-kept_count % height)]), device)  # padded to whole blocks
+    kept_hidden = hidden.detach()[rows].contiguous()  # a copy, which `_Tile.backward` overwrites with its gradient
+    kept_targets = targets[rows]
 
-    most = whole_rows(len(weight), height, tile("loss", device))  # the same on all ranks
-    logits = _Tile(min(most, len(rows)), weight.detach(), slice_, logits_dtype, 1.0 / temperature, soft_cap)
-    scale = torch.ones((), dtype=logits.exact, device=device) if scale is None else scale
-    of_weight = main_grad = getattr(weight, "main_grad", None) if weight.requires_grad else None
+    tile_height = whole_rows(len(weight), height, tile("loss", device))  # the same on all ranks
+    logits = _Tile(min(tile_height, len(rows)), weight.detach(), shard, logits_dtype, 1.0 / temperature, soft_cap)
+    scale = torch.ones((), dtype=logits.accumulation_dtype, device=device) if scale is None else scale
+    main_grad = getattr(weight, "main_grad", None) if weight.requires_grad else None
+    grad_weight = main_grad
     if main_grad is None and weight.requires_grad:
-        of_weight = torch.zeros(weight.shape, dtype=logits.exact, device=device)
-    found = [(torch.empty(0, dtype=logits.exact, device=device),) * 3]
-    for cut in cuts(count, most):
-        stats = logits.fill(chosen, ids, cut, mask)
-        logprob, entropy, log_s = logits.ops.normalise(stats, logits.inv_temperature)
+        grad_weight = torch.zeros(weight.shape, dtype=logits.accumulation_dtype, device=device)
+    empty = torch.empty(0, dtype=logits.accumulation_dtype, device=device)  # lets torch.cat work if no token is kept
+    logprobs, entropies, losses = [empty], [empty], [empty]
+    for tile_rows in cuts(kept_count, tile_height):
+        stats = logits.fill(kept_hidden, kept_targets, tile_rows, apply_mask)
+        logprob, entropy, log_sum = logits.ops.normalise(stats, logits.inv_temperature)
         leaves = logprob.detach().requires_grad_(), entropy.detach().requires_grad_()
-        value = loss(*leaves, cut)
-        by_logprob, by_entropy = torch.autograd.grad(value, leaves, scale, allow_unused=True)
-        by_logprob = torch.zeros_like(logprob) if by_logprob is None else by_logprob
-        of_tokens = ids[cut], stats[:, 0].contiguous(), log_s, entropy, by_logprob, by_entropy
-        logits.backward(of_tokens, chosen[cut], of_weight)
-        found.append((logprob, entropy, value.detach()[None]))
+        tile_loss = loss(*leaves, tile_rows)
+        grad_logprob, grad_entropy = torch.autograd.grad(tile_loss, leaves, scale, allow_unused=True)
+        grad_logprob = torch.zeros_like(logprob) if grad_logprob is None else grad_logprob
+        token_inputs = kept_targets[tile_rows], stats[:, 0].contiguous(), log_sum, entropy, grad_logprob, grad_entropy
+        logits.backward(token_inputs, kept_hidden[tile_rows], grad_weight)
+        logprobs.append(logprob)
+        entropies.append(entropy)
+        losses.append(tile_loss.detach()[None])
 
-    logprobs, entropies, losses = zip(*found, strict=True)
-    rows, returned = rows[:count], of_weight if main_grad is None else None
-    total = _WithGradients.apply(hidden, weight, torch.cat(losses), (scale, rows, slice_.sum(chosen[:count]), returned))
-    both = spread(torch.cat(logprobs + entropies).view(2, count).t(), rows, len(hidden))
-    return both[:, 0], both[:, 1], total
+    rows = rows[:kept_count]
+    returned_grad_weight = grad_weight if main_grad is None else None
+    total = _WithGradients.apply(
+        hidden, weight, torch.cat(losses), (scale, rows, shard.sum(kept_hidden[:kept_count]), returned_grad_weight)
+    )
+    logprob_and_entropy = spread(torch.cat(logprobs + entropies).view(2, kept_count).t(), rows, len(hidden))
+    return logprob_and_entropy[:, 0], logprob_and_entropy[:, 1], total
 
 
 class _Tile:
-    """Whole rows of this rank's logits, which their gradient replaces, in the weight's type.
+    """A buffer for whole rows of this rank's logits. Their gradient, which has the weight's dtype, overwrites them.
 
-    A narrower gradient starts `lead` numbers before the logits, and overwrites only logits that have been read.
+    If that dtype is narrower than the logits', each row of the gradient starts `logits_offset` logits before the row of
+    logits, so that the gradient overwrites only logits that have been read.
     """
 
     def __init__(
         self,
         rows: int,
         weight: Tensor,
-        slice_: VocabularySlice,
+        shard: VocabularySlice,
         dtype: torch.dtype,
         inv_temperature: float,
         soft_cap: float | None = None,
     ) -> None:
-        self.weight, self.slice, self.inv_temperature, self.soft_cap = weight, slice_, inv_temperature, soft_cap
+        """Allocate one buffer for `rows` rows of this rank's logits, in at least `dtype`, and for their gradient."""
+        self.weight = weight
+        self.shard = shard
+        self.inv_temperature = inv_temperature
+        self.soft_cap = soft_cap
         dtype = torch.promote_types(dtype, weight.dtype)
-        self.ops, self.exact = implementation(weight), torch.promote_types(dtype, torch.float32)
-        self.height, self.width = tile("forward", weight.device)
-        # cuBLAS chooses its kernel by the alignment of rows too, so they are aligned as those of `linear_logprob`.
-        unit = 128 if slice_.valid >= self.width else 16
-        self.lead = lead = 0 if dtype == weight.dtype else _aligned(slice_.valid / 30, unit)  # enough for four steps
-        space = torch.empty(rows, lead + _aligned(max(slice_.valid, 1), unit), dtype=dtype, device=weight.device)
-        self.logits, self.grad = space[:, lead:], space.view(weight.dtype)
+        self.ops = implementation(weight)
+        self.accumulation_dtype = torch.promote_types(dtype, torch.float32)
+        self.height, self.width = tile("forward", weight.device)  # the shape of one GEMM's block of logits
+        # cuBLAS chooses its kernel by the alignment of rows too, so they are aligned like those of `linear_logprob`.
+        alignment = 128 if shard.valid >= self.width else 16
+        # Four launches of `logit_grad` cover 2 + 4 + 8 + 16 = 30 times the offset; see `_grad_column_slices`.
+        self.logits_offset = 0 if dtype == weight.dtype else _round_up(shard.valid / 30, alignment)
+        row_width = self.logits_offset + _round_up(max(shard.valid, 1), alignment)
+        buffer = torch.empty(rows, row_width, dtype=dtype, device=weight.device)
+        self.logits = buffer[:, self.logits_offset :]
+        self.grad = buffer.view(weight.dtype)
 
-    def fill(self, hidden: Tensor, ids: Tensor, cut: slice, mask: Mask) -> Tensor:
-        """Compute the logits of the rows `cut`; return f[rows, 4], their statistics over the whole vocabulary."""
-        columns, stats = list(cuts(self.slice.valid, self.width)) or [slice(0, 0)], []
-        for column in columns:
-            for first in range(cut.start, cut.stop, self.height):
-                rows, space = slice(first, first + self.height), self.logits[first - cut.start :, column]
-                block = mask(linear_logits(hidden[rows], self.weight[column], space), first, column.start)
-                start = self.slice.start + column.start
-                found = self.ops.logit_stats(block, ids[rows], start, self.inv_temperature, soft_cap=self.soft_cap)
-                stats.append(found[: cut.stop - first])
-        own = self.ops.merge_stats(torch.cat(stats).view(len(columns), -1, 4), self.inv_temperature)
-        return self.slice.merge(own, self.inv_temperature)
+    def fill(self, hidden: Tensor, targets: Tensor, tile_rows: slice, apply_mask: Mask) -> Tensor:
+        """Fill the tile with the masked logits of hidden[tile_rows], and return their softmax statistics, f[rows, 4].
 
-    def backward(self, of_tokens: tuple[Tensor | None, ...], hidden: Tensor, of_weight: Tensor | None) -> None:
-        """Add to the weight's gradient, and overwrite the tile's hidden states with this rank's part of theirs.
-
-        `of_tokens`: the per-token arguments of `logit_grad`.
+        The statistics are merged over the tensor-parallel ranks by an all-gather, so they cover the whole vocabulary.
         """
-        logits, grad, valid = self.logits[: len(hidden)], self.grad[: len(hidden)], self.slice.valid
-        for column in self._steps():
-            start, out = self.slice.start + column.start, grad[:, column]
-            self.ops.logit_grad(logits[:, column], *of_tokens, start, self.inv_temperature, out, soft_cap=self.soft_cap)
-        _, width = tile("backward", hidden.device)
-        if hidden.is_cuda and hidden.dtype != self.exact:  # tensor cores take whole rows, but for an unaligned rest
-            width = max(valid // 16 * 16, width)
-        of_hidden = (torch.empty_like if valid else torch.zeros_like)(hidden, dtype=self.exact)
-        for column in cuts(valid, width):
-            if column.start:
-                add_product(of_hidden, grad[:, column], self.weight[column])
-            else:
-                linear_logits(grad[:, column], self.weight[column].t(), of_hidden)
-            if of_weight is not None:
-                add_product(of_weight[column], grad[:, column].t(), hidden)
-        hidden.copy_(of_hidden)
+        column_slices = list(cuts(self.shard.valid, self.width)) or [slice(0, 0)]
+        stats = []
+        for columns in column_slices:
+            for first_row in range(tile_rows.start, tile_rows.stop, self.height):
+                rows = slice(first_row, first_row + self.height)
+                buffer = self.logits[first_row - tile_rows.start :, columns]
+                block = apply_mask(linear_logits(hidden[rows], self.weight[columns], buffer), first_row, columns.start)
+                first_id = self.shard.start + columns.start
+                block_stats = self.ops.logit_stats(
+                    block, targets[rows], first_id, self.inv_temperature, soft_cap=self.soft_cap
+                )
+                stats.append(block_stats[: tile_rows.stop - first_row])
+        shard_stats = self.ops.merge_stats(torch.cat(stats).view(len(column_slices), -1, 4), self.inv_temperature)
+        return self.shard.merge(shard_stats, self.inv_temperature)
 
-    def _steps(self) -> Iterator[slice]:
-        """Yield the columns of each launch of `logit_grad`. A narrower gradient must end before the logits that the
-        launch reads, so its steps double. On CPUs they also stay within the cache."""
-        done, valid = 0, self.slice.valid
-        while done < valid:
-            end = min(2 * (self.lead + done), valid) if self.lead else valid
-            end = end if self.weight.is_cuda else min(end, done + self.width)
-            yield slice(done, end)
-            done = end
+    def backward(self, token_inputs: tuple[Tensor | None, ...], hidden: Tensor, grad_weight: Tensor | None) -> None:
+        """Replace the tile's logits by their gradient, and backpropagate it through the output layer.
+
+        The weight's gradient is added to `grad_weight`, unless that is None. `hidden`, the tile's hidden states, is
+        overwritten with this rank's part of their gradient. `token_inputs` are the per-token arguments of `logit_grad`.
+        """
+        logits = self.logits[: len(hidden)]
+        grad_logits = self.grad[: len(hidden)]
+        column_count = self.shard.valid
+        for columns in self._grad_column_slices():
+            first_id = self.shard.start + columns.start
+            out = grad_logits[:, columns]
+            self.ops.logit_grad(
+                logits[:, columns], *token_inputs, first_id, self.inv_temperature, out, soft_cap=self.soft_cap
+            )
+        _, width = tile("backward", hidden.device)
+        if hidden.is_cuda and hidden.dtype != self.accumulation_dtype:
+            # Tensor cores take whole rows in one GEMM, except for an unaligned remainder.
+            width = max(column_count // 16 * 16, width)
+        if column_count:
+            grad_hidden = torch.empty_like(hidden, dtype=self.accumulation_dtype)  # the first GEMM overwrites it
+        else:
+            grad_hidden = torch.zeros_like(hidden, dtype=self.accumulation_dtype)
+        for columns in cuts(column_count, width):
+            if columns.start:
+                add_product(grad_hidden, grad_logits[:, columns], self.weight[columns])
+            else:
+                linear_logits(grad_logits[:, columns], self.weight[columns].t(), grad_hidden)
+            if grad_weight is not None:
+                add_product(grad_weight[columns], grad_logits[:, columns].t(), hidden)
+        hidden.copy_(grad_hidden)
+
+    def _grad_column_slices(self) -> Iterator[slice]:
+        """Yield consecutive slices that cover this rank's vocabulary columns, one for each launch of `logit_grad`.
+
+        A gradient in a narrower dtype must end before the logits that the launch reads, so each slice is twice as wide
+        as the previous one. On CPUs, a slice is also at most one block wide, so that it stays within the cache.
+        """
+        start = 0
+        column_count = self.shard.valid
+        while start < column_count:
+            end = min(2 * (self.logits_offset + start), column_count) if self.logits_offset else column_count
+            end = end if self.weight.is_cuda else min(end, start + self.width)
+            yield slice(start, end)
+            start = end
 
 
 class _WithGradients(torch.autograd.Function):
-    """The sum of the losses, whose gradients are known. The weight is an input also where its main_grad has the
-    gradient already: Megatron's hook on it starts the reduction."""
+    """The sum of the tiles' losses, attached to the autograd graph with gradients that are already computed.
+
+    The weight is an input even if its `main_grad` already has the gradient, because Megatron's hook on the weight
+    starts the gradient reduction.
+    """
 
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, losses: Tensor, known: tuple[Any, ...]) -> Tensor:
-        ctx.known, ctx.length = known, len(hidden)
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor, losses: Tensor, precomputed: tuple[Any, ...]) -> Tensor:
+        """Return the sum of `losses`, and save the precomputed gradients of `hidden` and `weight` for `backward`.
+
+        `precomputed` is (the loss scale, the kept rows, their hidden states' gradient, the weight's gradient or None).
+        """
+        ctx.precomputed = precomputed
+        ctx.length = len(hidden)
         return losses.sum()
 
     @staticmethod
-    def backward(ctx: Any, by_total: Tensor) -> tuple[Tensor | None, ...]:
-        assert ctx.known, "linear_loss allows one backward pass"
-        (scale, rows, of_hidden, of_weight), ctx.known = ctx.known, None
-        torch._assert_async(by_total == scale, "linear_loss computed its gradients for another scale of the loss")
-        return spread(of_hidden, rows, ctx.length), of_weight, None, None
+    def backward(ctx: Any, grad_total: Tensor) -> tuple[Tensor | None, ...]:
+        """Return the precomputed gradients of the hidden states and the weight, and drop the references to them.
+
+        An assertion fails on a second call, or if `grad_total` isn't the loss scale that they were computed for.
+        """
+        assert ctx.precomputed, "linear_loss allows one backward pass"
+        scale, rows, grad_hidden, grad_weight = ctx.precomputed
+        ctx.precomputed = None
+        torch._assert_async(grad_total == scale, "linear_loss computed its gradients for another scale of the loss")
+        return spread(grad_hidden, rows, ctx.length), grad_weight, None, None
 
 
-def _aligned(numbers: float, unit: int) -> int:
-    return int(-(-numbers // unit)) * unit
+def _round_up(value: float, multiple: int) -> int:
+    """Return the smallest multiple of `multiple` that is at least `value`."""
+    return int(-(-value // multiple)) * multiple

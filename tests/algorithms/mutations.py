@@ -56,15 +56,19 @@ MUTATIONS = [
     Mutation("remove and zero swapped", "credit.py", 'if recipe.dropped == "remove"', 'if recipe.dropped == "zero"'),
     Mutation("minimal_rl removes", "definitions.py", '"dropped": "zero"', '"dropped": "remove"'),
     Mutation(
-        "dropped samples keep their advantage", "credit.py", "torch.where(learned, advantages, 0.0)", "advantages"
+        "dropped samples keep their advantage", "credit.py", "torch.where(trained, advantages, 0.0)", "advantages"
     ),
-    Mutation("all_wrong drops all-correct groups", "credit.py", "(right == 0)", "(right == count)"),
-    Mutation("all_correct drops all-wrong groups", "credit.py", "(right == count)", "(right == 0)"),
+    Mutation(
+        "all_wrong drops all-correct groups", "credit.py", "(correct_count == 0)", "(correct_count == valid_count)"
+    ),
+    Mutation(
+        "all_correct drops all-wrong groups", "credit.py", "(correct_count == valid_count)", "(correct_count == 0)"
+    ),
     Mutation(
         "all_wrong and all_correct swapped",
         "credit.py",
-        "right, count = groups.sum(correct)",
-        "right, count = groups.sum(~correct)",
+        "correct_count = groups.sum(correct)",
+        "correct_count = groups.sum(~correct)",
     ),
     Mutation(
         "group filter both drops all-wrong only", "credit.py", 'in ("all_correct", "both")', 'in ("all_correct",)'
@@ -111,30 +115,30 @@ MUTATIONS = [
     Mutation(
         "group_std without eps",
         "credit.py",
-        "(groups.std(reward, recipe.std_ddof) + recipe.scale_eps)",
-        "groups.std(reward, recipe.std_ddof).clamp(min=1e-12)",
+        "(groups.std(rewards, recipe.std_ddof) + recipe.scale_eps)",
+        "groups.std(rewards, recipe.std_ddof).clamp(min=1e-12)",
     ),
     Mutation(
         "group_std over kept instead of valid",
         "credit.py",
-        "(groups.std(reward",
-        "(Groups(prompt_ids, learned).std(reward",
+        "(groups.std(rewards",
+        "(Groups(groups.index, trained).std(rewards",
     ),
     Mutation(
         "mean over kept instead of valid",
         "credit.py",
-        '"mean":\n        baseline = groups.mean(reward)',
-        '"mean":\n        baseline = Groups(prompt_ids, learned).mean(reward)',
+        '"mean":\n        return groups.mean(rewards)',
+        '"mean":\n        return Groups(groups.index, trained).mean(rewards)',
     ),
     Mutation("mean dropped", "credit.py", 'recipe.baseline == "mean"', 'recipe.baseline == "no"'),
-    Mutation("leave_one_out divides by n", "credit.py", "others.clamp(min=1)", "(others + 1)"),
+    Mutation("leave_one_out divides by n", "credit.py", "other_count.clamp(min=1)", "(other_count + 1)"),
     Mutation("leave_one_out counts itself", "credit.py", "(self.sum(values) - values)", "self.sum(values)"),
-    Mutation("leave_one_out: alone, the reward stays", "credit.py", "alone=reward", "alone=0.0"),
+    Mutation("leave_one_out: alone, the reward stays", "credit.py", "alone=rewards", "alone=0.0"),
     Mutation(
         "length_mean without lengths",
         "credit.py",
-        'groups.mean(reward, _given(tokens, "lengths"))',
-        "groups.mean(reward)",
+        'groups.mean(rewards, _require(token_counts, "lengths"))',
+        "groups.mean(rewards)",
     ),
     Mutation(
         "pool_mean of the group only",
@@ -145,7 +149,7 @@ MUTATIONS = [
     Mutation(
         "pool_mean in 0/1",
         "credit.py",
-        "worth(groups.mean(scores) if pool_rewards is None else pool_rewards)",
+        "_to_reward(recipe, groups.mean(scores) if pool_rewards is None else pool_rewards)",
         "groups.mean(scores) if pool_rewards is None else pool_rewards",
     ),
     Mutation(
@@ -162,23 +166,23 @@ MUTATIONS = [
     Mutation(
         "greedy in 0/1",
         "credit.py",
-        'worth(_given(greedy_rewards, "greedy_rewards"))',
-        '_given(greedy_rewards, "greedy_rewards")',
+        '_to_reward(recipe, _require(greedy_rewards, "greedy_rewards"))',
+        '_require(greedy_rewards, "greedy_rewards")',
     ),
-    Mutation("batch_token_mean over valid instead of kept", "credit.py", "* learned, ddof=0", "* valid, ddof=0"),
+    Mutation("batch_token_mean over valid instead of kept", "credit.py", "* trained, ddof=0", "* groups.valid, ddof=0"),
     Mutation(
         "batch_token_mean without lengths",
         "credit.py",
-        '_mean_and_std(reward, _given(tokens, "lengths") * learned',
-        "_mean_and_std(reward, learned.double()",
+        '_mean_and_std(rewards, _require(token_counts, "lengths") * trained',
+        "_mean_and_std(rewards, trained.double()",
     ),
     Mutation(
         "batch_std over valid instead of kept",
         "credit.py",
-        "weights = learned.double() if",
-        "weights = valid.double() if",
+        "weights = trained.double() if",
+        "weights = groups.valid.double() if",
     ),
-    Mutation("batch_std by tokens", "credit.py", 'learned.double() if recipe.scale == "batch_std" else ', ""),
+    Mutation("batch_std by tokens", "credit.py", 'trained.double() if recipe.scale == "batch_std" else ', ""),
     Mutation(
         "batch_token_std by samples", "credit.py", 'if recipe.scale == "batch_std" else', 'if recipe.scale != "no" else'
     ),
@@ -186,16 +190,18 @@ MUTATIONS = [
         "batch_std of rewards, not advantages",
         "credit.py",
         "_mean_and_std(advantages, weights",
-        "_mean_and_std(reward, weights",
+        "_mean_and_std(rewards, weights",
     ),
     Mutation(
         "group_mean divides by the deviation",
         "credit.py",
-        "(groups.mean(reward.abs()) + recipe.scale_eps)",
-        "(groups.std(reward, recipe.std_ddof) + recipe.scale_eps)",
+        "(groups.mean(rewards.abs()) + recipe.scale_eps)",
+        "(groups.std(rewards, recipe.std_ddof) + recipe.scale_eps)",
     ),
     Mutation("DPO: chosen and rejected swapped", "credit.py", "= 1.0, -1.0", "= -1.0, 1.0"),
-    Mutation("DPO: last instead of first correct", "credit.py", "pairs[best[0]]", "pairs[best[-1]]"),
+    Mutation(
+        "DPO: last instead of first correct", "credit.py", "labels[correct_members[0]]", "labels[correct_members[-1]]"
+    ),
     # the objective
     Mutation(
         "ppo: bad samples clipped above, too",
@@ -281,8 +287,8 @@ MUTATIONS = [
     Mutation(
         "off-policy responses: more likely ones",
         "loss.py",
-        "sequence_mean(sampled - logprobs.detach()",
-        "sequence_mean(logprobs.detach() - sampled",
+        "sequence_mean(sampled_logprobs - logprobs.detach()",
+        "sequence_mean(logprobs.detach() - sampled_logprobs",
     ),
     Mutation("KL in the reward in the loss, too", "loss.py", 'recipe.kl_in == "loss" and', "True and"),
     Mutation(
@@ -330,7 +336,9 @@ MUTATIONS = [
         "_costly(covariance, mask, recipe.covariance_clip, ranks)",
         "_costly(covariance, mask, recipe.proximal_share, ranks)",
     ),
-    Mutation("the shortest answer is punished", "credit.py", "(values - least) / span", "1 - (values - least) / span"),
+    Mutation(
+        "the shortest answer is punished", "credit.py", "(values - minimum) / span", "1 - (values - minimum) / span"
+    ),
     Mutation("long wrong answers are punished", "credit.py", "double(), correct)", "double(), valid)"),
     Mutation("advantages clipped before their weight", "credit.py", "recipe.reward_coef * advantages", "advantages"),
     Mutation(
@@ -376,10 +384,12 @@ MUTATIONS = [
     Mutation(
         "token_log: sides swapped",
         "loss.py",
-        "torch.where(advantages > 0, capped, raised)",
-        "torch.where(advantages > 0, raised, capped)",
+        "torch.where(advantages > 0, clipped_above, clipped_below)",
+        "torch.where(advantages > 0, clipped_below, clipped_above)",
     ),
-    Mutation("token_log: clip dropped", "loss.py", "torch.where(advantages > 0, capped, raised)", "log_ratio"),
+    Mutation(
+        "token_log: clip dropped", "loss.py", "torch.where(advantages > 0, clipped_above, clipped_below)", "log_ratio"
+    ),
     Mutation("sapo: temperatures swapped", "ops/rules.py", "tau = xp.where(good,", "tau = xp.where(bad,"),
     Mutation(
         "sapo: no temperature in the gate", "ops/rules.py", "xp.sigmoid(tau * (ratio - 1))", "xp.sigmoid(ratio - 1)"
@@ -413,11 +423,14 @@ MUTATIONS = [
     Mutation(
         "ratio upside down",
         "loss.py",
-        "log_ratio, advantages = logprobs - old,",
-        "log_ratio, advantages = old - logprobs,",
+        "log_ratio = logprobs - old_logprobs",
+        "log_ratio = old_logprobs - logprobs",
     ),
     Mutation(
-        "old log-probs not detached", "loss.py", "old_logprobs=old.reshape(-1).detach()", "old_logprobs=old.reshape(-1)"
+        "old log-probs not detached",
+        "loss.py",
+        "old_logprobs=old_policy_logprobs.reshape(-1).detach()",
+        "old_logprobs=old_policy_logprobs.reshape(-1)",
     ),
     Mutation(
         "old_policy=rollout ignored",
@@ -482,13 +495,13 @@ MUTATIONS = [
     Mutation(
         "rejected responses lose their gradient alone",
         "loss.py",
-        "mismatch_weights(recipe, *given), accepted(recipe, *given)",
-        "accepted(recipe, *given) * mismatch_weights(recipe, *given), flat_mask",
+        "flat_mask = accepted(recipe, *mismatch_inputs)",
+        "correction = accepted(recipe, *mismatch_inputs) * correction",
     ),
     Mutation(
         "nothing rejected",
         "loss.py",
-        "accepted(recipe, *given)",
+        "accepted(recipe, *mismatch_inputs)",
         "flat_mask",
     ),
     Mutation("geometric rejection with the bounds of a sum", "fields.py", "(0.999, 1.001)", "(0.5, 2.0)"),
@@ -509,7 +522,7 @@ MUTATIONS = [
     Mutation(
         "seq_mean_token_mean as seq_mean_token_sum",
         "loss.py",
-        "weights = weights / counted",
+        "weights = weights / lengths",
         "pass",
     ),
     Mutation(
@@ -533,14 +546,14 @@ MUTATIONS = [
     Mutation(
         "prompt_mean_token_mean as seq_mean_token_mean",
         "loss.py",
-        "weights = 1 / answered / sequence_sum(tokens.double(), index)",
-        "weights = 1 / max(int(present.sum()), 1) / counted",
+        "weights = 1 / prompt_count / sequence_sum(tokens.double(), prompt_index)",
+        "weights = 1 / max(int(nonempty.sum()), 1) / lengths",
     ),
     Mutation(
         "prompt_mean_token_mean: sums within prompts",
         "loss.py",
-        "weights = 1 / answered / sequence_sum(tokens.double(), index).clamp(min=1)",
-        "weights = torch.full_like(counted, 1 / answered)",
+        "weights = 1 / prompt_count / sequence_sum(tokens.double(), prompt_index).clamp(min=1)",
+        "weights = torch.full_like(lengths, 1 / prompt_count)",
     ),
     Mutation(
         "MaxRL averages a response",
@@ -548,8 +561,8 @@ MUTATIONS = [
         'scale="group_mean", aggregation="seq_mean_token_sum"',
         'scale="group_mean"',
     ),
-    Mutation("empty prompts counted", "loss.py", "prompts[present].unique()", "prompts.unique()"),
-    Mutation("empty sequences counted", "loss.py", "max(int(present.sum()), 1)", "len(present)"),
+    Mutation("empty prompts counted", "loss.py", "prompts[nonempty].unique()", "prompts.unique()"),
+    Mutation("empty sequences counted", "loss.py", "max(int(nonempty.sum()), 1)", "len(nonempty)"),
     Mutation("token_mean by default", "fields.py", 'Field("seq_mean_token_mean"', 'Field("token_mean"'),
     Mutation(
         "minimal_rl by sequence",
@@ -629,10 +642,13 @@ MUTATIONS = [
     ),
     Mutation("entropy punished", "ops/reference.py", "loss - rule.entropy_coef", "loss + rule.entropy_coef"),
     Mutation("entropy's gradient punishes", "ops/epilogue.py", "else -rule.entropy_coef", "else rule.entropy_coef"),
-    Mutation("proximal term without the half", "loss.py", "0.5 * x**2", "x**2"),
+    Mutation("proximal term without the half", "loss.py", "0.5 * log_ratios**2", "log_ratios**2"),
     Mutation("proximal term as a bonus", "loss.py", "total + recipe.proximal_coef", "total - recipe.proximal_coef"),
     Mutation(
-        "proximal: size and square swapped", "loss.py", "x.abs() if recipe.proximal ==", "x.abs() if recipe.proximal !="
+        "proximal: size and square swapped",
+        "loss.py",
+        "log_ratios.abs() if recipe.proximal ==",
+        "log_ratios.abs() if recipe.proximal !=",
     ),
     Mutation("proximal: all tokens held", "loss.py", "tokens.weights * tokens.held", "tokens.weights"),
     Mutation(
@@ -711,8 +727,8 @@ MUTATIONS = [
     Mutation(
         "DPO: mean over sequences, not pairs",
         "loss.py",
-        'if recipe.objective == "dpo":\n        weights = torch.full_like(counted, 1 / answered)',
-        'if recipe.objective == "dpo":\n        weights = torch.full_like(counted, 1 / max(int(present.sum()), 1))',
+        'if recipe.objective == "dpo":\n        weights = torch.full_like(lengths, 1 / prompt_count)',
+        'if recipe.objective == "dpo":\n        weights = torch.full_like(lengths, 1 / max(int(nonempty.sum()), 1))',
     ),
 ]
 
