@@ -1,9 +1,10 @@
-"""A rank's live parameters as shards of Hugging Face tensors: the source of a weight sync."""
+"""Presents a rank's live parameters as shards of Hugging Face tensors, which a weight sync reads."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -17,9 +18,23 @@ from megarl.resharding.boxes import Box, Shards, as_matrix, read_box, section_of
 from megarl.resharding.layouts import EXPERTS, megatron_shard, places, places_of
 
 
+class _Origin(NamedTuple):
+    """The Megatron parameter that holds a Hugging Face tensor."""
+
+    weight: Weight  # the parameter's row in the weight table
+    param: Tensor
+    position: int  # of the tensor among those that are fused in the parameter
+
+
+class _Unpacked(NamedTuple):
+    """A parameter, or its instances in all of this rank's experts, split into Hugging Face tensors."""
+
+    weight: Weight  # the row in the weight table of the parameter, or of the first expert's
+    tensors_by_expert: dict[int, list[Tensor]]
+
+
 class LiveShards:
-    """`value` gives what to send for a parameter: the parameter itself, or a tensor of its shape. `factors`: the
-    matrices of this rank's adapters that are sent as tensors of their own."""
+    """This rank's source of weights for a sync. `boxes` says which part of each Hugging Face tensor the rank sends."""
 
     def __init__(
         self,
@@ -29,41 +44,60 @@ class LiveShards:
         value: Callable[[Tensor], Tensor],
         factors: Sequence[tuple[Weight, Tensor]] = (),
     ) -> None:
-        self.device, self._value = mesh.device, value
-        self._arch, self._tp_rank, self._tp_size = arch, mesh.tp_rank, mesh.tp_size
+        """Work out which shard of each Hugging Face tensor this rank sends, and which parameter holds it.
+
+        `value` returns what to send for a parameter: the parameter itself, or a tensor of its shape. `factors` are the
+        matrices of this rank's adapters that are sent as tensors of their own.
+        """
+        self.device = mesh.device
+        self._value = value
+        self._arch = arch
+        self._tp_rank, self._tp_size = mesh.tp_rank, mesh.tp_size
         self.boxes: Shards = {}
-        self._parameters: dict[str, dict[int, tuple[Weight, Tensor, int]]] = defaultdict(dict)  # by expert
-        self._last: tuple[Weight, dict[int, list[Tensor]]] | None = None  # a row, and each expert's unpacked tensors
+        self._origins: dict[str, dict[int, _Origin]] = defaultdict(dict)  # by stacked tensor, then by expert
+        self._last_read: _Unpacked | None = None
         for weight, param in (*own_weights(model, arch, mesh), *factors):
-            for index, (name, expert) in enumerate(map(stacked, weight.hf)):
-                self._parameters[name][expert] = weight, param, index
-        rows = [row for row, _ in factors]
-        for name, place in (places(arch) | places_of(rows, manifest_of(rows))).items():
-            if experts := self._parameters.get(section_of(name)[0]):
+            for position, hf_name in enumerate(weight.hf):
+                name, expert = stacked(hf_name)
+                self._origins[name][expert] = _Origin(weight, param, position)
+        factor_weights = [weight for weight, _ in factors]
+        for name, place in (places(arch) | places_of(factor_weights, manifest_of(factor_weights))).items():
+            tensor_name, _ = section_of(name)
+            if origins := self._origins.get(tensor_name):
                 group = mesh.etp_group if "*" in name else mesh.tp_group
-                held = place.whole.along(EXPERTS, range(min(experts), max(experts) + 1))
-                if box := megatron_shard(place, held, group.rank(), group.size(), arch):
+                local_experts_box = place.whole.along(EXPERTS, range(min(origins), max(origins) + 1))
+                if box := megatron_shard(place, local_experts_box, group.rank(), group.size(), arch):
                     self.boxes[name] = box
 
     def read(self, name: str, box: Box) -> Tensor:
-        """Tensors that are fused in one parameter are unpacked only once if they are read one after another."""
-        held, (tensor, section) = self.boxes[name], section_of(name)
-        experts = self._parameters[tensor]
-        weight = experts[held.experts.start][0]
-        if not self._last or self._last[0] is not weight:
-            self.forget()
-            self._last = weight, {i: self._unpacked(weight, experts[i][1]) for i in held.experts}
-        parts = [self._last[1][expert][experts[expert][2]] for expert in box.experts]
+        """Return the current values of the part `box` of this rank's shard of the Hugging Face tensor `name`, in the
+        box's shape, [experts, rows, columns].
+
+        The last parameter stays cached, so tensors that are fused in one parameter are unpacked only once if they are
+        read one after another.
+        """
+        shard = self.boxes[name]
+        tensor_name, section = section_of(name)
+        origins = self._origins[tensor_name]
+        weight = origins[shard.experts.start].weight
+        if not self._last_read or self._last_read.weight is not weight:
+            self.forget()  # free the old tensors before the new ones are made
+            self._last_read = _Unpacked(
+                weight, {expert: self._unpack(weight, origins[expert].param) for expert in shard.experts}
+            )
+        parts = [self._last_read.tensors_by_expert[expert][origins[expert].position] for expert in box.experts]
         if section is not None:
             parts = [weight.layout.sections_of(part)[section] for part in parts]
-        return read_box([*map(as_matrix, parts)], held.along(EXPERTS, box.experts), box)
+        return read_box([as_matrix(part) for part in parts], shard.along(EXPERTS, box.experts), box)
 
-    def _unpacked(self, weight: Weight, param: Tensor) -> list[Tensor]:
-        """Return this rank's part of each Hugging Face tensor of a parameter."""
-        if rows := weight.layout.unequal_rows(self._tp_rank, self._tp_size, self._arch):
-            return list(self._value(param).split([len(span) for span in rows]))
+    def _unpack(self, weight: Weight, param: Tensor) -> list[Tensor]:
+        """Split the value to send for a Megatron parameter into this rank's part of each Hugging Face tensor that is
+        fused in the parameter."""
+        if row_spans := weight.layout.unequal_rows(self._tp_rank, self._tp_size, self._arch):
+            return list(self._value(param).split([len(span) for span in row_spans]))
         return weight.layout.unpack(self._value(param), self._arch)
 
     def forget(self) -> None:
-        """Drop the parameter that was read last: it may be a copy, which an update would outdate."""
-        self._last = None
+        """Drop the cached tensors of the parameter that was read last. They may be copies, which an update of the
+        weights would make stale."""
+        self._last_read = None

@@ -1,4 +1,4 @@
-"""Plays episodes: the environment's code runs in processes of its own, the policy's tokens stay in this one."""
+"""Plays episodes. The environment's code runs in worker processes, and the policy's tokens stay in this process."""
 
 from __future__ import annotations
 
@@ -34,16 +34,20 @@ from megarl.types import Prompt, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import HERE, Node
 
-ATTEMPTS = 3  # at an episode whose process is lost: with all others, with some of them, and in a process of its own
-MOST_FORCED = 0.9  # share of the sampled tokens
-WAVE = 16  # episodes that begin at a time, so that the first reach an engine before the last have begun
-SPREAD = 16  # processes for the second attempt, and at a time for the third
+# Attempts at an episode whose process dies. The first shares a process with any other episodes, the second only with
+# some of the retried episodes, and the last has a process of its own.
+ATTEMPTS = 3
+RETRY_PROCESSES = 16  # the number of processes for second attempts, and the most that run last attempts at a time
+MAX_FORCED_SHARE = 0.9  # a warning is logged if grammars force a larger share of the sampled tokens
+# Episodes begin in waves of this size, so that the first reach an engine before the last have begun.
+EPISODES_PER_WAVE = 16
+# Returns the context in which an episode is played: it waits until an engine has room, and yields the turns' affinity.
 Admit = Callable[[Request, Sampling, Affinity], AbstractAsyncContextManager[Affinity]]
 
 
 class Episodes:
-    """Plays the environment of a config, in one event loop, in processes on this node and on `nodes`. Call `close` at
-    the end."""
+    """Plays episodes of the config's environment. One event loop drives them all, and the environment's code runs in
+    processes on this node and, with `environment.all_nodes`, on `nodes`. Call `close` at the end."""
 
     def __init__(
         self,
@@ -55,25 +59,33 @@ class Episodes:
         nodes: Sequence[Node] = (),
         admit: Admit = lambda request, sampling, siblings: nullcontext(siblings),
     ) -> None:
-        """`admit`: the pool's; by default all episodes start at once."""
+        """`admit` is the pool's admission control, which delays an episode until an engine has room for it. By default
+        all episodes start at once. The environment's processes are started when episodes need them."""
         self._admit = admit
-        self.states_of: Callable[[int], States] = lambda due: {}  # the callbacks', for the requests that are so due
-        self.config, self.reader, self.pool, self.log_path = config, reader, pool, log_dir / "environment.log"
-        self._say, self._has_said = say, False
-        self._warned: set[str] = set()
+        # Returns the callbacks' states for the requests of a training step.
+        self.states_of: Callable[[int], States] = lambda request_step: {}
+        self.config = config
+        self.reader = reader
+        self.pool = pool
+        self.log_path = log_dir / "environment.log"
+        self._say = say
+        self._has_reported_death = False
+        self._logged_warnings: set[str] = set()
         self._files = snapshot(config)
-        self._numbers = itertools.count()
+        self._episode_numbers = itertools.count()
         self._parser = Parser(config, reader, log_dir / "parser.log")
         environment = config.environment
-        self._nodes: list[Node] = [HERE, *(nodes if environment.all_nodes else ())]
-        self._workers, self._turns = environment.workers or worker_count(cores()), itertools.count()
-        self._room: AbstractAsyncContextManager[Any] = (
+        self._nodes: list[Node] = [HERE, *nodes] if environment.all_nodes else [HERE]
+        self._workers_per_node = environment.workers or worker_count(cores())
+        self._round_robin = itertools.count()
+        self._concurrency_limit: AbstractAsyncContextManager[Any] = (
             asyncio.Semaphore(environment.concurrency) if environment.concurrency else nullcontext()
         )
-        self._shared: dict[tuple[Node, int], asyncio.Task[Process]] = {}
-        self._alone = asyncio.Semaphore(SPREAD)
+        # (node, slot) -> the task that starts, or has started, the process in that slot
+        self._shared_processes: dict[tuple[Node, int], asyncio.Task[Process]] = {}
+        self._last_attempt_limit = asyncio.Semaphore(RETRY_PROCESSES)
         self._processes: list[Process] = []
-        self._outage: asyncio.Task[None] | None = None  # the wait for MCP servers that were down at a process's start
+        self._server_wait: asyncio.Task[None] | None = None  # for MCP servers that were down at a process's start
 
     async def play(
         self,
@@ -82,83 +94,126 @@ class Episodes:
         sampling: Sampling,
         on_response: Callable[[int, Response], object],
     ) -> list[Response]:
-        """Return a response for each request, as `RolloutPool.generate` does; each prompt has equally many requests."""
-        group = len(requests) // max(len(prompts), 1)
-        siblings = [Affinity() for _ in prompts]
+        """Play one episode for each request, concurrently, and return the responses in the order of the requests, as
+        `RolloutPool.generate` does.
 
-        async def one(place: int, request: Request) -> Response:
-            async with self._room:
-                response = await self._played(prompts[place // group], request, sampling, siblings[place // group])
-            on_response(place, response)
+        Each prompt has equally many consecutive requests. As soon as an episode ends, `on_response` is called with its
+        request's index and its response.
+        """
+        group_size = len(requests) // max(len(prompts), 1)
+        group_affinities = [Affinity() for _ in prompts]
+
+        async def play_request(index: int, request: Request) -> Response:
+            """Play one request's episode within the concurrency limit, call `on_response`, and return the response."""
+            async with self._concurrency_limit:
+                group = index // group_size
+                response = await self._play_with_retries(prompts[group], request, sampling, group_affinities[group])
+            on_response(index, response)
             return response
 
         tasks: list[asyncio.Task[Response]] = []
         try:
-            for place, request in enumerate(requests):
-                tasks.append(asyncio.create_task(one(place, request)))
-                if len(tasks) % WAVE == 0:
+            for index, request in enumerate(requests):
+                tasks.append(asyncio.create_task(play_request(index, request)))
+                if len(tasks) % EPISODES_PER_WAVE == 0:
                     await asyncio.sleep(0)
             responses = await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
         turns = [turn for response in responses if response.episode for turn in response.episode["turns"]]
-        if grammar_shares(turns).get("episode/forced", 0) > MOST_FORCED:
-            self._warn(
-                f"grammars force over {MOST_FORCED:.0%} of the policy's tokens, and only the rest has a gradient"
+        if grammar_shares(turns).get("episode/forced", 0) > MAX_FORCED_SHARE:
+            self._warn_once(
+                f"grammars force over {MAX_FORCED_SHARE:.0%} of the policy's tokens, and only the rest has a gradient"
             )
         return responses
 
     def close(self) -> None:
-        """Kill the processes; only when no episode is being played any more."""
+        """Close the tool-call parser and kill the environment's processes. No episode may still be running."""
         self._parser.close()
         for process in self._processes:
             process.kill()
 
-    async def _played(self, prompt: Prompt, request: Request, sampling: Sampling, siblings: Affinity) -> Response:
-        """Play an episode to its end; return its response, which names the failure if there was one."""
-        reason, affinity, history = "", siblings, History()
+    async def _play_with_retries(
+        self, prompt: Prompt, request: Request, sampling: Sampling, group_affinity: Affinity
+    ) -> Response:
+        """Play one episode to its end and return its response, which names the failure if there was one.
 
-        async def generate(requests: list[Request], of_turn: Sampling) -> list[Response]:
-            return await self.pool.generate([*map(history.marked, requests)], of_turn, affinity=affinity)
+        If the environment's process dies, the episode starts over in another process, with ATTEMPTS attempts in all.
+        """
+        failure_reason = ""
+        affinity = group_affinity  # until admission gives the episode its own
+        history = History()
+
+        async def generate(requests: list[Request], turn_sampling: Sampling) -> list[Response]:
+            """Generate a turn with the episode's engine affinity. Each request is marked with how much of its prompt
+            the previous turn has computed."""
+            marked_requests = [history.marked(turn_request) for turn_request in requests]
+            return await self.pool.generate(marked_requests, turn_sampling, affinity=affinity)
 
         for attempt in range(ATTEMPTS):
             branches = Branches(self.config, self.reader, self._parser, prompt, request, sampling, generate)
             try:
+                # The process starts before admission, because an engine reserves room for an episode only briefly.
                 async with (
-                    self._process(attempt) as started,  # first, since an engine holds its room only briefly
-                    self._admit(request, sampling, siblings) as affinity,
-                    self._current(started, attempt) as process,
+                    self._acquire_process(attempt) as first_process,
+                    self._admit(request, sampling, group_affinity) as affinity,
+                    self._replace_if_retired(first_process, attempt) as process,
                 ):
-                    over = await self._episode(process, branches, prompt, request.due)
-                    response = branches.response(self.pool.version or 0, over)
+                    ending = await self._play_in_process(process, branches, prompt, request.due)
+                    response = branches.response(self.pool.version or 0, ending)
                     if prompt.images and not response.images:
-                        self._warn("its own prompt has none of the row's images; build it from episode.conversation")
+                        self._warn_once(
+                            "its own prompt has none of the row's images; build it from episode.conversation"
+                        )
                     return response
-            except WorkerDied as lost:
-                reason = f"{lost}, {attempt + 1} times"
-                if not self._has_said:
-                    self._has_said = True
-                    is_stuck = lost.cause is FailureCause.STUCK
-                    fix = ": await what takes time, or call it by asyncio.to_thread" if is_stuck else ""
-                    self._say(f"alarm: {lost}; its episodes are retried in separate processes{fix}")
-        return branches.response(self.pool.version or 0, Failed(0, reason))
+            except WorkerDied as died:
+                failure_reason = f"{died}, {attempt + 1} times"
+                self._report_first_death(died)
+        return branches.response(self.pool.version or 0, Failed(0, failure_reason))
 
-    async def _episode(self, process: Process, branches: Branches, prompt: Prompt, due: int) -> Over | Failed | None:
-        """Play an episode in this process. Return how it ended; None: it kept asking without tokens left."""
+    def _report_first_death(self, died: WorkerDied) -> None:
+        """Log an alarm that a process of the environment has died or is stuck, unless one has been logged before."""
+        if not self._has_reported_death:
+            self._has_reported_death = True
+            is_stuck = died.cause is FailureCause.STUCK
+            fix = ": await what takes time, or call it by asyncio.to_thread" if is_stuck else ""
+            self._say(f"alarm: {died}; its episodes are retried in separate processes{fix}")
+
+    async def _play_in_process(
+        self, process: Process, branches: Branches, prompt: Prompt, request_step: int
+    ) -> Over | Failed | None:
+        """Begin an episode in an environment's process, and carry out the messages of that process until it ends.
+
+        Return how the episode ended, or None if the environment kept asking for turns with no tokens left. Raises
+        WorkerDied if the process dies, and ServiceDown if a service that the episode needs stays down.
+        """
         if process.is_lost:
             raise WorkerDied("the environment's process is gone")
-        number = next(self._numbers)
-        process.episodes[number] = inbox = asyncio.Queue[Any]()  # of its messages, and of its finished turns
-        row = prompt.text, prompt.answer, prompt.source, columns_of(prompt)
-        kwargs, seconds = self.config.data.chat_template_kwargs, self.config.environment.seconds
+        number = next(self._episode_numbers)
+        inbox = asyncio.Queue[Any]()  # the episode's messages from the process, and the tasks of its finished turns
+        process.episodes[number] = inbox
+        timeout = self.config.environment.seconds
         main = branches.main
-        begin = Begin(number, *row, main.conversation, main.tools, kwargs, self.config.data.images)
-        process.stream.send(self._at_step(begin, process, due))
+        begin = Begin(
+            number=number,
+            problem=prompt.text,
+            answer=prompt.answer,
+            source=prompt.source,
+            columns=columns_of(prompt),
+            conversation=main.conversation,
+            tools=main.tools,
+            template_kwargs=self.config.data.chat_template_kwargs,
+            takes_images=self.config.data.images,
+        )
+        process.stream.send(self._with_step_and_states(begin, process, request_step))
         try:
             while not branches.is_hopeless:
-                may_be_silent = branches.is_generating or not inbox.empty()
-                match message := await (inbox.get() if may_be_silent else process.next(number, seconds)):
+                if branches.is_generating or not inbox.empty():  # the environment may be silent, so no timeout applies
+                    message = await inbox.get()
+                else:
+                    message = await process.next(number, timeout)
+                match message:
                     case WorkerDied():
                         raise message
                     case asyncio.Task():
@@ -168,79 +223,110 @@ class Episodes:
                     case Outage():
                         raise ServiceDown(message.reason)
                     case Unseen():
-                        self._warn("a tool returns images, which the policy doesn't see; set data.images=true")
+                        self._warn_once("a tool returns images, which the policy doesn't see; set data.images=true")
                     case _:
                         await branches.follow(message, inbox.put_nowait)
                         if isinstance(message, Over | Failed):
                             return message
             return None
         except Unwritable as reason:
-            if (score := self.config.environment.error_score) is not None and branches.is_policys_mistake(reason):
+            error_score = self.config.environment.error_score
+            if error_score is not None and branches.is_policys_mistake(reason):
                 main.tree.tool_errors += 1
-                return Over(number, score)
+                return Over(number, error_score)
             return Failed(0, str(reason))
         finally:
             branches.close()
-            process.end(number, seconds)
+            process.end(number, timeout)
 
-    def _at_step(self, begin: Begin, process: Process, due: int) -> Begin:
-        """Add the step and the callbacks' states to the message. States may be large, so a process gets them once."""
-        step = (self.pool.version or 0) if due == FIRST else due + 1
-        key, states = (-step - 1 if due == FIRST else step), None
-        if key not in process.states_keys:
-            process.states_keys.append(key)
-            states = json.dumps(self.states_of(due))
-        return replace(begin, step=step, states_key=key, states=states)
+    def _with_step_and_states(self, begin: Begin, process: Process, request_step: int) -> Begin:
+        """Return the message with the step number that the environment sees, and with the callbacks' states.
 
-    def _warn(self, words: str) -> None:
-        if words not in self._warned:
-            self._warned.add(words)
-            self._say(f"warning: {self.config.environment.setting}: {words}")
+        That number is `request_step + 1`, or the engines' weight version for an evaluation or a probe. States may be
+        large, so they are left out if the process holds them already; otherwise the process is noted as holding them.
+        """
+        if request_step == FIRST:
+            step = self.pool.version or 0
+            states_key = -step - 1  # negative, to differ from the keys of training steps
+        else:
+            step = request_step + 1
+            states_key = step
+        states = None
+        if states_key not in process.states_keys:
+            process.states_keys.append(states_key)
+            states = json.dumps(self.states_of(request_step))
+        return replace(begin, step=step, states_key=states_key, states=states)
+
+    def _warn_once(self, warning: str) -> None:
+        """Log a warning about the environment, unless the same warning has been logged before."""
+        if warning not in self._logged_warnings:
+            self._logged_warnings.add(warning)
+            self._say(f"warning: {self.config.environment.setting}: {warning}")
 
     @asynccontextmanager
-    async def _process(self, attempt: int) -> AsyncIterator[Process]:
-        """Yield the process for an attempt at an episode: each node's workers take turns. Later attempts run on this
-        node, in one of SPREAD further processes, and at last in one of their own."""
+    async def _acquire_process(self, attempt: int) -> AsyncIterator[Process]:
+        """Yield an environment process for an attempt at an episode, starting one if necessary.
+
+        First attempts share the workers of all nodes in turn. Second attempts share RETRY_PROCESSES further processes
+        on this node. A last attempt gets a new process on this node, which is killed afterwards. If a process can't be
+        started on another node, that node is dropped with a warning, and another process is chosen.
+        """
         if attempt == ATTEMPTS - 1:
-            async with self._alone:
-                process = await self._start(HERE)
+            async with self._last_attempt_limit:
+                process = await self._start_process(HERE)
                 try:
                     yield process
                 finally:
                     process.kill()
             return
-        turn, node = divmod(next(self._turns), 1 if attempt else len(self._nodes))
-        place = self._nodes[node], self._workers + turn % SPREAD if attempt else turn % self._workers
-        shared = self._shared.get(place)
-        if shared is None or shared.done() and (shared.exception() or shared.result().is_retired):
-            self._shared[place] = shared = asyncio.create_task(self._start(place[0]))
+        node, slot = self._next_slot(attempt)
+        start_task = self._shared_processes.get((node, slot))
+        if start_task is None or (start_task.done() and (start_task.exception() or start_task.result().is_retired)):
+            start_task = asyncio.create_task(self._start_process(node))
+            self._shared_processes[node, slot] = start_task
         try:
-            process = await asyncio.shield(shared)
+            process = await asyncio.shield(start_task)
         except (UserError, WorkerDied) as error:
-            if place[0] is HERE:
+            if node is HERE:
                 raise
-            if place[0] in self._nodes:
-                self._nodes.remove(place[0])
-                self._say(f"warning: the environment runs without {place[0].name}: {error}")
-            async with self._process(attempt) as process:
+            if node in self._nodes:
+                self._nodes.remove(node)
+                self._say(f"warning: the environment runs without {node.name}: {error}")
+            async with self._acquire_process(attempt) as process:
                 yield process
         else:
             yield process
 
-    def _current(self, process: Process, attempt: int) -> AbstractAsyncContextManager[Process]:
-        """Provide this process, or another if it was shared and has been retired while the episode waited."""
-        return self._process(attempt) if process.is_retired and attempt < ATTEMPTS - 1 else nullcontext(process)
+    def _next_slot(self, attempt: int) -> tuple[Node, int]:
+        """Advance the round robin, and return the node and the slot on it of the next shared process. First attempts
+        rotate over the workers of all nodes, and retries over RETRY_PROCESSES further slots on this node."""
+        count = next(self._round_robin)
+        if attempt:
+            return HERE, self._workers_per_node + count % RETRY_PROCESSES
+        cycle, node_index = divmod(count, len(self._nodes))
+        return self._nodes[node_index], cycle % self._workers_per_node
 
-    async def _start(self, node: Node) -> Process:
+    def _replace_if_retired(self, process: Process, attempt: int) -> AbstractAsyncContextManager[Process]:
+        """Return a context that yields `process`, or a replacement if `process` is shared and has been retired (takes
+        no new episodes) while the episode waited for admission."""
+        if process.is_retired and attempt < ATTEMPTS - 1:
+            return self._acquire_process(attempt)
+        return nullcontext(process)
+
+    async def _start_process(self, node: Node) -> Process:
+        """Start an environment process on a node, register it for `close`, and return it.
+
+        If an MCP server is down, wait for the server and try again, up to ATTEMPTS times; then raise ServiceDown.
+        """
         start = partial(start_process, self.config, node, self._files, self.log_path.absolute())
         for _ in range(ATTEMPTS):  # a server that is back may refuse some of the processes that then connect at once
             with suppress(ServiceDown):
                 process = Process(await start())
                 break
-            if self._outage is None or self._outage.done():
-                self._outage = asyncio.create_task(wait_for_servers(self.config, self._files))
-            await asyncio.shield(self._outage)
+            if self._server_wait is None or self._server_wait.done():
+                self._server_wait = asyncio.create_task(wait_for_servers(self.config, self._files))
+            await asyncio.shield(self._server_wait)
         else:
             process = Process(await start())
-        self._processes = [other for other in self._processes if not other.is_lost] + [process]
+        self._processes = [earlier for earlier in self._processes if not earlier.is_lost] + [process]
         return process

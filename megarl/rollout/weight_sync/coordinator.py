@@ -1,5 +1,8 @@
-"""A weight sync from start to end, on all ranks. Rank 0 commands the engines and compares the checksums; weights pass
-through it only as through any other rank."""
+"""Runs a weight sync from start to end, on all ranks.
+
+Rank 0 commands the engines and compares the checksums. The weights are never gathered on rank 0: it sends and forwards
+slices like any other rank.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -23,7 +27,7 @@ from megarl.rollout.engines.messages import CallWorkers
 from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncGroup
-from megarl.rollout.weight_sync.inbox import Inbox
+from megarl.rollout.weight_sync.inbox import Address, Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.sources import Alone, FrozenShare, WithFrozen
@@ -43,38 +47,47 @@ from megarl.workers.background import Background
 if TYPE_CHECKING:
     from megarl.learner.mesh import Mesh
 
-Results = dict[int, list[Any]]  # engine -> a value for each of its workers
+Results = dict[int, list[Any]]  # engine index -> a value for each of the engine's workers
 
 
 class PausedEngines:
-    """Rank 0's hold on the engines that are paused for a sync. An engine that dies drops out of it."""
+    """Rank 0's handle on the engines that are paused for a weight sync. An engine that dies is dropped from the set."""
 
     def __init__(
         self, supervisor: Supervisor, background: Background, receivers: Receivers, only_adapters: bool = False
     ) -> None:
-        self._supervisor, self._background, self._receivers = supervisor, background, receivers
-        self.only_adapters = only_adapters  # whether all of them still hold the frozen weights
-        self.config, self.say = supervisor.config.rollout, supervisor.say
+        """`only_adapters` says that every engine still holds the frozen weights, so that only adapters are sent."""
+        self._supervisor = supervisor
+        self._background = background
+        self._receivers = receivers
+        self.only_adapters = only_adapters
+        self.config = supervisor.config.rollout
+        self.say = supervisor.say
 
     @property
     def host(self) -> str:
-        """Rank 0's address, for workers on other nodes."""
+        """The address at which the engines' workers reach rank 0: the loopback address if the run has only one node."""
         if self.config.placement == "ray" and self._supervisor.nodes:
-            return self._supervisor.nodes.invitation.addresses[-1]  # by which the cluster knows this node
+            return self._supervisor.nodes.invitation.addresses[-1]  # the address by which the cluster knows this node
         return LOOPBACK if on_one_node() else os.environ["MASTER_ADDR"]
 
     @property
     def processes(self) -> list[tuple[int, int]]:
-        """Each engine's index and the number of its process."""
-        return [(replica.index, life) for replica, life in self._receivers.items()]
+        """For each engine that takes part in the sync, its index and its process number, which a restart changes."""
+        return [(replica.index, process_number) for replica, process_number in self._receivers.items()]
 
     def call(self, method: str, arguments: Results | None = None) -> Future[Results]:
-        """Have all workers call a method. The future raises WeightTransferError if one fails."""
+        """Have every worker of the paused engines call `sync_<method>`, and return a future of the results.
+
+        `arguments` holds one argument for each worker, by engine index. The future raises WeightTransferError if a
+        worker fails.
+        """
         command = (lambda index: CallWorkers(method, arguments[index])) if arguments else CallWorkers(method)
         return self._background.start(self._supervisor.command(self._receivers, command))
 
     def progress(self) -> None:
-        """Note that the sync has advanced, so that engines that are busy with it don't count as stalled."""
+        """Report progress for this rank and for every engine that is busy with a command, so that neither counts as
+        stalled during a long sync."""
         get_on()
         for replica in self._supervisor.replicas:
             if replica.reply:
@@ -83,140 +96,181 @@ class PausedEngines:
 
 @dataclass(frozen=True)
 class _Setup:
-    """Rank 0's instructions for one attempt."""
+    """The instructions that rank 0 broadcasts to all ranks for one attempt at a sync."""
 
     config: RolloutConfig
-    engines: dict[int, list[WorkerLayout]] | None  # None: as connected already
-    ipc: bool
+    engines: dict[int, list[WorkerLayout]] | None  # by engine index; None: the existing connections are reused
+    ipc: bool  # whether an inbox may be GPU memory that is shared by CUDA IPC
     only_adapters: bool
 
-    def of_sync(self, shards: Shards) -> Shards:
+    def shards_to_sync(self, shards: Shards) -> Shards:
+        """Return the shards that this sync transfers: all, or with `only_adapters` only the adapters' matrices."""
         return {name: box for name, box in shards.items() if is_factor(name) or not self.only_adapters}
 
     @property
-    def seconds(self) -> float:
-        """How long to wait for a worker: less than the supervisor waits for those that this one holds up."""
+    def timeout_seconds(self) -> float:
+        """How long a rank waits for a worker: half of `rollout.stall_seconds`.
+
+        The rank must give up on a silent worker before the supervisor gives up on the engines that the wait delays.
+        """
         return self.config.stall_seconds / 2
 
 
+@dataclass(frozen=True)
+class _Topology:
+    """The processes that take part in a sync, and their endpoints in its all-to-all."""
+
+    rank_shards: list[Shards]  # what each rank can send
+    workers: list[WorkerLayout]  # of all engines; a worker's index in this list is its number
+    worker_numbers: dict[int, list[int]]  # engine index -> the numbers of the engine's workers
+    worker_endpoints: list[int]  # by worker number
+    endpoint_places: list[Place]  # first the ranks, then the workers that are endpoints themselves
+
+    @property
+    def rank_count(self) -> int:
+        return len(self.rank_shards)
+
+    def plan(self, tensors: Shards, dtypes: dict[str, torch.dtype], round_bytes: int) -> ReshardPlan:
+        """Plan the transfer of `tensors` from the ranks to the workers, with at most `round_bytes` for each endpoint
+        in a round."""
+        itemsizes = {name: dtype.itemsize for name, dtype in dtypes.items()}
+        engines = [
+            [Worker(self.workers[number].shards, itemsizes, self.worker_endpoints[number]) for number in numbers]
+            for numbers in self.worker_numbers.values()
+        ]
+        nodes = [place.node for place in self.endpoint_places]
+        return make_plan(tensors, self.rank_shards, engines, nodes, round_bytes)
+
+
 class WeightSync:
-    """One for each rank. It keeps the plan and the connections for as long as the same engine processes take part."""
+    """Sends a rank's weights to the engines. Every rank has one instance, which keeps the plan and the connections for
+    as long as the same engine processes take part."""
 
     def __init__(self, ranks: Mesh | Alone, manifest: Manifest, clock: Clock) -> None:
-        self._ranks, self._tensors, self._clock = ranks, whole_boxes(manifest), clock
+        self._ranks = ranks
+        self._tensors = whole_boxes(manifest)
+        self._clock = clock
         self._manifest = manifest
-        self._frozen: FrozenShare | None = None
-        self.plan: ReshardPlan | None = None  # of the last sync, on rank 0
-        self._connected: object = None  # on rank 0: what the plan was made for
-        self._ipc = True
+        self._frozen: FrozenShare | None = None  # this rank's part of the vision encoder and the MTP head
+        self.plan: ReshardPlan | None = None  # on rank 0: the plan of the last sync
+        self._connection_key: object = None  # on rank 0: the engine processes and settings that the plan was made for
+        self._ipc = True  # False once CUDA IPC has failed
         self._sender: Sender | None = None
         self._inbox: Inbox | None = None
         self._group: Group | None = None
-        self._store: object = None
-        self._spare: torch.Tensor | None = None  # the last inbox's buffers on the GPU
+        self._store: object = None  # on rank 0: keeps the server of the group's rendezvous alive
+        self._spare_buffers: torch.Tensor | None = None  # the last inbox's GPU buffers, for the next inbox to reuse
 
     def run(self, source: Source, update: PausedEngines | None) -> None:
-        """Give the engines of rank 0's `update` the source's weights. Collective.
+        """Send the weights of `source` to the paused engines, and verify them by checksums. This is a collective:
+        rank 0 passes the engines as `update`, and the other ranks pass None.
 
         Raises WeightTransferError on all ranks unless every engine that is still alive has exactly these weights. An
-        attempt that fails because an engine died, or for lack of CUDA IPC, is repeated.
+        attempt that fails because an engine died, or because CUDA IPC doesn't work, is repeated.
         """
         if self._manifest.folder:
             self._frozen = self._frozen or FrozenShare(self._manifest, self._ranks.rank, self._ranks.world_size)
             source = WithFrozen(source, self._frozen)
         while True:
-            before = update.processes if update else []
+            processes_before = update.processes if update else []
             try:
                 return self._attempt(source, update)
             except WeightTransferError as error:
                 self.close()
-                advice = None
+                retry_notice = None
                 if self._ipc and isinstance(error, CudaIpcError):
-                    self._ipc, advice = False, "weights go through pinned host memory from now on, which is slower"
-                elif update and update.processes != before:
-                    advice = "an engine died, so the weight sync is repeated without it"
-                if not self._ranks.broadcast(advice):
+                    self._ipc = False
+                    retry_notice = "weights go through pinned host memory from now on, which is slower"
+                elif update and update.processes != processes_before:
+                    retry_notice = "an engine died, so the weight sync is repeated without it"
+                if not self._ranks.broadcast(retry_notice):
                     raise
                 if update:
-                    update.say(f"{error}; {advice}")
+                    update.say(f"{error}; {retry_notice}")
 
     def close(self) -> None:
+        """Close this rank's process group and inbox, so that the next sync plans and connects anew."""
         for link in (self._group, self._inbox):
             if link:
                 link.close()
-        self._connected = self._sender = self._inbox = self._group = self._store = None
+        self._connection_key = self._sender = self._inbox = self._group = self._store = None
 
     def _attempt(self, source: Source, update: PausedEngines | None) -> None:
-        clock, setup = self._clock, None
+        """Try the sync once: connect if necessary, send all weights, compare the checksums of the learner and the
+        engines, and record the timings. This is a collective, and a failure raises WeightTransferError on all ranks."""
+        clock = self._clock
         with clock.during("plan"):
-            if update:
-                needed = update.processes, update.config, source.device, update.only_adapters
-                engines = None if needed == self._connected else update.call("describe").result()
-                setup = _Setup(update.config, engines, self._ipc, update.only_adapters)
-            setup = self._ranks.broadcast(setup)
-            if setup.engines is not None:
-                self._connect(source, update, setup)
-                self._connected = update and needed
+            setup = self._ensure_connected(source, update)
         assert self._sender
-        receiving, problem, checksums = update.call("receive") if update else None, None, list[Checksum]()
+        receiving = update.call("receive") if update else None
+        problem = None
+        checksums: list[Checksum] = []
         try:
-            self._sender.send(source, setup.seconds, clock, update.progress if update else lambda: None)
+            self._sender.send(source, setup.timeout_seconds, clock, update.progress if update else lambda: None)
             with clock.during("verify"):
                 checksums = self._sender.checksums(source)
             with clock.during("wire"):
-                self._sender.drain(setup.seconds)
+                self._sender.drain(setup.timeout_seconds)
         except WeightTransferError as error:
             problem = error.prefixed()
-            self.close()  # or its workers would wait for the remaining rounds
+            self.close()  # otherwise this rank's workers would wait for the remaining rounds
         with clock.during("wire"):
-            of_ranks = self._ranks.collect(checksums)
+            checksums_by_rank = self._ranks.collect(checksums)
             receipts = self._agree(problem, receiving)
         with clock.during("verify"):
-            difference = _difference([one for rank in of_ranks for one in rank], receipts) if of_ranks else None
-            if difference := self._ranks.broadcast(difference):
-                raise WrongWeights(difference)
-        for part in ("load", "checksum", "repack"):
+            mismatch = None
+            if checksums_by_rank:  # only on rank 0
+                mismatch = _describe_mismatch(list(chain.from_iterable(checksums_by_rank)), receipts)
+            if mismatch := self._ranks.broadcast(mismatch):
+                raise WrongWeights(mismatch)
+        for part in ("load", "checksum", "repack"):  # each counts with the time of the slowest worker
             seconds = (receipt.seconds.get(part, 0.0) for workers in receipts.values() for receipt in workers)
             clock.seconds[part] += max(seconds, default=0.0)
 
+    def _ensure_connected(self, source: Source, update: PausedEngines | None) -> _Setup:
+        """Broadcast and return rank 0's instructions for this attempt. Also plan and connect anew, unless the existing
+        connections were made for the same engine processes and settings. This is a collective."""
+        connection_key: object = None
+        proposed_setup = None
+        if update:
+            connection_key = update.processes, update.config, source.device, update.only_adapters
+            engines = None if connection_key == self._connection_key else update.call("describe").result()
+            proposed_setup = _Setup(update.config, engines, self._ipc, update.only_adapters)
+        setup: _Setup = self._ranks.broadcast(proposed_setup)
+        if setup.engines is not None:
+            self._connect(source, update, setup)
+            self._connection_key = connection_key
+        return setup
+
     def _connect(self, source: Source, update: PausedEngines | None, setup: _Setup) -> None:
-        """Plan the sync of these engines, and set up the inboxes and the group that it needs."""
-        assert setup.engines is not None
+        """Close the old connections, plan the sync of the engines in `setup`, and set up the inbox, the process group
+        and the sender for that plan. This is a collective, and a failure raises WeightTransferError on all ranks."""
         self.close()
-        ranks, tensors = self._ranks, setup.of_sync(self._tensors)
-        workers = [
-            replace(one, shards=setup.of_sync(one.shards)) for engine in setup.engines.values() for one in engine
-        ]
-        places, shards = zip(*ranks.gather((Place.of(source.device), setup.of_sync(source.boxes))), strict=True)
-        endpoints = assign_endpoints(places, [w.place for w in workers], setup.config.placement == "colocated")
-        members = [*places, *(w.place for w, at in zip(workers, endpoints, strict=True) if at >= len(places))]
-        dtypes, numbers = _dtypes(workers), iter(range(len(workers)))
-        numbered = {index: [next(numbers) for _ in engine] for index, engine in setup.engines.items()}
-        itemsizes = {name: dtype.itemsize for name, dtype in dtypes.items()}
-        engines = [[Worker(workers[i].shards, itemsizes, endpoints[i]) for i in one] for one in numbered.values()]
-        plan = make_plan(tensors, shards, engines, [m.node for m in members], setup.config.bucket_mib * 2**20)
-        steps = steps_of(plan, range(len(members)) if update else [ranks.rank])
+        ranks = self._ranks
+        topology = self._gather_topology(source, setup)
+        dtypes = _engine_dtypes(topology.workers)
+        plan = topology.plan(setup.shards_to_sync(self._tensors), dtypes, setup.config.bucket_mib * 2**20)
+        # Rank 0 needs the steps of all endpoints, since it tells every worker its steps.
+        steps = steps_of(plan, range(len(topology.endpoint_places)) if update else [ranks.rank])
         self.plan = plan if update else None
 
-        own = {i: workers[i].place for i, endpoint in enumerate(endpoints) if endpoint == ranks.rank}
+        inbox_readers = {
+            number: topology.workers[number].place
+            for number, endpoint in enumerate(topology.worker_endpoints)
+            if endpoint == ranks.rank
+        }
         problem = rendezvous = connecting = None
         try:
-            self._open_inbox(steps[ranks.rank], source.device, own, setup.ipc)
+            self._open_inbox(steps[ranks.rank], source.device, inbox_readers, setup.ipc)
         except WeightTransferError as error:
             problem = error.prefixed()
         self._agree(problem, None)
+
         addresses = ranks.collect(self._inbox.addresses if self._inbox else {})
         if update and addresses:
-            if len(members) > len(places):
-                nccl = all(member.gpu for member in members)
-                rendezvous, self._store = Rendezvous.serve(update.host, len(members), nccl, setup.seconds)
-
-            def assignment(i: int) -> Assignment:
-                at = endpoints[i]
-                via = rendezvous if rendezvous and at >= len(places) else addresses[at][i]
-                return Assignment(i, at, [step.of_worker(i) for step in steps[at]], via, setup.only_adapters)
-
-            connecting = update.call("connect", {index: [*map(assignment, one)] for index, one in numbered.items()})
+            rendezvous = self._serve_rendezvous(update, topology, setup)
+            assignments = _assignments(topology, steps, addresses, rendezvous, setup.only_adapters)
+            connecting = update.call("connect", assignments)
         rendezvous = ranks.broadcast(rendezvous)
         try:
             self._group = SyncGroup(rendezvous, ranks.rank, source.device) if rendezvous else RankGroup(source.device)
@@ -228,50 +282,128 @@ class WeightSync:
         assert self._group
         self._sender = Sender(steps[ranks.rank], dtypes, source.device, self._group, self._inbox)
 
+    def _gather_topology(self, source: Source, setup: _Setup) -> _Topology:
+        """Gather the node, GPU and shards of every rank, number the engines' workers, and assign each worker an
+        endpoint. This is a collective."""
+        assert setup.engines is not None
+        workers: list[WorkerLayout] = []
+        worker_numbers: dict[int, list[int]] = {}
+        for index, layouts in setup.engines.items():
+            worker_numbers[index] = list(range(len(workers), len(workers) + len(layouts)))
+            workers += [replace(layout, shards=setup.shards_to_sync(layout.shards)) for layout in layouts]
+
+        places_and_shards = self._ranks.gather((Place.of(source.device), setup.shards_to_sync(source.boxes)))
+        rank_places = [place for place, _ in places_and_shards]
+        rank_shards = [shards for _, shards in places_and_shards]
+
+        worker_places = [worker.place for worker in workers]
+        worker_endpoints = assign_endpoints(rank_places, worker_places, setup.config.placement == "colocated")
+        endpoint_places = list(rank_places)
+        for place, endpoint in zip(worker_places, worker_endpoints, strict=True):
+            if endpoint >= len(rank_places):
+                endpoint_places.append(place)
+        return _Topology(rank_shards, workers, worker_numbers, worker_endpoints, endpoint_places)
+
+    def _serve_rendezvous(self, update: PausedEngines, topology: _Topology, setup: _Setup) -> Rendezvous | None:
+        """Start the store at which ranks and workers meet to form a process group, and return how to reach it. Return
+        None if no such group is needed, because every worker reads a rank's inbox. Only rank 0 calls this."""
+        group_size = len(topology.endpoint_places)
+        if group_size == topology.rank_count:
+            return None
+        use_nccl = all(place.gpu for place in topology.endpoint_places)
+        rendezvous, self._store = Rendezvous.serve(update.host, group_size, use_nccl, setup.timeout_seconds)
+        return rendezvous
+
     def _open_inbox(self, steps: list[Step], device: torch.device, workers: dict[int, Place], ipc: bool) -> None:
+        """Create the shared buffers through which this rank hands slices to `workers`, unless there are no workers.
+
+        The buffers are in GPU memory if `ipc` is set and all these workers are on the rank's GPU. Otherwise they are
+        in host memory, which is pinned if the rank and all these workers have GPUs.
+        """
         if workers:
-            gpu, size = Place.of(device).gpu, max([ALIGNMENT, *(step.inbox_size for step in steps)])
+            gpu = Place.of(device).gpu
+            size = max([ALIGNMENT, *(step.inbox_size for step in steps)])
             on_gpu = ipc and all(gpu and worker.gpu == gpu for worker in workers.values())
             pinned = all(gpu and worker.gpu for worker in workers.values())
-            self._inbox = Inbox(size, device if on_gpu else torch.device("cpu"), workers, pinned, self._spare)
-            self._spare = self._inbox.buffers if on_gpu else None
+            self._inbox = Inbox(size, device if on_gpu else torch.device("cpu"), workers, pinned, self._spare_buffers)
+            self._spare_buffers = self._inbox.buffers if on_gpu else None
 
     def _agree(self, problem: WeightTransferError | None, call: Future[Results] | None) -> Results:
-        """Wait for rank 0's call and return its results. Raises the first problem of an engine or a rank, on all."""
-        problems, results = self._ranks.collect(problem) or [], Results()
-        found = [one.prefixed(f"rank {rank}:") for rank, one in enumerate(problems) if one]
+        """Make all ranks succeed or fail together. This is a collective.
+
+        Rank 0 waits for its `call` to the engines, and returns the results; without a call, the results are empty. If
+        the call has failed, or any rank passes a `problem`, all ranks raise the same error: that of the engines, or
+        else that of the lowest rank.
+        """
+        problems_by_rank = self._ranks.collect(problem) or []
+        problems = [
+            rank_problem.prefixed(f"rank {rank}:") for rank, rank_problem in enumerate(problems_by_rank) if rank_problem
+        ]
+        results = Results()
         try:
             results = call.result() if call else {}
         except WeightTransferError as error:
-            found.insert(0, error.prefixed())
-        if first := self._ranks.broadcast(found[:1]):
-            raise first[0].prefixed()
+            problems.insert(0, error.prefixed())
+        if first_problem := self._ranks.broadcast(problems[:1]):
+            raise first_problem[0].prefixed()
         return results
 
 
 def assign_endpoints(ranks: Sequence[Place], workers: Sequence[Place], colocated: bool) -> list[int]:
     """Return each worker's endpoint: the rank whose inbox it reads, or a number of its own after those of the ranks.
 
-    NCCL refuses two members on one GPU, so a worker that shares its GPU reads an inbox. So does one beside a rank with
-    no GPU, and a colocated one without a GPU.
+    NCCL refuses two members on one GPU, so a worker on a rank's GPU reads that rank's inbox. The ranks of a node also
+    take turns to serve those of its workers that share a GPU with another worker, that have a GPU while the ranks have
+    none, or that are colocated and have no GPU.
     """
-    endpoints, turns, members = [], Counter[str](), len(ranks)
-    sharing = Counter(workers)
+    endpoints = []
+    next_endpoint = len(ranks)
+    inbox_turns = Counter[str]()  # node -> how many of its workers have been assigned to its ranks in turn
+    workers_per_place = Counter(workers)
     for worker in workers:
-        beside = [rank for rank, place in enumerate(ranks) if place.node == worker.node]
-        same_gpu = [rank for rank in beside if worker.gpu and ranks[rank].gpu == worker.gpu]
-        if same_gpu:
-            endpoints.append(same_gpu[0])
-        elif beside and ((sharing[worker] > 1 or not ranks[beside[0]].gpu) if worker.gpu else colocated):
-            endpoints.append(beside[turns[worker.node] % len(beside)])
-            turns[worker.node] += 1
+        node_ranks = [rank for rank, place in enumerate(ranks) if place.node == worker.node]
+        same_gpu_ranks = [rank for rank in node_ranks if worker.gpu and ranks[rank].gpu == worker.gpu]
+        if not node_ranks:
+            reads_inbox = False
+        elif worker.gpu:
+            reads_inbox = workers_per_place[worker] > 1 or not ranks[node_ranks[0]].gpu
         else:
-            endpoints.append(members)
-            members += 1
+            reads_inbox = colocated
+
+        if same_gpu_ranks:
+            endpoints.append(same_gpu_ranks[0])
+        elif reads_inbox:
+            endpoints.append(node_ranks[inbox_turns[worker.node] % len(node_ranks)])
+            inbox_turns[worker.node] += 1
+        else:
+            endpoints.append(next_endpoint)
+            next_endpoint += 1
     return endpoints
 
 
-def _dtypes(workers: list[WorkerLayout]) -> dict[str, torch.dtype]:
+def _assignments(
+    topology: _Topology,
+    steps: dict[int, list[Step]],
+    addresses: list[dict[int, Address]],
+    rendezvous: Rendezvous | None,
+    only_adapters: bool,
+) -> dict[int, list[Assignment]]:
+    """Return, by engine index, each worker's steps and the inbox or process group that it receives from.
+
+    `steps` is indexed by endpoint, and `addresses` by rank and then by worker number.
+    """
+
+    def assignment(number: int) -> Assignment:
+        """Return the part of the plan for the worker with this number, and how that worker connects."""
+        endpoint = topology.worker_endpoints[number]
+        via = rendezvous if rendezvous and endpoint >= topology.rank_count else addresses[endpoint][number]
+        return Assignment(number, endpoint, [step.of_worker(number) for step in steps[endpoint]], via, only_adapters)
+
+    return {index: [assignment(number) for number in numbers] for index, numbers in topology.worker_numbers.items()}
+
+
+def _engine_dtypes(workers: list[WorkerLayout]) -> dict[str, torch.dtype]:
+    """Return the dtype in which the workers hold each tensor. Raises WeightTransferError if two workers disagree."""
     dtypes: dict[str, torch.dtype] = {}
     for worker in workers:
         for name in worker.shards:
@@ -280,13 +412,14 @@ def _dtypes(workers: list[WorkerLayout]) -> dict[str, torch.dtype]:
     return dtypes
 
 
-def _difference(learner: list[Checksum], receipts: dict[int, list[Receipt]]) -> str | None:
-    """Say which tensors of which engine are not the learner's; None if all are."""
-    expected = totals(learner)
-    if diverged := [name for name, value in expected.items() if value is None]:
+def _describe_mismatch(learner_checksums: list[Checksum], receipts: dict[int, list[Receipt]]) -> str | None:
+    """Return an error message that names the tensors whose checksums differ among the learner's replicas, or else
+    between the learner and the first engine that disagrees. Return None if all checksums agree."""
+    learner_totals = totals(learner_checksums)
+    if diverged := [name for name, total in learner_totals.items() if total is None]:
         return f"the learner's replicas hold different values of {listed(diverged)}"
-    for index, workers in receipts.items():
-        found = totals(checksum for receipt in workers for checksum in receipt.checksums)
-        if wrong := [name for name, value in expected.items() if found.get(name) != value]:
+    for index, worker_receipts in receipts.items():
+        engine_totals = totals(checksum for receipt in worker_receipts for checksum in receipt.checksums)
+        if wrong := [name for name, total in learner_totals.items() if engine_totals.get(name) != total]:
             return f"rollout engine {index}: checksums differ from the learner's for {listed(wrong)}"
     return None

@@ -1,4 +1,4 @@
-"""A vLLM worker's part in a sync: it takes its slices of each round from an inbox or a group, and loads them."""
+"""A vLLM worker's part in a weight sync: it loads its slices of each round from a rank's inbox or a process group."""
 
 from __future__ import annotations
 
@@ -20,27 +20,33 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Assignment:
-    """A worker's part of a plan."""
+    """A worker's part of a resharding plan, and the connection through which the worker receives."""
 
-    worker: int
-    endpoint: int
-    steps: list[Step]
-    via: Address | Rendezvous
+    worker: int  # the worker's number, counted through all engines
+    endpoint: int  # the rank whose inbox the worker reads, or the worker's own rank in the process group
+    steps: list[Step]  # one for each round
+    via: Address | Rendezvous  # the address of an inbox, or the rendezvous of a process group
     only_adapters: bool = False
 
 
 class Receiver:
-    """Creating it and `receive` raise WeightTransferError."""
+    """Receives a vLLM worker's slices and writes them into its model."""
 
     def __init__(self, model: EngineModel, assignment: Assignment) -> None:
-        self._model, self._worker, self._steps = model, assignment.worker, assignment.steps
+        """Open the inbox, or join the process group, that the assignment names. Raises WeightTransferError."""
+        self._model = model
+        self._worker = assignment.worker
+        self._steps = assignment.steps
         self.only_adapters = assignment.only_adapters
-        via, device = assignment.via, model.device
-        self._link = (
-            InboxReader(via, device) if isinstance(via, Address) else SyncGroup(via, assignment.endpoint, device)
-        )
+        self._link: InboxReader | SyncGroup
+        if isinstance(assignment.via, Address):
+            self._link = InboxReader(assignment.via, model.device)
+        else:
+            self._link = SyncGroup(assignment.via, assignment.endpoint, model.device)
 
     def receive(self) -> Receipt:
+        """Receive all rounds of one sync into the model, and return the checksums of the loaded shards and the timings.
+        Raises WeightTransferError."""
         model, link = self._model, self._link
         with model.loading(self.only_adapters):
             if isinstance(link, SyncGroup):
@@ -50,25 +56,34 @@ class Receiver:
         return Receipt(model.checksums.take(), model.clock.take())
 
     def close(self) -> None:
+        """Close the connection to the inbox or the process group."""
         self._link.close()
 
     def _receive_from_inbox(self, inbox: InboxReader) -> None:
-        for number, step in enumerate(self._steps):
+        """For each round with slices for this worker, wait until the rank has filled the inbox's buffer, load the
+        slices into the model, and hand the buffer back."""
+        for round_number, step in enumerate(self._steps):
             if step.arrivals:
-                self._load(step, inbox.wait(number))
+                self._load(step, inbox.wait(round_number))
                 inbox.done()
 
     def _receive_from_group(self, group: SyncGroup) -> None:
+        """Take part in the all-to-all of each round that has one, sending nothing, and load the received slices into
+        the model."""
         size = max((step.inbox_size for step in self._steps), default=0)
-        buffer, nothing = (torch.empty(n, dtype=torch.uint8, device=group.device) for n in (size, 0))
+        buffer = torch.empty(size, dtype=torch.uint8, device=group.device)
+        empty_outbox = torch.empty(0, dtype=torch.uint8, device=group.device)
         for step in self._steps:
             if step.exchanges:
-                group.exchange(step, nothing, buffer)
+                group.exchange(step, empty_outbox, buffer)
                 self._load(step, buffer)
 
     def _load(self, step: Step, buffer: Tensor) -> None:
+        """Write this worker's slices of one round from the byte buffer into the model. Then wait for the device, so
+        that the buffer can be reused."""
         model = self._model
         with phase("weight_round"), model.clock.during("load"):
-            for where in step.arrivals.get(self._worker, []):
-                model.write(where.tensor, where.box, in_buffer(buffer, where, model.dtypes[where.tensor]))
+            for tensor_slice in step.arrivals.get(self._worker, []):
+                name = tensor_slice.tensor
+                model.write(name, tensor_slice.box, in_buffer(buffer, tensor_slice, model.dtypes[name]))
             synchronize(model.device)

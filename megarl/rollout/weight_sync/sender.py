@@ -1,4 +1,4 @@
-"""A rank's part in a sync: it packs slices of its shards, exchanges them, and fills the inbox of its workers."""
+"""A rank's part in a weight sync: it packs slices of its shards, exchanges them, and fills its workers' inbox."""
 
 from __future__ import annotations
 
@@ -18,41 +18,57 @@ from megarl.runtime.phases import phase
 
 
 class Sender:
+    """Carries out one rank's steps of a resharding plan. `inbox` is None if no worker receives through the rank."""
+
     def __init__(
         self, steps: list[Step], dtypes: dict[str, torch.dtype], device: torch.device, group: Group, inbox: Inbox | None
     ) -> None:
-        self._steps, self._dtypes, self._device, self._group, self._inbox = steps, dtypes, device, group, inbox
+        self._steps = steps  # one for each round
+        self._dtypes = dtypes  # in which the engines hold each tensor
+        self._device = device
+        self._group = group
+        self._inbox = inbox
 
     def send(self, source: Source, seconds: float, clock: Clock, progress: Callable[[], None]) -> None:
-        """Carry out all rounds, waiting up to `seconds` for a worker. Collective. Raises WeightTransferError."""
-        steps, inbox = self._steps, self._inbox
-        outbox = self._buffer(max((sum(step.sends.values()) for step in steps), default=0))
-        direct = inbox is not None and inbox.buffers.device.type == self._group.device.type
-        landing = self._buffer(0 if direct else max((sum(step.receives.values()) for step in steps), default=0))
-        for number, step in enumerate(steps):
+        """Send this rank's weights, in rounds. This is a collective. Raises WeightTransferError.
+
+        Each round packs slices of `source`, exchanges them in an all-to-all, hands what has arrived to the workers
+        that read this rank's inbox, and calls `progress`. A round waits up to `seconds` for those workers to release
+        the inbox's buffer.
+        """
+        steps = self._steps
+        inbox = self._inbox
+        outbox = self._allocate(max((sum(step.sends.values()) for step in steps), default=0))
+        # The all-to-all writes straight into an inbox on the group's type of device, and else into a staging buffer.
+        is_direct = inbox is not None and inbox.buffers.device.type == self._group.device.type
+        staging = self._allocate(0 if is_direct else max((sum(step.receives.values()) for step in steps), default=0))
+        for round_number, step in enumerate(steps):
             with phase("weight_round"):
                 self._pack(source, step.outbox, outbox, clock)
                 with clock.during("wire"):
-                    buffer = inbox.free(number, seconds) if inbox else landing
-                self._pack(source, step.own, buffer, clock)
+                    inbox_buffer = inbox.free(round_number, seconds) if inbox else staging
+                self._pack(source, step.own, inbox_buffer, clock)
                 with clock.during("ranks"):
                     if step.exchanges:
-                        self._group.exchange(step, outbox, buffer if direct else landing)
-                    if not direct and (size := sum(step.receives.values())):
-                        buffer[:size].copy_(landing[:size])
+                        self._group.exchange(step, outbox, inbox_buffer if is_direct else staging)
+                    received_bytes = sum(step.receives.values())
+                    if not is_direct and received_bytes:
+                        inbox_buffer[:received_bytes].copy_(staging[:received_bytes])
                     synchronize(self._device)
                 if inbox:
-                    inbox.filled(number, step.arrivals)
+                    inbox.filled(round_number, step.arrivals)
             progress()
 
     def drain(self, seconds: float) -> None:
-        """Wait until the workers have read the last rounds."""
-        for number in (len(self._steps), len(self._steps) + 1):
+        """Wait until the workers have read the last rounds from both buffers of this rank's inbox, if it has one. A
+        worker that takes longer than `seconds` for a buffer is dropped."""
+        for round_number in (len(self._steps), len(self._steps) + 1):
             if self._inbox:
-                self._inbox.free(number, seconds)
+                self._inbox.free(round_number, seconds)
 
     def checksums(self, source: Source) -> list[Checksum]:
-        """Return the checksums of all shards of this rank, read afresh and converted to the engines' dtypes."""
+        """Return the checksums of this rank's shards of the synced tensors. The shards are read again from `source`,
+        and converted to the engines' dtypes."""
         checksums = Checksums()
         for name, box in source.boxes.items():
             if dtype := self._dtypes.get(name):
@@ -60,12 +76,16 @@ class Sender:
         return checksums.take()
 
     def _pack(self, source: Source, slices: list[Slice], buffer: Tensor, clock: Clock) -> None:
-        order = {name: i for i, name in enumerate(dict.fromkeys(where.tensor for where in slices))}
-        for where in sorted(slices, key=lambda where: order[where.tensor]):  # a source caches what it read last
+        """Read each slice from `source`, and copy it to its offset in the byte buffer, in the engines' dtype."""
+        # Slices of the same tensor are read one after another, because a source caches the tensor that it read last.
+        names = dict.fromkeys(tensor_slice.tensor for tensor_slice in slices)
+        tensor_order = {name: position for position, name in enumerate(names)}
+        for tensor_slice in sorted(slices, key=lambda tensor_slice: tensor_order[tensor_slice.tensor]):
             with clock.during("gather"):
-                values = source.read(where.tensor, where.box)
+                values = source.read(tensor_slice.tensor, tensor_slice.box)
             with clock.during("pack"):
-                in_buffer(buffer, where, self._dtypes[where.tensor]).copy_(values)
+                in_buffer(buffer, tensor_slice, self._dtypes[tensor_slice.tensor]).copy_(values)
 
-    def _buffer(self, size: int) -> Tensor:
+    def _allocate(self, size: int) -> Tensor:
+        """Return an uninitialised buffer of `size` bytes on the device that the process group communicates from."""
         return torch.empty(size, dtype=torch.uint8, device=self._group.device)

@@ -1,4 +1,4 @@
-"""A vLLM worker's model as the destination of slices.
+"""Writes the slices of a weight sync into a vLLM worker's model.
 
 Slices are written in place where a kernel uses the layout that vLLM's loader writes. A layer that is repacked or
 quantised is *staged*: its slices fill a temporary layer, which is checksummed, processed by vLLM, and copied into the
@@ -39,114 +39,169 @@ from megarl.rollout.weight_sync.vllm_adapters import EngineAdapters
 from megarl.runtime.patches import expect, patch
 
 UNQUANTIZED = (UnquantizedLinearMethod, UnquantizedEmbeddingMethod, UnquantizedFusedMoEMethod)
-PLAIN_MOE_BACKENDS = ("TRITON", "BATCHED_TRITON")
+PLAIN_MOE_BACKENDS = ("TRITON", "BATCHED_TRITON")  # their kernels use the layout that vLLM's loader writes
 
 
 class EngineModel:
-    """Raises ValueError if the manifest's tensors don't fill the model's parameters exactly once."""
+    """A vLLM worker's model as the destination of a weight sync."""
 
     def __init__(self, model: nn.Module, manifest: Manifest, dtype: torch.dtype, device: torch.device) -> None:
+        """Trace vLLM's loaders to learn which shard of each tensor this worker needs, and where the shard goes.
+
+        Raises ValueError if the manifest's tensors don't fill the model's parameters exactly once.
+        """
         expect("_layerwise_process", "_get_original_loader", "_place_kernel_tensors")
-        self.model, self.device, self._dtype, self._manifest = model, device, dtype, manifest
-        self.checksums, self.clock, self.adapters = Checksums(), Clock(), EngineAdapters(model)
+        self.model = model
+        self.device = device
+        self._dtype = dtype
+        self._manifest = manifest
+        self.checksums = Checksums()
+        self.clock = Clock()
+        self.adapters = EngineAdapters(model)
         with self.adapters.unwrapped():
             self._find_routes()
-        self._missing: dict[str, int] = {}  # elements of each tensor that this sync has yet to bring
-        self._incomplete: dict[str, list[str]] = {}  # staged layer -> its tensors, until it is processed
-        self._open: set[str] = set()
+        self._missing_elements: dict[str, int] = {}  # tensor -> how many of its elements this sync has yet to bring
+        self._unprocessed: dict[str, list[str]] = {}  # staged layer -> its tensors, until the layer is processed
+        self._open_layers: set[str] = set()  # the staged layers that have their temporary parameters now
         self._memory = RecycledMemory()
-        self._whole: dict[str, Tensor] = {}  # tensors that are being assembled for vLLM's loader
+        self._loader_inputs: dict[str, Tensor] = {}  # whole tensors that are being assembled for vLLM's loader
 
     def _find_routes(self) -> None:
-        """Learn where each tensor goes, and which layers have to be staged."""
-        model, manifest, dtype, device = self.model, self._manifest, self._dtype, self.device
-        layers: dict[str, Any] = {name: layer for name, layer in model.named_modules() if _is_processed(layer)}
+        """Trace vLLM's loaders, and store this worker's shard, dtype and destination of each tensor, and which layers
+        have to be staged. Raises ValueError unless the tensors fill the model's parameters exactly once."""
+        model = self.model
+        layers: dict[str, Any] = {
+            name: layer for name, layer in model.named_modules() if _is_processed_after_loading(layer)
+        }
         self._modules = dict(model.named_modules(remove_duplicate=False))
-        live = dict(model.named_parameters(remove_duplicate=False))
+        live_params = dict(model.named_parameters(remove_duplicate=False))
         try:
             for layer in layers.values():
                 _to_meta(layer)
-            loaded = dict(model.named_parameters())  # in the form that loaders know
-            staged = {name for name, layer in layers.items() if not _keeps_layout(layer, device)}
-            staged |= {_layer_of(name) for name, param in loaded.items() if _form(param) != _form(live.get(name))}
-            # vLLM's loaders skip a tied layer, but a staged one has a weight of its own.
-            self._tied = {
-                name: of for name in loaded if (of := manifest.tied.get(name.removeprefix("language_model.")))
+            loader_params = dict(model.named_parameters())  # in the layout that vLLM's loaders expect
+            staged = {name for name, layer in layers.items() if not _keeps_layout(layer, self.device)}
+            staged |= {
+                _layer_of(name)
+                for name, param in loader_params.items()
+                if _memory_layout(param) != _memory_layout(live_params.get(name))
             }
-            shared = {
-                name
-                for name in self._tied
-                if _layer_of(name) not in staged and sum(param is live[name] for param in live.values()) > 1
-            }
-            self._tied = {name: of for name, of in self._tied.items() if name not in shared}
-            routes = self._trace(loaded)
+            self._tied, aliases = self._find_tied(loader_params, live_params, staged)
+            routes = self._trace_loaders(loader_params)
         finally:
             for layer in layers.values():
                 _restore(layer)
-        routes |= self.adapters.routes(manifest, routes)
+        routes |= self.adapters.routes(self._manifest, routes)
         self._routes = {name: route for name, route in routes.items() if route.box}
         self.shards = {name: route.box for name, route in routes.items() if route.box}
-        self.dtypes = {name: loaded[min(r.parameters)].dtype if r.parameters else dtype for name, r in routes.items()}
-        run = (route for route in self._routes.values() if not route.targets)
-        staged |= {_layer_of(name) for route in run for name in route.parameters} & layers.keys()
+        self.dtypes = {
+            name: loader_params[min(route.parameters)].dtype if route.parameters else self._dtype
+            for name, route in routes.items()
+        }
+        # A route without targets needs vLLM's loader at every sync, so the layers that it writes are staged too.
+        loader_routes = (route for route in self._routes.values() if not route.targets)
+        staged |= {_layer_of(name) for route in loader_routes for name in route.parameters} & layers.keys()
         self.staged = {name: layers[name] for name in staged}
         self._embeddings = [layer for name, layer in layers.items() if name not in staged and _is_embedding(layer)]
-        self._layers_of = {
+        self._staged_layers_of = {
             name: sorted({_layer_of(parameter) for parameter in route.parameters} & staged)
             for name, route in self._routes.items()
         }
-        self._padded = self._check_coverage(routes, {n: param for n, param in loaded.items() if n not in shared})
+        params_to_fill = {name: param for name, param in loader_params.items() if name not in aliases}
+        self._padded_params = self._check_coverage(routes, params_to_fill)
+
+    def _find_tied(
+        self, loader_params: dict[str, Any], live_params: dict[str, Any], staged: set[str]
+    ) -> tuple[dict[str, str], set[str]]:
+        """Return the model's tied parameters in two groups: those that must be loaded separately, each with the name of
+        the tensor to load it from, and those that are aliases of another parameter and need no loading.
+
+        vLLM's loaders skip a tied layer, but a staged layer has a weight of its own.
+        """
+        sources: dict[str, str] = {}
+        aliases: set[str] = set()
+        for name in loader_params:
+            source = self._manifest.tied.get(name.removeprefix("language_model."))
+            if not source:
+                continue
+            if _layer_of(name) not in staged and sum(param is live_params[name] for param in live_params.values()) > 1:
+                aliases.add(name)
+            else:
+                sources[name] = source
+        return sources, aliases
 
     @contextmanager
     def loading(self, only_adapters: bool = False) -> Iterator[None]:
-        """A sync, in which every slice is written once. Raises WeightTransferError if one is missing."""
-        self.checksums, self.clock = Checksums(), Clock()
-        self._missing = {name: box.numel for name, box in self.shards.items() if is_factor(name) or not only_adapters}
-        self._incomplete = defaultdict(list)
-        for name in self._missing:
-            for layer in self._layers_of[name]:
-                self._incomplete[layer].append(name)
+        """Return the context of one sync, in which the caller must `write` every slice exactly once.
+
+        Entering it resets the checksums and timings, and zeroes the adapters and the padding. Leaving it checksums the
+        weights that were written in place, and recomputes what vLLM derives from them. With `only_adapters`, the base
+        weights are left alone. Raises WeightTransferError if a slice is missing.
+        """
+        self.checksums = Checksums()
+        self.clock = Clock()
+        self._missing_elements = {
+            name: box.numel for name, box in self.shards.items() if is_factor(name) or not only_adapters
+        }
+        self._unprocessed = defaultdict(list)
+        for name in self._missing_elements:
+            for layer_name in self._staged_layers_of[name]:
+                self._unprocessed[layer_name].append(name)
         try:
             with torch.no_grad(), self.adapters.unwrapped():
                 self.adapters.clear()
-                for layer in () if only_adapters else self._padded.keys() - self.staged.keys():
-                    self._clear_padding(layer)
+                if not only_adapters:
+                    for layer_name in self._padded_params.keys() - self.staged.keys():
+                        self._zero_padded_params(layer_name)
                 yield
-                if missing := [name for name, count in self._missing.items() if count]:
-                    raise WeightTransferError(f"slices are missing or repeated in {listed(missing)}")
-                for name in self._missing:
-                    self._checksum(name, None)
+                if incomplete := [name for name, count in self._missing_elements.items() if count]:
+                    raise WeightTransferError(f"slices are missing or repeated in {listed(incomplete)}")
+                for name in self._missing_elements:
+                    self._add_checksums(name, None)
                 if not only_adapters:
                     self._derive()
         finally:
-            self._whole.clear()
-            while self._open:
-                _restore(self.staged[self._open.pop()])
+            self._loader_inputs.clear()
+            while self._open_layers:
+                _restore(self.staged[self._open_layers.pop()])
             self._memory.clear()
 
     def write(self, name: str, box: Box, values: Tensor) -> None:
-        """Load a slice of a tensor."""
-        route, held = self._routes[name], self.shards[name]
-        if self._missing[name] < box.numel or box & held != box:
+        """Copy `values`, the slice `box` of the tensor `name`, into the model.
+
+        A tensor's last slice also runs vLLM's loader if the tensor needs it, and has vLLM process each staged layer
+        that is now complete. Raises WeightTransferError if the slice lies outside this worker's shard, or has more
+        elements than are still missing.
+        """
+        route = self._routes[name]
+        shard = self.shards[name]
+        if self._missing_elements[name] < box.numel or box & shard != box:
             raise WeightTransferError(f"a slice of {name} arrived twice, or belongs to another worker")
-        for layer in self._layers_of[name]:
-            if layer not in self._open:
-                self._stage(layer)
-        if not route.targets and name not in self._whole:
-            self._whole[name] = torch.empty(held.shape, dtype=values.dtype, device=self.device)
-        for view in [self._view(target, held) for target in route.targets] or [self._whole[name]]:
-            view[box.within(held)].copy_(values)
-        self._missing[name] -= box.numel
-        if self._missing[name]:
+        for layer_name in self._staged_layers_of[name]:
+            if layer_name not in self._open_layers:
+                self._stage(layer_name)
+        if not route.targets and name not in self._loader_inputs:
+            self._loader_inputs[name] = torch.empty(shard.shape, dtype=values.dtype, device=self.device)
+        for destination in self._destinations(name):
+            destination[box.within(shard)].copy_(values)
+        self._missing_elements[name] -= box.numel
+        if self._missing_elements[name]:
             return
         if not route.targets:
-            self._run_loader(name, self._whole.pop(name))
-        for layer in self._layers_of[name]:
-            if not any(self._missing[tensor] for tensor in self._incomplete[layer]):
-                self._process(layer)
+            self._checksum_and_load(name, self._loader_inputs.pop(name))
+        for layer_name in self._staged_layers_of[name]:
+            if not any(self._missing_elements[tensor_name] for tensor_name in self._unprocessed[layer_name]):
+                self._process(layer_name)
+
+    def _destinations(self, name: str) -> list[Tensor]:
+        """Return the tensors that a tensor's slices are copied into, each in the shape of this worker's shard: views of
+        the parameters that it fills, or else the temporary tensor that is being assembled for vLLM's loader."""
+        if targets := self._routes[name].targets:
+            return [self._target_view(target, self.shards[name]) for target in targets]
+        return [self._loader_inputs[name]]
 
     def _derive(self) -> None:
-        """Renew what vLLM computes from weights that were written in place."""
+        """Recompute what vLLM derives from weights that were written in place, such as packed embeddings and MLA's
+        absorbed projections. Also zero Qwen3-VL's DeepStack buffers."""
         with self.clock.during("repack"):
             for embedding in self._embeddings:  # on a CPU this packs a copy for the output layer's GEMM
                 embedding.quant_method.process_weights_after_loading(embedding)
@@ -154,124 +209,156 @@ class EngineModel:
             features.zero_()
         derive_from_weights(self.model, self._dtype)
 
-    def _trace(self, loaded: dict[str, Any]) -> dict[str, Route]:
-        keys = {storage_key(param): name for name, param in loaded.items()}
+    def _trace_loaders(self, loader_params: dict[str, Any]) -> dict[str, Route]:
+        """Run vLLM's loaders on meta tensors, and return for each tensor of the manifest, except those of adapters,
+        which part of it they read and which parameters they write. No parameter is changed."""
+        names_by_storage = {storage_key(param): name for name, param in loader_params.items()}
         shapes = self._manifest.shapes
         return {
-            name: trace(self._load, name, whole, shapes[unstacked(name, 0)], self._dtype, keys)
+            name: trace(self._run_loaders, name, whole, shapes[unstacked(name, 0)], self._dtype, names_by_storage)
             for name, whole in whole_boxes(self._manifest).items()
             if not is_factor(name)
         }
 
-    def _load(self, tensors: list[tuple[str, Tensor]]) -> None:
-        """Run vLLM's loaders."""
+    def _run_loaders(self, tensors: list[tuple[str, Tensor]]) -> None:
+        """Load (Hugging Face name, tensor) pairs with vLLM's own loaders: into the MTP head if they belong to it, and
+        otherwise into the model and into any parameter that is tied to them. The pairs are one tensor, or its
+        instances in all experts of a layer."""
         model: Any = self.model
-        if tensors[0][0] in self._manifest.mtp:
+        first_name, first_tensor = tensors[0]
+        if first_name in self._manifest.mtp:
             with partial_loading():
                 getattr(model, HEAD).load_weights(tensors)
             return
         model.load_weights((self._manifest.name_in_engine(name), tensor) for name, tensor in tensors)
-        for name, source in self._tied.items():
-            if tensors[0][0] == source:
-                param = model.get_parameter(name)
-                param.weight_loader(param, tensors[0][1])
+        for tied_name, source_name in self._tied.items():
+            if first_name == source_name:
+                param = model.get_parameter(tied_name)
+                param.weight_loader(param, first_tensor)
 
-    def _check_coverage(self, routes: dict[str, Route], loaded: dict[str, Any]) -> dict[str, list[str]]:
-        """Return each layer's parameters that slices don't fill."""
-        counts, padded = Counter[str](), defaultdict(list)
+    def _check_coverage(self, routes: dict[str, Route], params: dict[str, Any]) -> dict[str, list[str]]:
+        """Raise ValueError if the routes write parts of a parameter twice, or never write a parameter.
+
+        Return, by layer, the names of the parameters that are written but that copied slices don't fill completely,
+        such as a padded vocabulary. Every sync zeroes those first.
+        """
+        copied_elements = Counter[str]()
         for route in routes.values():
             for target in route.targets:
-                counts[target.parameter] += route.box.numel if route.box else 0
+                copied_elements[target.parameter] += route.box.numel if route.box else 0
         written = {name for route in routes.values() for name in route.parameters}
-        for name, param in loaded.items():
+        padded_params: dict[str, list[str]] = defaultdict(list)
+        for name, param in params.items():
             layer = self.model.get_submodule(_layer_of(name))
             is_quantized = _layer_of(name) in self.staged and not isinstance(layer.quant_method, UNQUANTIZED)
-            if counts[name] > param.numel():
+            if copied_elements[name] > param.numel():
                 raise ValueError(f"vLLM's loader writes parts of {name} twice")
-            if name not in written and not is_quantized and not is_deferred_attention_layer(layer):  # those have scales
+            # Quantised layers and attention layers have scales, which the learner doesn't send.
+            if name not in written and not is_quantized and not is_deferred_attention_layer(layer):
                 raise ValueError(f"vLLM's model has the parameter {name}, which no tensor of the learner fills")
-            if name in written and counts[name] < param.numel():
-                padded[_layer_of(name)].append(name)
-        return dict(padded)
+            if name in written and copied_elements[name] < param.numel():
+                padded_params[_layer_of(name)].append(name)
+        return dict(padded_params)
 
-    def _view(self, target: Target, box: Box) -> Tensor:
-        layer, _, name = target.parameter.rpartition(".")
+    def _target_view(self, target: Target, box: Box) -> Tensor:
+        """Return a view, in the shape of `box`, of the region of a parameter or adapter buffer that `target` names."""
+        layer_name, _, attribute = target.parameter.rpartition(".")
         with torch._C.DisableTorchFunctionSubclass():  # a plain tensor: vLLM's class adds Python to every operation
             buffer = self.adapters.buffers.get(target.parameter)
-            data = getattr(self._modules[layer], name).data if buffer is None else buffer
+            data = getattr(self._modules[layer_name], attribute).data if buffer is None else buffer
             return data.as_strided(box.shape, target.strides, target.offset)
 
-    def _clear_padding(self, layer: str) -> None:
-        for name in self._padded.get(layer, []):
+    def _zero_padded_params(self, layer_name: str) -> None:
+        """Zero the whole of each parameter of a layer that the slices won't fill completely."""
+        for name in self._padded_params.get(layer_name, []):
             self.model.get_parameter(name).data.zero_()
 
-    def _stage(self, name: str) -> None:
-        layer = self.staged[name]
-        self._open.add(name)
+    def _stage(self, layer_name: str) -> None:
+        """Set a layer's live tensors aside, and allocate temporary parameters for its slices to be written into. They
+        have the layout that vLLM's loaders expect, and their padding is zero."""
+        layer = self.staged[layer_name]
+        self._open_layers.add(layer_name)
         _to_meta(layer)
         if self.device.type == "cpu":
             self._memory.materialize(layer)
         materialize_layer(layer, layerwise.get_layerwise_info(layer))
-        self._clear_padding(name)
+        self._zero_padded_params(layer_name)
 
-    def _run_loader(self, name: str, whole: Tensor) -> None:
-        box, shape = self.shards[name], self._manifest.shapes[unstacked(name, 0)]
+    def _checksum_and_load(self, name: str, whole: Tensor) -> None:
+        """Record the checksum of a fully assembled tensor, and load the tensor with vLLM's own loader."""
+        box = self.shards[name]
+        shape = self._manifest.shapes[unstacked(name, 0)]
         with self.clock.during("checksum"):
-            self.checksums.add(name, box, partial(_part, whole, box), self.device)
-        self._load([(unstacked(name, expert), tensor.view(shape)) for expert, tensor in enumerate(whole)])
+            self.checksums.add(name, box, partial(_sub_box, whole, box), self.device)
+        self._run_loaders([(unstacked(name, expert), tensor.view(shape)) for expert, tensor in enumerate(whole)])
 
     def _process(self, name: str) -> None:
+        """Finish the staged layer `name`, all of whose slices have arrived: record their checksums, and have vLLM
+        quantise or repack the weights and copy the result into the layer's live tensors."""
         layer: Any = self.staged[name]
-        for tensor in self._incomplete.pop(name):
-            self._checksum(tensor, name)
+        for tensor_name in self._unprocessed.pop(name):
+            self._add_checksums(tensor_name, name)
         with self.clock.during("repack"):
             if self.device.type == "cpu" and isinstance(layer.quant_method, UnquantizedFusedMoEMethod):
-                # Else vLLM doesn't pack the new weights, and computes nonsense.
+                # While the old kernel exists, vLLM doesn't pack the new weights, and computes wrong outputs.
                 patch(layer.quant_method, "UnquantizedFusedMoEMethod.moe_kernel", None)
             layerwise._layerwise_process(layer, layerwise.get_layerwise_info(layer))
             synchronize(self.device)
-        self._open.remove(name)
+        self._open_layers.remove(name)
 
-    def _checksum(self, name: str, staged: str | None) -> None:
-        """Checksum a tensor where it lies in a staged layer; with None, in the live parameters."""
-        box, dtype = self.shards[name], self.dtypes[name]
+    def _add_checksums(self, name: str, staged_layer: str | None) -> None:
+        """Add to `self.checksums` a checksum of each copy of the tensor `name` that lies in `staged_layer`. With None,
+        do so for each copy that was written in place, outside of all staged layers."""
+        box = self.shards[name]
+        dtype = self.dtypes[name]
         with self.clock.during("checksum"):
             for target in self._routes[name].targets:
-                layer = _layer_of(target.parameter)
-                if staged == (layer if layer in self.staged else None):
-                    self.checksums.add(name, box, partial(_part, self._view(target, box).to(dtype), box), self.device)
+                layer_name = _layer_of(target.parameter)
+                staged_layer_of_target = layer_name if layer_name in self.staged else None
+                if staged_layer_of_target == staged_layer:
+                    self.checksums.add(
+                        name, box, partial(_sub_box, self._target_view(target, box).to(dtype), box), self.device
+                    )
 
 
 def deepstack_buffers(model: nn.Module) -> list[Tensor]:
-    """Qwen3-VL adds these to every token's hidden state. vLLM takes them to be zeros, but its sleep discards them."""
+    """Return the buffers that Qwen3-VL adds to every token's hidden state; other models have none.
+
+    vLLM assumes that they hold zeros, but its sleep mode discards their contents.
+    """
     return getattr(model, "deepstack_input_embeds", [])
 
 
-def _part(values: Tensor, whole: Box, box: Box) -> Tensor:
-    return values[box.within(whole)]
+def _sub_box(values: Tensor, outer: Box, box: Box) -> Tensor:
+    """Return a view of the part `box` of `values`, which holds the box `outer`."""
+    return values[box.within(outer)]
 
 
 def _layer_of(parameter: str) -> str:
+    """Return the name of the module that holds a parameter: the parameter's dotted name without its last part."""
     return parameter.rpartition(".")[0]
 
 
-def _form(param: Tensor | None) -> object:
+def _memory_layout(param: Tensor | None) -> object:
+    """Return a parameter's shape, strides, dtype and storage offset as a tuple to compare, or None for None."""
     return None if param is None else (param.shape, param.stride(), param.dtype, param.storage_offset())
 
 
-def _is_processed(layer: nn.Module) -> bool:
-    """Whether vLLM calls a quantisation method on this layer's weights after loading them."""
+def _is_processed_after_loading(layer: nn.Module) -> bool:
+    """Return whether a layer has parameters on which vLLM calls a quantisation method after loading them. Methods for
+    unquantised weights count too, and attention layers, which vLLM processes later, don't."""
     has_method = isinstance(getattr(layer, "quant_method", None), QuantizeMethodBase)
     return has_method and not is_deferred_attention_layer(layer) and bool(layer._parameters)
 
 
 def _is_embedding(layer: Any) -> bool:
+    """Return whether a layer uses vLLM's method for unquantised embeddings, as an unquantised output layer does too."""
     return type(layer.quant_method) is UnquantizedEmbeddingMethod
 
 
 def _keeps_layout(layer: Any, device: torch.device) -> bool:
-    """Whether that processing, by vLLM's source, leaves the weights as they are. Only an embedding may also keep a
-    copy of them: it is processed again after every sync."""
+    """Return whether vLLM's processing after loading leaves this layer's weights as they are, according to vLLM's
+    source. Of these layers, only an embedding may also keep a packed copy, so it is processed again after a sync."""
     method = layer.quant_method
     if _is_embedding(layer):
         return True
@@ -281,16 +368,17 @@ def _keeps_layout(layer: Any, device: torch.device) -> bool:
 
 
 def _to_meta(layer: nn.Module) -> None:
-    """Set the layer's live tensors aside, and give it meta parameters in the form that its loaders know."""
+    """Set the layer's live tensors aside, and give it meta parameters in the layout that vLLM's loaders expect."""
     info = layerwise.get_layerwise_info(layer)
     info.kernel_tensors = get_layer_params_buffers(layer)
     info.kernel_non_persistent_buffers = set(layer._non_persistent_buffers_set)
     restore_layer_on_meta(layer, info)
-    for param in layer.parameters(recurse=False):  # online quantisation wraps loaders, to defer them
+    for param in layer.parameters(recurse=False):  # unwrap the loaders, which online quantisation wraps to defer them
         param.weight_loader = layerwise._get_original_loader(param)  # type: ignore[attr-defined]
 
 
 def _restore(layer: nn.Module) -> None:
+    """Put back the live tensors that `_to_meta` has set aside, if any, and reset vLLM's reload state of the layer."""
     info = layerwise.get_layerwise_info(layer)
     if info.kernel_tensors is not None:
         layerwise._place_kernel_tensors(layer, info)
