@@ -43,25 +43,32 @@ from megarl.types import Metrics, Rollout
 
 
 def train(config: Config, problems: Splits | bool | None = None, resume: bool = False) -> None:
-    """Run `config` to its last step, on rank 0's `problems` or else the config's. Collective.
+    """Run RL training to the config's last step, on rank 0's `problems` or else on the config's data. Collective.
 
-    `train(config, True)` resumes, too. Raises UserError before anything is generated, and Stopped after a save because
-    of SIGTERM or a time limit. If a service stays down, it saves and raises ServiceDown.
+    `train(config, True)` is the same as `train(config, resume=True)`. A mistake in the config or the data raises
+    UserError before anything is generated. After SIGTERM or before a time limit, the run saves a checkpoint and raises
+    Stopped. If a service stays down, the run saves a checkpoint and raises ServiceDown.
     """
-    given, resume = (None, problems) if isinstance(problems, bool) else (problems, resume)
+    if isinstance(problems, bool):
+        resume = problems
+        problems = None
     config = resolved(config, "train", resume)
-    with checked(config, "train", given, resume) as found:
+    with checked(config, "train", problems, resume) as checked_problems:
         job = Job(config, resume)
         state = TrainState.read(job.checkpoint)
         if state.stopped:
             job.last_step = job.start
         if job.start == job.last_step and state.unevaluated is None:
             return _export_again(job, state)
-        with job, Trainer(job, state, found) as trainer:
+        with job, Trainer(job, state, checked_problems) as trainer:
             run_steps(job, trainer, resume)
 
 
 def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
+    """Start the trainer, run the remaining steps, and finish with the export unless the run was stopped. Collective.
+
+    A step is rollout, advantages, update and weight sync, and then an evaluation and a checkpoint if they are due.
+    """
     trainer.begin(resume)
     trainer.callbacks.raise_failure()
     for step in job.steps(trainer.save, trainer.source.profile):
@@ -71,7 +78,7 @@ def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
         batch = trainer.advantages(rollout)
         try:
             metrics, updates = trainer.update(step, rollout, batch)
-        except Suspicion as suspicion:  # of an engine: the step begins again, without its samples
+        except Suspicion as suspicion:  # an engine may be wrong: the step begins again, without that engine's samples
             trainer.guard.resolve(suspicion, trainer.learner, rollout)
             continue
         job.done = step + 1
@@ -90,22 +97,27 @@ class Trainer:
     """The phases of a step. All are collective; samples exist on rank 0 only, and are None elsewhere."""
 
     learner: Learner
-    plan: Plan  # of the latest step
+    plan: Plan  # how the latest step's batch was divided into micro-batches
 
     def __init__(self, job: Job, state: TrainState, problems: Splits, sampler: type[Sampler] = Sampler) -> None:
-        self.job, self.state, self.config, self.log = job, state, job.config, job.log
-        self._started, self._has_warned = time.time(), False
+        """Set up the callbacks, the rollout source (which starts the engines) and the guard, but no learner yet."""
+        self.job, self.state = job, state
+        self.config, self.log = job.config, job.log
+        self._start_time = time.time()
+        self._has_warned_oversized = False
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
-        tensors = policy_manifest(self.config, architecture(self._hf_config))
-        if job.mesh.rank == 0:  # import them before two threads can do so at once
+        manifest = policy_manifest(self.config, architecture(self._hf_config))
+        if job.mesh.rank == 0:  # import the custom functions before two threads can import them at once
             own_functions(self.config.recipe)
         elif self.config.recipe.token_objective and job.mesh.is_last_stage:
-            own_function(self.config.recipe, "token_objective")  # by the first update, its file may have been edited
+            # Import the objective now, because its file may have been edited by the time of the first update.
+            own_function(self.config.recipe, "token_objective")
         self.callbacks = CallbackRunner(job, state, problems)
-        self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, tensors, self.log, sampler)
+        self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, manifest, self.log, sampler)
         if controller := self.source.controller:
-            controller.callback_states, controller.requested_states = state.callbacks, state.requested
+            controller.callback_states = state.callbacks
+            controller.requested_states = state.requested
         self.evidence = Evidence(job, self.source)
         self.guard = EngineGuard(job, self.source, self.evidence)
 
@@ -113,11 +125,15 @@ class Trainer:
         self.source.__enter__()
         return self
 
-    def __exit__(self, *error: object) -> None:
-        self.source.__exit__(*error)
+    def __exit__(self, *exc_info: object) -> None:
+        """Close the rollout source, which stops the engines."""
+        self.source.__exit__(*exc_info)
 
     def begin(self, resume: bool) -> None:
-        """Build the learner, restore the checkpoint, sync the weights, and run an evaluation that is outstanding."""
+        """Build the learner, restore the checkpoint, sync the weights, and run an evaluation that is outstanding.
+
+        That is the evaluation before a new run's first step, or the one that a stopped run has left to its resume.
+        """
         job, config, state = self.job, self.config, self.state
         self.log.say(f"{job.mesh.layout}; {config.rollout.engines} vLLM engine(s), starting")
         job.mesh.wait_for_rank_0()
@@ -125,7 +141,8 @@ class Trainer:
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
         if self.learner.why_unshared:
             self.log.say(f"prefixes are not shared: {self.learner.why_unshared}")
-        self.source.give_up, self.source.on_outage = job.stop.now, job.stop.for_outage
+        self.source.give_up = job.stop.now
+        self.source.on_outage = job.stop.for_outage
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
         job.restore(self.learner)
@@ -145,39 +162,41 @@ class Trainer:
             state.unevaluated = None
 
     def rollout(self, step: int) -> Rollout | None:
+        """Wait for a step's graded samples. Return them on rank 0, and None on other ranks or after a stop."""
         return self.source.rollout(self.learner, step)
 
     def advantages(self, rollout: Rollout | None) -> Kept | None:
-        scored = scoring_arguments(self.learner, rollout, self.log.phase("scoring"))
+        """Filter a rollout's samples and compute their advantages. Return the selected samples on rank 0, else None.
+
+        If a custom advantage function asks for the learner's log-probs or the like, all ranks compute those first.
+        """
+        learner_arguments = scoring_arguments(self.learner, rollout, self.log.phase("scoring"))
         if not rollout:
             return None
-        return Kept(rollout.groups, credit_step(self.config, rollout, self.job.done, scored))
+        return Kept(rollout.groups, credit_step(self.config, rollout, self.job.done, learner_arguments))
 
     def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
         """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps.
 
-        Raises Suspicion, before any weight changes, if an engine's log-probs aren't the learner's.
+        Return the step's metrics and the result of each mini-batch's update. A step with a spike or a NaN gradient is
+        kept for `megarl replay`. Raises Suspicion, before any weight changes, if an engine's log-probs differ from the
+        learner's.
         """
         config, learner, mesh, alarms = self.config, self.learner, self.job.mesh, self.job.alarms
-        with self.evidence.of_errors(rollout, metrics := Metrics()):
+        metrics = Metrics()  # updated in place, so that the evidence of an error has the metrics so far
+        with self.evidence.of_errors(rollout, metrics):
             with self.log.phase("scatter"):
                 scattered = scatter(learner, batch, to_learn=True)
             self.plan = scattered.plan
-            if scattered.plan.oversized and not self._has_warned:
-                self._has_warned = True
-                self.log.say(
-                    f"warning: an episode's branches take {scattered.plan.oversized:,} tokens without shared prefixes, "
-                    "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens or "
-                    "rollout.max_response_tokens"
-                )
+            self._warn_if_oversized(scattered.plan)
             with self.log.phase("annotate"):
                 probe = Probe(config, learner, rollout, batch, scattered.plan, self.guard.judge, step)
                 annotated = learner.annotate(scattered, defer_first=True)
                 probe.add_scored(scattered, annotated)
             with self.log.phase("update"):
-                shares = learner.updates(annotated, objective_arguments(learner, rollout, step))
-                check = partial(self._check, probe)
-                updates = [learner.update(share, step, alarms.max_norm, check) for share in shares]
+                minibatches = learner.updates(annotated, objective_arguments(learner, rollout, step))
+                check = partial(self._check_before_optimizer_step, probe)
+                updates = [learner.update(minibatch, step, alarms.max_norm, check) for minibatch in minibatches]
                 probe.complete()
             if step == self.job.start and scattered.plan.tokens:
                 self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
@@ -187,77 +206,118 @@ class Trainer:
             if rollout and batch is not None:
                 metrics |= batch.metrics
                 metrics |= sample_metrics(rollout, annotated.plan, step) | gradient_metrics(learner.recipe, batch)
-                metrics |= added_metrics(rollout) if config.recipe.group_hook else {}
+                if config.recipe.group_hook:
+                    metrics |= added_metrics(rollout)
             metrics |= alarms.look(metrics, updates, bool(learner.arch.experts), step + 1)
-        if what := unusual(metrics, updates):
-            self.log.say(f"alarm: step {step + 1} had {what}{self.evidence.keep(rollout, what, metrics)}")
+        if anomaly := unusual(metrics, updates):
+            replay_hint = self.evidence.keep(rollout, anomaly, metrics)
+            self.log.say(f"alarm: step {step + 1} had {anomaly}{replay_hint}")
         record_tokens(learner, self._tokenizer, batch, updates)
         return metrics, updates
 
-    def _check(self, probe: Probe, update: Update) -> None:
+    def _warn_if_oversized(self, plan: Plan) -> None:
+        """Warn, at most once, if an episode's branches have more tokens than learner.micro_batch_tokens."""
+        if plan.oversized and not self._has_warned_oversized:
+            self._has_warned_oversized = True
+            self.log.say(
+                f"warning: an episode's branches take {plan.oversized:,} tokens without shared prefixes, "
+                "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens or "
+                "rollout.max_response_tokens"
+            )
+
+    def _check_before_optimizer_step(self, probe: Probe, update: Update) -> None:
+        """Compare the engines' log-probs with the learner's, and report a custom objective's NaN or Inf loss.
+
+        The comparison is made only in a step's first update, and raises Suspicion if the log-probs differ.
+        """
         probe.complete(update)
-        if (name := self.config.recipe.token_objective) and not math.isfinite(update.loss):
-            self.log.say(f"alarm: the loss with recipe.token_objective={name} is {update.loss}")
+        objective_name = self.config.recipe.token_objective
+        if objective_name and not math.isfinite(update.loss):
+            self.log.say(f"alarm: the loss with recipe.token_objective={objective_name} is {update.loss}")
 
     def sync_weights(self) -> None:
+        """Send the learner's weights to the engines, and request the steps that may be sampled ahead.
+
+        Engines that sleep while the learner computes get the weights only when they next wake.
+        """
         self.source.after_update(self.learner, self.job.done)
 
     def evaluate_if_due(self, metrics: Metrics) -> Metrics:
-        """Return the evaluation's metrics, if any, and end the learner's step. A run that is being stopped leaves both
-        to its resume."""
-        job, state, evaluated = self.job, self.state, Metrics()
+        """Evaluate if an evaluation is due, and end the learner's step. Return the evaluation's metrics, if any.
+
+        Ending the step adapts the KL coefficient to the step's `metrics`, and renews the reference model if that is
+        due. A run that is stopped before a due evaluation is complete leaves both tasks to its resume.
+        """
+        job, state = self.job, self.state
+        eval_metrics = Metrics()
         if self.config.eval_sets and job.is_due(self.config.run.evaluate_every):
             if not job.stop.reason:
-                evaluated = state.evaluations["after"] = self.evaluate()
-            state.unevaluated = metrics | evaluated if job.stop.reason else None
+                eval_metrics = self.evaluate()
+                state.evaluations["after"] = eval_metrics
+            state.unevaluated = (metrics | eval_metrics) if job.stop.reason else None
         if state.unevaluated is None:
-            self.learner.end_step(job.done, metrics | evaluated)
-        return evaluated
+            self.learner.end_step(job.done, metrics | eval_metrics)
+        return eval_metrics
 
     def save(self) -> None:
-        self.state.kl_coef, self.state.retired = self.learner.kl_coef, self.source.retired
-        if (controller := self.source.controller) and self.config.run.callbacks:
+        """Write a checkpoint of the last completed step: the models, their optimizers and the loop's state."""
+        self.state.kl_coef = self.learner.kl_coef
+        self.state.retired = self.source.retired
+        controller = self.source.controller
+        if controller and self.config.run.callbacks:
             requested = controller.requested_states.items()
             self.state.requested = {step: states for step, states in requested if int(step) >= self.job.done}
-        stored, texts = self.state.as_json(), self.job.files.of_model
-        self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, stored, texts=texts)
+        state_json = self.state.as_json()
+        model_files = self.job.files.of_model
+        self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, state_json, texts=model_files)
 
     def export(self) -> None:
+        """Write the policy to the run's hf/ folder in Hugging Face format, if run.export is set."""
         if self.config.run.export:
             with self.log.phase("export"):
                 self.learner.export(self.log.folder / "hf", files=self.job.files)
 
     def finish(self) -> None:
-        """Export the model and show the summary."""
+        """Export the model, and show the run's summary: evaluations before and after, sample count and duration."""
         self.export()
         if self.job.mesh.rank == 0:
             before, after = self.state.evaluations["before"], self.state.evaluations["after"]
-            samples, seconds = self.log.total("samples/generated"), time.time() - self._started
+            sample_count = self.log.total("samples/generated")
+            seconds = time.time() - self._start_time
             self.log.show(
-                summary(self.config.with_steps(self.job.done), before, after, samples, seconds, self.job.start)
+                summary(self.config.with_steps(self.job.done), before, after, sample_count, seconds, self.job.start)
             )
 
     def evaluate(self) -> Metrics:
+        """Sample and grade the held-out prompts, log the samples, call the callbacks, and return the metrics.
+
+        If an engine's log-probs differ from the learner's, the guard deals with that engine and the evaluation begins
+        again. The metrics are empty if the run is stopped first.
+        """
         while not self.job.stop.reason:
             groups = self.source.evaluation(self.learner, self.job.done)
             if self.job.stop.reason:
                 break
-            judged = None if groups is None else Rollout([], probe=probed_evaluation(groups))
+            probed_rollout = None if groups is None else Rollout([], probe=probed_evaluation(groups))
             try:
-                with self.evidence.of_errors(judged):
-                    probed = probe_policy(self.config, self.learner, groups, self.guard.judge)
+                with self.evidence.of_errors(probed_rollout):
+                    policy_metrics = probe_policy(self.config, self.learner, groups, self.guard.judge)
             except Suspicion as suspicion:
-                self.guard.resolve(suspicion, self.learner, judged)
+                self.guard.resolve(suspicion, self.learner, probed_rollout)
                 continue
             score_evaluation(groups or [], self.config.truncated_scores)
             self.log.samples(f"eval_{self.job.done:06d}", groups or [])
-            metrics = (evaluation_metrics(groups, self.config.eval_sets) if groups else {}) | probed
+            score_metrics = evaluation_metrics(groups, self.config.eval_sets) if groups else {}
+            metrics = score_metrics | policy_metrics
             return metrics | self.callbacks.after_evaluation(metrics)
         return {}
 
 
 def _export_again(job: Job, state: TrainState) -> None:
-    """Repeat the export of a run that has all of its steps, as it may have ended before its export was complete."""
+    """Tell the user that a resumed run has no steps left, tidy its journal, and export its model again.
+
+    The export is repeated because the run may have ended before its export was complete.
+    """
     config = job.config
     with RunLog(config, leads=job.mesh.rank == 0, start=job.done) as job.log:
         log = job.log
@@ -266,7 +326,7 @@ def _export_again(job: Job, state: TrainState) -> None:
         else:
             log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
         if job.mesh.rank == 0:
-            KeptResponses(log.folder, log.say).close()  # deletes the journal of saved steps, which a kill has left
+            KeptResponses(log.folder, log.say).close()  # deletes saved steps that a killed run left in the journal
         if config.run.export or job.lacks_export():
             learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
             job.restore(learner)

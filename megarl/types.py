@@ -1,6 +1,7 @@
-"""Records that travel through the loop: Prompt -> Sample -> SampleGroup -> Rollout. megarl.batch has those of tensors.
+"""The records that travel through the loop: Prompt -> Sample -> SampleGroup -> Rollout.
 
-Graders' processes import this file and must start fast, maybe in an interpreter without numpy: no torch here.
+The records that hold tensors are in megarl.batch. Reward workers import this file and must start fast, possibly in an
+interpreter without numpy, so it must not import torch.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
     import numpy as np
     import PIL.Image
 
-Metrics = dict[str, float]  # metric -> value, of one step
-IMAGE_MARK = "<image>"  # in a text: where the next image goes
+Metrics = dict[str, float]  # the metrics of one step, by name
+IMAGE_MARK = "<image>"  # marks the place of the next image in a text
 IMAGE_FILES = "image_files"  # the key under which a message lists the images of its marks
 IMAGE_FORMATS = ("PNG", "JPEG", "WEBP")
 
@@ -30,13 +31,13 @@ class UserError(ValueError):
 
 
 class ServiceDown(UserError):
-    """A judge, a teacher or an MCP server stays unavailable. No restart helps until the user has brought it back."""
+    """A judge, a teacher or an MCP server stays unavailable. No restart helps until the user has restored it."""
 
 
 class GuardError(RuntimeError):
-    """A guard has ended the run for what it found."""
+    """A guard has found a fault and ended the run."""
 
-    is_final = True  # a restart would meet the same, or hide it
+    is_final = True  # no automatic restart follows: it would meet the same fault, or hide it
 
 
 class Untrustworthy(GuardError):
@@ -44,7 +45,7 @@ class Untrustworthy(GuardError):
 
 
 class RewardStatus(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
-    """The verifier's conclusion. The last three say nothing about the answer, so such samples are masked out."""
+    """The outcome of grading. TIMEOUT, ERROR and ABSTAINED say nothing about the answer, so they mask the sample."""
 
     CORRECT = "correct"
     WRONG = "wrong"
@@ -60,31 +61,35 @@ class RewardStatus(str, Enum):  # noqa: UP042  a user's interpreter may be Pytho
 
     @property
     def is_verdict(self) -> bool:
+        """Whether the status says something about the answer, which all but TIMEOUT, ERROR and ABSTAINED do."""
         return not self.failed and self is not RewardStatus.ABSTAINED
 
     @property
     def failed(self) -> bool:
-        """Whether the verifier gave no verdict although it should have."""
+        """Whether the verifier gave no verdict although it should have: the status is TIMEOUT or ERROR."""
         return self in (RewardStatus.TIMEOUT, RewardStatus.ERROR)
 
 
 @dataclass(frozen=True)
 class Image:
-    """A reference to an image on disk. References to the same bytes are equal, wherever those are."""
+    """A reference to an image on disk. References to files with the same bytes are equal, whatever their paths."""
 
     path: str = field(compare=False, repr=False)
     digest: str  # SHA-256 of the file
-    width: int  # this and the next: after the rotation that its EXIF data asks for
+    width: int  # width and height are those after the rotation that the file's EXIF data asks for
     height: int
     discards_alpha: bool = field(default=False, compare=False, repr=False)  # data.image_alpha=discard
 
     @classmethod
     def stored(cls, path: str, digest: str, width: int, height: int, discards_alpha: bool = True) -> Image:
-        """Return the image of a record. The release that recorded only four fields discarded the alpha channel."""
+        """Build an Image from the fields that the journal has stored.
+
+        `discards_alpha` defaults to True, because the release that stored only four fields discarded the alpha channel.
+        """
         return cls(path, digest, width, height, discards_alpha)
 
     def read(self) -> bytes:
-        """Return the file's bytes. Raises UserError if it is gone or has changed."""
+        """Return the image file's bytes. Raises UserError if the file can't be read or has changed."""
         try:
             with open(self.path, "rb") as file:
                 content = file.read()
@@ -96,25 +101,27 @@ class Image:
         return content
 
     def open(self) -> PIL.Image.Image:
-        """Return the pixels, upright and in RGB, as vLLM reads them: transparent ones lie on white."""
+        """Load the image as vLLM does: rotated upright, in RGB, and on a white background unless `discards_alpha`."""
         import PIL.Image
         import PIL.ImageOps
 
         pixels = PIL.ImageOps.exif_transpose(PIL.Image.open(io.BytesIO(self.read()), "r", IMAGE_FORMATS))
         if self.discards_alpha or pixels.mode == "RGB" or not pixels.has_transparency_data:
             return pixels.convert("RGB")
-        page, pixels = PIL.Image.new("RGB", pixels.size, "white"), pixels.convert("RGBA")
-        page.paste(pixels, mask=pixels)
-        return page
+        background = PIL.Image.new("RGB", pixels.size, "white")
+        pixels = pixels.convert("RGBA")
+        background.paste(pixels, mask=pixels)
+        return background
 
     def data_url(self) -> str:
+        """Read the image file, and return it as a base64 `data:` URL."""
         return data_url(self.read())
 
 
 def data_url(content: bytes) -> str:
-    """Return the bytes of a PNG, JPEG or WebP file as a URL."""
-    kind = {b"\x89": "png", b"\xff": "jpeg"}.get(content[:1], "webp")
-    return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
+    """Return the bytes of a PNG, JPEG or WebP file as a base64 `data:` URL."""
+    subtype = {b"\x89": "png", b"\xff": "jpeg"}.get(content[:1], "webp")
+    return f"data:image/{subtype};base64,{base64.b64encode(content).decode()}"
 
 
 @dataclass(frozen=True)
@@ -127,8 +134,8 @@ class Prompt:
     answer: str
     source: str
     turns: tuple[dict[str, Any], ...] = ()  # the messages, if the row is a conversation
-    columns: dict[str, Any] = field(default_factory=dict)  # those that data.columns names
-    ground_truth: Any = None  # this and the rest: as in megarl.data.problems.Problem
+    columns: dict[str, Any] = field(default_factory=dict)  # the row's columns that data.columns names
+    ground_truth: Any = None  # this field and the following ones are described in megarl.data.problems.Problem
     row: dict[str, Any] = field(default_factory=dict)
     tools: tuple[dict[str, Any], ...] = ()
     reply: tuple[dict[str, Any], ...] = ()
@@ -153,46 +160,52 @@ class Sample:
     weight_versions: np.ndarray  # i32[R], version of the weights that sampled each token
     status: RewardStatus = RewardStatus.ERROR
     extracted: str | None = None
-    score: float | None = None  # by the verifier; None: 1 if correct, else 0
+    score: float | None = None  # the verifier's score; None means 1 if the response is correct, and 0 otherwise
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a reward that is a sum
-    sampled: np.ndarray | None = None  # bool[R], whether the policy sampled the token, not an environment; None: all
-    by_token: dict[str, list[Any]] | None = None  # recorded by megarl.monitoring.token_trace
+    # bool[R], True where the policy sampled the token and False where an environment wrote it. None means all True.
+    sampled: np.ndarray | None = None
+    by_token: dict[str, list[Any]] | None = None  # per-token values that megarl.monitoring.token_trace records
     # i32[P + R], the tokens that the policy read, if they are not prompt and response: an episode may have its own
     # prompt, and a chat template may end an earlier turn with another token than the one that was sampled
     context_ids: np.ndarray | None = None
     reason: str | None = None  # why there is no verdict, for the statuses timeout and error
     extra: dict[str, Any] = field(default_factory=dict)  # what the reward has logged
     routes: np.ndarray | None = None  # u8 or u16[N, layers, topk], the engine's experts for the first N < P + R tokens
-    # With rollout.sampling_mask: i32[R], among how many tokens each was sampled (0: by an environment), and their ids
+    # With rollout.sampling_mask: i32[R], the number of candidates that each token was sampled from, which is 0 for an
+    # environment's tokens
     support_sizes: np.ndarray | None = None
-    support_ids: np.ndarray | None = None  # i32[sum of the sizes]
-    engine: int = 0  # that generated it
-    seed: int | None = None  # of its request, by which the journal has it
-    # By a served teacher: f32[R, 1 + k], the log-probs of each token and of the teacher's k likeliest, and i32[R, k]
+    support_ids: np.ndarray | None = None  # i32[sum of support_sizes], the ids of those candidates
+    engine: int = 0  # the index of the engine that generated the response
+    seed: int | None = None  # the seed of the request, which is the response's key in the journal
+    # From a served teacher: f32[R, 1 + k], its log-probs of each sampled token and of its own k likeliest tokens
     teacher_logprobs: np.ndarray | None = None
-    teacher_ids: np.ndarray | None = None
-    # i32[R], of an episode with branches: where in prompt and response the token before each is, always at an earlier
-    # place; -1 for the first token of a context, which is never sampled. None: each token follows the one before it.
+    teacher_ids: np.ndarray | None = None  # i32[R, k], the ids of those k tokens
+    # In an episode with branches: i32[R], the position of each token's predecessor within prompt and response, which
+    # is always an earlier position. It is -1 for the first token of a context, which is never sampled. None means that
+    # each token follows the one before it.
     parents: np.ndarray | None = None
-    episode: dict[str, Any] | None = None  # its turns and its use of tools: megarl.rollout.multi_turn.tree
-    turn_rewards: np.ndarray | None = None  # f32[R], what the environment gave each turn, at the turn's last token
-    # Of an episode: those of prompt and response, in the order of their placeholders. None: the prompt's.
+    episode: dict[str, Any] | None = None  # an episode's turns and tool use; see megarl.rollout.multi_turn.tree
+    turn_rewards: np.ndarray | None = None  # f32[R], the environment's reward for each turn, at its last token
+    # In an episode: the images of prompt and response, in the order of their placeholders. None means the prompt's.
     images: tuple[Image, ...] | None = None
-    # Under a grammar: i32[R], which of the masks each token was sampled within (megarl.grammar_masks)
+    # Under a grammar: i32[R], which of `grammar_masks` constrained each token; see megarl.grammar_masks
     grammar_index: np.ndarray | None = None
     grammar_masks: list[str] | None = None
-    added: bool = False  # by recipe.group_hook
-    off_policy: bool = False  # added, and not sampled from the prompt that it is trained under
-    problem: str | None = None  # the changed text from which the hook had it sampled
+    added: bool = False  # whether recipe.group_hook added the sample
+    off_policy: bool = False  # whether it was added, and not sampled from the prompt that it is trained under
+    problem: str | None = None  # the changed problem text from which the hook had the response sampled
 
     @property
     def charged_tokens(self) -> int:
-        """The tokens that count against the response's limit: all but a chat template's copies of an agent's turns."""
+        """The number of response tokens that count against the length limit.
+
+        All of them count, except for a chat template's copies of an agent's earlier turns.
+        """
         return len(self.response_ids) - int((self.episode or {}).get("copied", 0))
 
     @property
     def own_tokens(self) -> int:
-        """The number of tokens that the policy sampled; these are in the loss."""
+        """The number of response tokens that the policy sampled. These are in the loss; an environment's are not."""
         return len(self.response_ids) if self.sampled is None else int(self.sampled.sum())
 
     @property
@@ -202,18 +215,23 @@ class Sample:
             return 1
         if self.parents is not None and self.episode:
             return len(self.episode["turns"])
-        return int(self.sampled[:1].sum() + (self.sampled[1:] & ~self.sampled[:-1]).sum())
+        # A turn begins at each sampled token that is the first token, or follows one that wasn't sampled.
+        begins_later_turn = self.sampled[1:] & ~self.sampled[:-1]
+        return int(self.sampled[:1].sum() + begins_later_turn.sum())
 
     @property
     def truncated(self) -> bool:
+        """Whether the response was cut off at its length limit."""
         return self.finish_reason == "length"
 
     @property
     def correct(self) -> bool:
+        """Whether the response was graded as correct."""
         return self.status is RewardStatus.CORRECT
 
     @property
     def reward(self) -> float:
+        """The sample's score. Without a score, it is 1 for a correct response and 0 for any other."""
         return float(self.correct) if self.score is None else self.score
 
 
@@ -226,43 +244,54 @@ class SampleGroup:
     unused: list[Sample] = field(default_factory=list)  # drawn by adaptive sampling beyond the group's size
     greedy: Sample | None = None  # the response at temperature 0, if the recipe uses its reward as the baseline
     has_correctness: bool = True  # false with reward.correct_at=null
-    passed: list[bool] | None = None  # which of `samples` recipe.filter keeps; None: it hasn't been asked
-    filter_metrics: Metrics = field(default_factory=dict)
-    hook_metrics: Metrics = field(default_factory=dict)
-    skipped_additions: int = 0  # samples that recipe.group_hook has asked for beyond a limit
+    passed: list[bool] | None = None  # which of `samples` recipe.filter keeps; None until the filter has been called
+    filter_metrics: Metrics = field(default_factory=dict)  # what recipe.filter has reported for this group
+    hook_metrics: Metrics = field(default_factory=dict)  # what recipe.group_hook has reported for this group
+    skipped_additions: int = 0  # the number of samples that recipe.group_hook has asked for beyond a limit
 
     @property
     def drawn(self) -> list[Sample]:
-        """The prompt's own samples at the training temperature, learned from or not."""
+        """The group's samples including the unused ones, but without the hook's additions and the greedy baseline."""
         return [*(sample for sample in self.samples if not sample.added), *self.unused]
 
     @property
     def added(self) -> list[Sample]:
-        """Those of `samples` that recipe.group_hook has added. They count in no pass rate."""
+        """The samples that recipe.group_hook has added to the group. They count in no pass rate."""
         return [sample for sample in self.samples if sample.added]
 
     @property
     def graded(self) -> list[Sample]:
-        """All samples, the added ones and the greedy one included."""
-        return [*self.samples, *self.unused, *([self.greedy] if self.greedy else [])]
+        """All samples of the group, including the unused ones, the hook's additions and the greedy baseline."""
+        samples = [*self.samples, *self.unused]
+        if self.greedy:
+            samples.append(self.greedy)
+        return samples
 
 
 @dataclass
 class Rollout:
-    """The groups of one step, and those that backfill replaced because the recipe's filter drops them."""
+    """The groups of one step, and the groups that backfill has replaced because the recipe's filter drops them."""
 
     groups: list[SampleGroup]
     replaced: list[SampleGroup] = field(default_factory=list)
-    probe: list[SampleGroup] = field(default_factory=list)  # sampled by the current weights, if the others may not be
-    seconds: Metrics = field(default_factory=dict)  # durations of its parts, such as generation and grading
-    restarts: int = 0  # engines that died and were restarted, so far
-    engines: Metrics = field(default_factory=dict)  # engines/*: their use of the KV cache since the previous step
-    # Each callback's state when the step was requested, for its hook and filter, and when it is learned from.
+    # Ungraded responses by the current weights, to check the engines with if the groups may be by older weights
+    probe: list[SampleGroup] = field(default_factory=list)
+    seconds: Metrics = field(default_factory=dict)  # the durations of the rollout's parts, such as generation
+    restarts: int = 0  # how often an engine has died and been restarted so far
+    engines: Metrics = field(default_factory=dict)  # engines/*: the use of the KV cache since the previous step
+    # Each callback's state at the time when the step was requested. The step's group hook and filter see these.
     requested_states: Mapping[str, Any] = field(default_factory=dict)
-    states: Mapping[str, Any] = field(default_factory=dict)
+    states: Mapping[str, Any] = field(default_factory=dict)  # each callback's state when the step is learned from
 
     @property
     def samples(self) -> list[Sample]:
-        """All samples drawn for the step, learned from or not."""
-        groups = [*self.groups, *self.replaced]
-        return [sample for group in groups for sample in (*group.drawn, *([group.greedy] if group.greedy else ()))]
+        """All samples drawn for the step, whether or not they are learned from.
+
+        Replaced groups, unused samples and greedy baselines are included. The hook's additions and the probe are not.
+        """
+        samples: list[Sample] = []
+        for group in (*self.groups, *self.replaced):
+            samples += group.drawn
+            if group.greedy:
+                samples.append(group.greedy)
+        return samples

@@ -1,13 +1,15 @@
 """What a run does about an engine whose log-probs differ from the learner's.
 
-Its samples are discarded and generated again, and a larger probe decides about the engine. If that differs too, the
-engine is restarted. The run stops if several engines are wrong, or a restarted one is wrong again.
+The engine's samples are discarded and generated again, and a larger probe decides about the engine. If the log-probs
+of that probe differ too, the engine is restarted. The run stops if several engines are wrong, or if a restarted engine
+is wrong again.
 
-If the larger probe agrees, the samples were few and rounding was large in them, so they may differ again. That is
-tolerated, unless it is too much for chance: a probe has no episodes, and its engine has just got fresh weights.
+If the larger probe agrees, the samples were few and had large rounding errors, so they may differ again when they are
+generated again. This mismatch is tolerated, unless it is too large to be chance. A probe can miss a fault, because it
+has no episodes and its engine has just received fresh weights.
 
-No probe averages out a near-tie of a router in a token that all prompts share, as in a system prompt. So a MoE's
-samples are first scored again with such ties broken otherwise. If they agree then, the engine is right.
+No probe averages out a router's near-tie in a token that all prompts share, such as one of a system prompt. So the
+learner first scores a MoE's samples again with such ties broken differently. If they agree then, the engine is right.
 """
 
 from __future__ import annotations
@@ -25,119 +27,185 @@ from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import listed
 from megarl.types import Rollout, Untrustworthy
 
-# Too much for chance: checks in a row that exceed the limit, and would if their sum were spread over so many prompts.
+# The significance threshold for an engine that a larger probe has cleared. Mean mismatch times prompts is summed over
+# consecutive checks above the limit. If that sum divided by this many prompts still exceeds the limit, it is no chance.
 ENOUGH_PROMPTS = 16
-TIE_BREAKS = 16  # ways of breaking the routers' near-ties that are tried
+TIE_BREAKS = 16  # how many ways of breaking the routers' near-ties are tried
 
 
 class Suspicion(Untrustworthy):
-    """Some engines' samples must not be used. No weight has changed."""
+    """The log-probs of some engines differ from the learner's, so their samples must not be used.
+
+    No weight has changed yet.
+    """
 
     def __init__(self, of_engines: dict[int, Mismatch], suspects: list[int]) -> None:
+        """`of_engines` has the mismatch of every engine that was checked. The message describes the first suspect."""
         super().__init__(f"the log-probs of rollout engine {suspects[0]} {of_engines[suspects[0]]}")
         self.of_engines, self.suspects = of_engines, suspects
 
 
 class EngineGuard:
-    """Every method is collective, and all ranks decide alike."""
+    """Decides whether to trust each engine's samples. Every method is collective, and all ranks decide alike."""
 
     def __init__(self, job: Job, source: RolloutSource, evidence: Evidence) -> None:
         self._job, self._source, self._evidence = job, source, evidence
-        self._cleared: set[int] = set()  # by a larger probe, since samples were last accepted
-        self._of_ties: dict[int, float] = {}  # the mean that the routers' near-ties explain, since then too
-        self._tolerated: dict[int, float] = {}  # mean x prompts, summed over the checks in a row that were over
-        self._restarted: set[int] = set()  # and not found right since
+        self._cleared: set[int] = set()  # engines that have passed a larger probe since samples were last accepted
+        # Engine -> the part of its mean mismatch that the routers' near-ties explain, since samples were last accepted
+        self._explained_by_ties: dict[int, float] = {}
+        # Engine -> mean mismatch times prompts, summed over its latest consecutive checks above the limit
+        self._tolerated: dict[int, float] = {}
+        self._restarted: set[int] = set()  # engines that the guard has restarted, and that have passed no check since
 
     def judge(self, of_engines: dict[int, Mismatch], limit: float) -> None:
-        """Accept a step's or an evaluation's samples, or raise Suspicion."""
-        over = [engine for engine, one in of_engines.items() if one.exceeds(limit + self._of_ties.get(engine, 0))]
-        if suspects := [engine for engine in over if not self._may_be_chance(engine, of_engines[engine], limit)]:
+        """Accept a step's or an evaluation's samples, or raise Suspicion if an engine's mismatch exceeds the limit.
+
+        An excess is accepted if the routers' near-ties explain it, or if a larger probe has cleared the engine and the
+        excess may be chance. Accepting the samples ends both allowances.
+        """
+        over_limit = [
+            engine
+            for engine, mismatch in of_engines.items()
+            if mismatch.exceeds(limit + self._explained_by_ties.get(engine, 0))
+        ]
+        if suspects := [engine for engine in over_limit if not self._may_be_chance(engine, of_engines[engine], limit)]:
             raise Suspicion(of_engines, suspects)
-        self._cleared, self._of_ties = set(), {}
-        self._restarted -= of_engines.keys() - over
+        self._cleared = set()
+        self._explained_by_ties = {}
+        self._restarted -= of_engines.keys() - over_limit
         for engine, mismatch in of_engines.items():
-            self._tolerated[engine] = self._summed(engine, mismatch) if engine in over else 0
+            self._tolerated[engine] = self._accumulated_mismatch(engine, mismatch) if engine in over_limit else 0
 
     def resolve(self, suspicion: Suspicion, learner: Learner, rollout: Rollout | None) -> None:
-        """Prepare for sampling again what was judged, or raise MismatchError. Only rank 0 has the rollout."""
-        job, found, limit = self._job, suspicion.of_engines, mismatch_limit(self._job.config)
-        what = self._observed(suspicion.suspects, found, limit)
-        command = self._evidence.keep(rollout, what, spare=False)
+        """Discard the suspect engines' samples, find out which engines are wrong, and prepare to sample again.
+
+        The rollout, which only rank 0 has, is kept for `megarl replay`. A single wrong engine is restarted. Raises
+        MismatchError if several are wrong, or if a restarted engine is wrong again.
+        """
+        job, mismatches = self._job, suspicion.of_engines
+        limit = mismatch_limit(job.config)
+        finding = self._describe_mismatch(suspicion.suspects, mismatches, limit)
+        replay_hint = self._evidence.keep(rollout, finding, spare=False)
         self._source.discard({*suspicion.suspects}, job.done)
-        agreeing = self._with_other_ties(suspicion, learner, rollout, limit)
-        self._of_ties |= {engine: found[engine].mean - one.mean for engine, one in agreeing.items()}
-        for engine in [*agreeing][:1]:
-            what += f"; with the routers' near-ties broken otherwise, those of engine {engine} {agreeing[engine]}"
+
+        # 1. A suspect is right if the routers' near-ties explain its mismatch.
+        agreeing = self._rescore_with_other_ties(suspicion, learner, rollout, limit)
+        for engine, remaining_mismatch in agreeing.items():
+            self._explained_by_ties[engine] = mismatches[engine].mean - remaining_mismatch.mean
+        if agreeing:
+            example = next(iter(agreeing))
+            finding += f"; with the routers' near-ties broken otherwise, those of engine {example} {agreeing[example]}"
         suspects = [engine for engine in suspicion.suspects if engine not in agreeing]
-        wrong = [one for one in suspects if one in self._cleared or not math.isfinite(found[one].mean)]
-        if asked := [engine for engine in suspects if engine not in wrong]:
-            groups = self._source.larger_probe(learner, job.done, asked)
+
+        # 2. A suspect is wrong if a larger probe has cleared it already, or if its log-probs are NaN or Inf.
+        wrong = [engine for engine in suspects if engine in self._cleared or not math.isfinite(mismatches[engine].mean)]
+
+        # 3. A larger probe decides about the other suspects.
+        if undecided := [engine for engine in suspects if engine not in wrong]:
+            groups = self._source.larger_probe(learner, job.done, undecided)
             if job.stop.reason:
                 return
-            larger = self._measure(learner, None if groups is None else Rollout([], probe=groups))
-            wrong += [engine for engine in asked if engine in larger and larger[engine].exceeds(limit)]
-            self._cleared |= {*asked} - {*wrong}
-            if shown := [engine for engine in (*wrong, *asked) if engine in larger]:
-                what += f"; in a larger probe, those of engine {shown[0]} {larger[shown[0]]}"
+            probed = self._measure(learner, None if groups is None else Rollout([], probe=groups))
+            wrong += [engine for engine in undecided if engine in probed and probed[engine].exceeds(limit)]
+            self._cleared |= {*undecided} - {*wrong}
+            if examples := [engine for engine in (*wrong, *undecided) if engine in probed]:
+                finding += f"; in a larger probe, those of engine {examples[0]} {probed[examples[0]]}"
+
         if wrong:
-            self._evidence.confirm(what)
-        if len(wrong) > 1 or self._restarted.intersection(wrong):
-            cause = "several engines are wrong" if len(wrong) > 1 else "a restart has not helped"
-            adapters = "try rollout.lora=merged, " * serves_adapters(job.config)
-            job.store.commit(wait=True)
-            raise MismatchError(
-                f"{what}; {cause}. The weights had the learner's checksums at the sync, so the two compute different "
-                f"things: {adapters}compare them with {diff_command(job.config)}, and test the GPUs{command}"
-            )
-        if wrong:
-            job.log.say(f"alarm: {what}; its samples are discarded, and engine {wrong[0]} is restarted{command}")
-            self._restarted.add(wrong[0])
-            self._cleared.discard(wrong[0])
-            self._source.restart(wrong[0], "stopped for its wrong log-probs")
+            self._evidence.confirm(finding)
+            self._restart_or_end_run(wrong, finding, replay_hint)
         else:
-            job.log.say(f"{what}, which is within the limit; the samples are generated again")
+            job.log.say(f"{finding}, which is within the limit; the samples are generated again")
         self._source.go_on(job.done)
 
-    def _may_be_chance(self, engine: int, mismatch: Mismatch, limit: float) -> bool:
-        return engine in self._cleared and self._summed(engine, mismatch) <= limit * ENOUGH_PROMPTS
+    def _restart_or_end_run(self, wrong: list[int], finding: str, replay_hint: str) -> None:
+        """Log an alarm and restart the one wrong engine, or end the run by raising MismatchError.
 
-    def _summed(self, engine: int, mismatch: Mismatch) -> float:
+        The run ends if several engines are wrong, or if the engine has passed no check since the guard last restarted
+        it. A checkpoint that is being written is completed first.
+        """
+        job = self._job
+        if len(wrong) > 1 or self._restarted.intersection(wrong):
+            cause = "several engines are wrong" if len(wrong) > 1 else "a restart has not helped"
+            lora_hint = "try rollout.lora=merged, " if serves_adapters(job.config) else ""
+            job.store.commit(wait=True)
+            raise MismatchError(
+                f"{finding}; {cause}. The weights had the learner's checksums at the sync, so the two compute "
+                f"different things: {lora_hint}compare them with {diff_command(job.config)}, and test the "
+                f"GPUs{replay_hint}"
+            )
+        engine = wrong[0]
+        job.log.say(f"alarm: {finding}; its samples are discarded, and engine {engine} is restarted{replay_hint}")
+        self._restarted.add(engine)
+        self._cleared.discard(engine)
+        self._source.restart(engine, "stopped for its wrong log-probs")
+
+    def _may_be_chance(self, engine: int, mismatch: Mismatch, limit: float) -> bool:
+        """Return whether an engine's mismatch above the limit may be chance, so that it can be tolerated.
+
+        A larger probe must have cleared the engine, and its accumulated mismatch be at most limit * ENOUGH_PROMPTS.
+        """
+        return engine in self._cleared and self._accumulated_mismatch(engine, mismatch) <= limit * ENOUGH_PROMPTS
+
+    def _accumulated_mismatch(self, engine: int, mismatch: Mismatch) -> float:
+        """Return mean mismatch times prompts, summed over this check and the tolerated ones directly before it."""
         return self._tolerated.get(engine, 0) + mismatch.mean * mismatch.prompts
 
-    def _with_other_ties(
+    def _rescore_with_other_ties(
         self, suspicion: Suspicion, learner: Learner, rollout: Rollout | None, limit: float
     ) -> dict[int, Mismatch]:
-        """Return the suspects that other routing of near-ties brings within the limit, and their mismatch with it."""
-        found, agreeing = suspicion.of_engines, dict[int, Mismatch]()
-        if not learner.arch.experts or not (left := [one for one in suspicion.suspects if found[one].mean < math.inf]):
+        """Score the rollout again with the MoE routers' near-ties broken in up to TIE_BREAKS other ways.
+
+        Return the suspects that one of these ways brings within the limit, each with its mismatch under that routing.
+        The result is empty for a dense model.
+        """
+        mismatches = suspicion.of_engines
+        agreeing: dict[int, Mismatch] = {}
+        if not learner.arch.experts:
             return agreeing
-        plain = self._measure(learner, rollout)  # of a part of what was judged, so its gain must cover the excess
-        for way in range(TIE_BREAKS):
-            with other_ties(learner.policy.module, learner.mesh, way):
-                other = self._measure(learner, rollout)
-            for engine in (engine for engine in left if engine in other):
-                excess = max(found[engine].mean, plain[engine].mean) - limit
-                if plain[engine].mean - other[engine].mean >= excess:
-                    agreeing[engine] = other[engine]
-            if not (left := [engine for engine in left if engine not in agreeing]):
+        unexplained = [engine for engine in suspicion.suspects if mismatches[engine].mean < math.inf]
+        if not unexplained:
+            return agreeing
+        # These measurements cover only a part of the judged samples, so the improvement must cover the whole excess.
+        baseline = self._measure(learner, rollout)
+        for tie_break in range(TIE_BREAKS):
+            with other_ties(learner.policy.module, learner.mesh, tie_break):
+                rerouted = self._measure(learner, rollout)
+            for engine in unexplained:
+                if engine not in rerouted:
+                    continue
+                excess = max(mismatches[engine].mean, baseline[engine].mean) - limit
+                if baseline[engine].mean - rerouted[engine].mean >= excess:
+                    agreeing[engine] = rerouted[engine]
+            unexplained = [engine for engine in unexplained if engine not in agreeing]
+            if not unexplained:
                 break
         return agreeing
 
     def _measure(self, learner: Learner, rollout: Rollout | None) -> dict[int, Mismatch]:
-        found: dict[int, Mismatch] = {}
-        job = self._job
-        Probe(job.config, learner, rollout, judge=lambda of_engines, _: found.update(of_engines), step=job.done)
-        return found
+        """Return each engine's log-prob mismatch with the learner, without judging it.
 
-    def _observed(self, suspects: list[int], found: dict[int, Mismatch], limit: float) -> str:
-        first, *more = suspects
-        words = f"the log-probs of rollout engine {first} {found[first]} ({LIMIT_KEY}={limit:g})"
-        if more:
-            words += f", and likewise those of engine{'s' * (len(more) > 1)} {listed([*map(str, more)])}"
-        if others := [mismatch.mean for engine, mismatch in found.items() if engine not in suspects]:
-            words += f"; the other engines' differ by at most {max(others):.2g}"
-        return words
+        The learner scores the rollout's probe and each engine's first samples. Only rank 0 has the rollout.
+        """
+        mismatches: dict[int, Mismatch] = {}
+        job = self._job
+        Probe(job.config, learner, rollout, judge=lambda measured, _: mismatches.update(measured), step=job.done)
+        return mismatches
+
+    def _describe_mismatch(self, suspects: list[int], mismatches: dict[int, Mismatch], limit: float) -> str:
+        """Return a message with the first suspect's mismatch, the other suspects, and the rest's worst mismatch."""
+        first_suspect, *other_suspects = suspects
+        message = f"the log-probs of rollout engine {first_suspect} {mismatches[first_suspect]} ({LIMIT_KEY}={limit:g})"
+        if other_suspects:
+            noun = "engines" if len(other_suspects) > 1 else "engine"
+            message += f", and likewise those of {noun} {listed([str(engine) for engine in other_suspects])}"
+        if unsuspected_means := [mismatch.mean for engine, mismatch in mismatches.items() if engine not in suspects]:
+            message += f"; the other engines' differ by at most {max(unsuspected_means):.2g}"
+        return message
 
 
 def diff_command(config: Config) -> str:
-    return "megarl diff MODEL" + " --precision bf16" * (config.model.precision != "fp32")
+    """Return the `megarl diff` command line to suggest to the user: in bf16, unless the run's precision is fp32."""
+    if config.model.precision == "fp32":
+        return "megarl diff MODEL"
+    return "megarl diff MODEL --precision bf16"

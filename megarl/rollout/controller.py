@@ -1,4 +1,4 @@
-"""Rank 0's part of the rollout: which samples are requested when, and what follows from them. Nothing is collective."""
+"""Rank 0's part of the rollout: it decides when to request which samples, and accepts them. Nothing is collective."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ from megarl.run.data_order import in_order
 from megarl.types import Prompt, Rollout, SampleGroup, ServiceDown, Untrustworthy
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
-PROBE_PROMPTS, PROBE_TOKENS = 8, 32
-LARGER_PROBE = 64  # prompts
+PROBE_PROMPTS = 8  # the number of prompts in a probe
+PROBE_TOKENS = 32  # the length limit of a probe's responses
+LARGER_PROBE = 64  # the number of prompts in the larger probe that decides about a suspect engine
 
 
 class StalenessError(Untrustworthy):
@@ -36,25 +37,27 @@ class StalenessError(Untrustworthy):
 class SamplingTask:
     """Sampling in progress on the pool's event loop, and how many of its responses have arrived."""
 
-    total: int
+    total: int  # the number of responses that are expected
     arrived: int = 0
-    advance: Callable[[int], object] = lambda arrived: None  # of the phase that waits for it
+    advance: Callable[[int], object] = lambda arrived: None  # reports progress to the phase that waits for the task
     future: Future[Any] = field(init=False)
 
     def arrive(self, *_: object) -> None:
+        """Count one more response, and report the new count as progress."""
         self.arrived += 1
         self.advance(self.arrived)
 
     @property
     def outage(self) -> str:
-        """Of a task that is done: what it says of a service that stays down, if that has ended it."""
-        return str(error) if isinstance(error := self.future.exception(), ServiceDown) else ""
+        """The message of the ServiceDown error that has ended this task, or else "". The task must be done."""
+        error = self.future.exception()
+        return str(error) if isinstance(error, ServiceDown) else ""
 
 
 class RolloutController:
     """Requests the samples of a step up to schedule.max_staleness steps before they are learned from.
 
-    Steps are learned from in their order, whichever is finished first. With max_staleness=0, a step's samples are
+    Steps are learned from in order, even if a later one finishes first. With max_staleness=0, a step's samples are
     requested only when the engines have the weights that are to sample them.
     """
 
@@ -68,6 +71,7 @@ class RolloutController:
         node_count: int,
         sampler: type[Sampler] = Sampler,
     ) -> None:
+        """Load the prompts, and create the sampler, which starts the engines."""
         self.config = config
         self.train_prompts, self.eval_prompts = _load_prompts(config, problems, tokenizer, log)
         self.nodes = Nodes(config, node_count, log.say) if node_count > 1 else None
@@ -75,149 +79,203 @@ class RolloutController:
         self.sampler.epochs_per_step = config.schedule.prompts_per_step / len(self.train_prompts.prompts)
         self.sampler.first_step = self.train_prompts.first_step
         self.pool = self.sampler.pool
-        self.retired: dict[str, int] = {}  # id of a prompt that recipe.retire_at has retired -> at which step
-        self.callback_states: dict[str, dict[str, Any]] = {}  # which the callbacks update in place
-        # Step -> the callbacks' states when it was first requested. A checkpoint holds those of later steps.
+        self.retired: dict[str, int] = {}  # prompt id -> the step at which the prompt was retired (recipe.retire_at)
+        self.callback_states: dict[str, dict[str, Any]] = {}  # the callbacks update these in place
+        # Step -> the callbacks' states when the step was first requested. A checkpoint holds the later steps' entries.
         self.requested_states: dict[str, States] = {}
         for task in self.sampler.tasks.values():
             if task.episodes:
-                task.episodes.states_of = self._states_of
-        self._steps: dict[int, SamplingTask] = {}  # requested and not learned from yet
-        self._probe: Future[Any] | None = None  # by the latest weights, where other samples may be older or masked
-        self._busy = 0.0  # mean seconds of generation per engine, when the last step's samples were complete
+                task.episodes.states_of = self._callback_states_for
+        self._requested_steps: dict[int, SamplingTask] = {}  # the steps that are requested and not yet learned from
+        # A probe by the latest weights, in runs whose other samples may be by older weights or have a sampling mask
+        self._probe: Future[Any] | None = None
+        self._busy_seconds = 0.0  # the mean generation time per engine, when the last step's samples were complete
 
     @property
     def _samples_during_updates(self) -> bool:
+        """Whether engines generate while the learner computes: schedule.max_staleness is set, and they never sleep."""
         return bool(self.config.schedule.max_staleness) and not self.config.engines_sleep
 
     def prefetch(self, version: int) -> None:
-        """After a weight sync, request what may be sampled while the learner computes."""
+        """After a weight sync, request a probe and the steps that this weight version may sample ahead.
+
+        This does nothing unless the engines generate while the learner computes.
+        """
         if self._samples_during_updates:
             self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, version))
             self._request_steps(version)
 
     def request_rollout(self, step: int) -> SamplingTask:
-        if (self.config.rollout.sampling_mask or self.config.carries_over) and not self._samples_during_updates:
+        """Request this step and up to schedule.max_staleness later ones, if not done yet, and return this step's task.
+
+        The task's result is the step's Rollout, with a probe of the current weights if the run needs one.
+        """
+        needs_probe = self.config.rollout.sampling_mask or self.config.carries_over
+        if needs_probe and not self._samples_during_updates:  # otherwise `prefetch` has requested any probe
             self._probe = self.pool.start(sample_probe(self.sampler, self.train_prompts, step))
         self._request_steps(step)
-        task = self._steps.pop(step)
+        task = self._requested_steps.pop(step)
         if self._probe:
             task.future = self.pool.start(_with_probe(task.future, self._probe))
         return task
 
     def request_evaluation(self) -> SamplingTask:
-        """Its samples start before those of training steps that were requested already."""
+        """Start sampling and grading the held-out prompts, ahead of any training steps that are requested already."""
         task = SamplingTask(len(self.eval_prompts.prompts) * self.config.eval.samples_per_prompt)
         task.future = self.pool.start(self.sampler.evaluate(self.eval_prompts.prompts, task.arrive))
         return task
 
     def request_larger_probe(self, engines: Sequence[int], version: int) -> SamplingTask:
-        """Responses of these engines that are as long as a step's."""
-        task, sampling = SamplingTask(LARGER_PROBE * len(engines)), training_sampling(self.config)
-        asked = _probe_prompts(self.config, self.train_prompts, LARGER_PROBE, version)
-        task.future = self.pool.start(_responses(self.sampler, asked, sampling, engines, version, task.arrive))
+        """Start generating an ungraded response of each of these engines to each of LARGER_PROBE training prompts.
+
+        Unlike those of an ordinary probe, the responses may be as long as a training step's.
+        """
+        task = SamplingTask(LARGER_PROBE * len(engines))
+        sampling = training_sampling(self.config)
+        prompts = _probe_prompts(self.config, self.train_prompts, LARGER_PROBE, version)
+        task.future = self.pool.start(_generate_probe(self.sampler, prompts, sampling, engines, version, task.arrive))
         return task
 
     def discard(self, engines: Set[int], step: int) -> None:
-        """Drop what these engines have sampled for this step and later ones. The other responses are used again."""
-        for future in filter(None, [self._probe, *(task.future for task in self._steps.values())]):
-            future.cancel()
-        self._steps, self._probe = {}, None
-        self.retired = {prompt: when for prompt, when in self.retired.items() if when < step}
+        """Cancel all requested steps, and drop what these engines have sampled for this step and later ones.
+
+        The other engines' responses stay in the journal and are used again. Prompts that were retired at this step or
+        later are no longer retired.
+        """
+        if self._probe:
+            self._probe.cancel()
+        for task in self._requested_steps.values():
+            task.future.cancel()
+        self._requested_steps = {}
+        self._probe = None
+        self.retired = {prompt_id: retired_at for prompt_id, retired_at in self.retired.items() if retired_at < step}
         self.sampler.discard(engines, step)
 
     def poll(self, task: SamplingTask, advance: Callable[[int], object]) -> tuple[bool, bool]:
-        """Wait briefly; return whether a restarted engine needs weights, and whether the task is done."""
+        """Wait up to POLL_SECONDS for a task, whose progress goes to `advance` from now on.
+
+        Return whether a restarted engine needs weights, and whether the task is done.
+        """
         task.advance = advance
         advance(task.arrived)
         wait([task.future], POLL_SECONDS)
         return self.pool.needs_weights, task.future.done()
 
     def accept(self, rollout: Rollout, step: int) -> None:
-        """Check a step's samples, retire its prompts, add the engines' metrics, and mark it complete in the journal."""
+        """Check the staleness of a step's samples, and mark the step as complete in the journal.
+
+        Prompts whose pass rate reaches recipe.retire_at are retired. The rollout gets the callbacks' current states and
+        the engines' metrics.
+        """
         check_staleness(rollout, step, self.config.schedule.max_staleness)
         rollout.states = dict(self.callback_states)
-        if limit := self.config.recipe.retire_at:
-            done = [group.prompt.id for group in (*rollout.groups, *rollout.replaced) if pass_rate(group) >= limit]
-            self.retired = dict.fromkeys(done, step) | self.retired
-        busy = statistics.mean(self.pool.busy_seconds())
-        rollout.seconds["engines"], self._busy = busy - self._busy, busy
-        rollout.restarts, rollout.engines = self.pool.restarts, self.pool.take_metrics()
+        if threshold := self.config.recipe.retire_at:
+            groups = (*rollout.groups, *rollout.replaced)
+            solved_ids = [group.prompt.id for group in groups if pass_rate(group) >= threshold]
+            self.retired = dict.fromkeys(solved_ids, step) | self.retired
+        busy_seconds = statistics.mean(self.pool.busy_seconds())
+        rollout.seconds["engines"] = busy_seconds - self._busy_seconds
+        self._busy_seconds = busy_seconds
+        rollout.restarts = self.pool.restarts
+        rollout.engines = self.pool.take_metrics()
         self.sampler.complete(step, rollout)
 
     def _request_steps(self, version: int) -> None:
-        """Request the samples of all steps that may use these weights and aren't requested yet."""
+        """Start sampling each step from `version` to `version` + schedule.max_staleness that isn't requested yet.
+
+        The callbacks' current states are recorded for those steps, and the states of earlier steps are dropped.
+        """
         schedule = self.config.schedule
-        self.requested_states = {step: of for step, of in self.requested_states.items() if int(step) >= version}
+        self.requested_states = {step: states for step, states in self.requested_states.items() if int(step) >= version}
         for step in range(version, min(version + schedule.max_staleness + 1, self.config.run.steps)):
-            if step not in self._steps:
+            if step not in self._requested_steps:
                 self.requested_states.setdefault(str(step), dict(self.callback_states))
                 task = SamplingTask(schedule.prompts_per_step * schedule.samples_per_prompt)
-                task.future = self.pool.start(self._sample(step, task, self._probe))
-                self._steps[step] = task
+                task.future = self.pool.start(self._sample_rollout(step, task, self._probe))
+                self._requested_steps[step] = task
 
-    def _states_of(self, due: int) -> States:
-        """Return the callbacks' states when a step was requested; for an evaluation, those of now."""
+    def _callback_states_for(self, due: int) -> States:
+        """Return the callbacks' states from when step `due` was requested, or their current ones for an evaluation."""
         return self.requested_states.get(str(due), self.callback_states)
 
-    async def _sample(self, step: int, task: SamplingTask, probe: Future[Any] | None) -> Rollout:
-        if probe:  # it goes first and has the engines to itself, because the learner waits for it
+    async def _sample_rollout(self, step: int, task: SamplingTask, probe: Future[Any] | None) -> Rollout:
+        """Wait for the probe if there is one, then sample all rounds of a step, and show the step's reward alarms.
+
+        Retired prompts are left out. `task` counts the responses as they arrive.
+        """
+        if probe:  # the probe goes first and has the engines to itself, because the learner waits for it
             await asyncio.wrap_future(probe)
-        known = step - self.config.schedule.max_staleness  # results of earlier steps are there whenever this starts
-        retired = {prompt for prompt, when in self.retired.items() if when < known}
-        sample, barriers = self.sampler.sample, self.sampler.has_barriers
-        hook, states = self.sampler.hook, self._states_of(step)
+        # Only retirements by steps that are certain to be finished count, so it doesn't matter when this starts.
+        first_unfinished_step = step - self.config.schedule.max_staleness
+        retired = {prompt_id for prompt_id, retired_at in self.retired.items() if retired_at < first_unfinished_step}
         rollout = await sample_step(
-            self.config, self.train_prompts, step, sample, task.arrive, retired, barriers, hook, states
+            self.config,
+            self.train_prompts,
+            step,
+            self.sampler.sample,
+            on_response=task.arrive,
+            retired=retired,
+            barriers=self.sampler.has_barriers,
+            hook=self.sampler.hook,
+            states=self._callback_states_for(step),
         )
         self.sampler.review(step)
         return rollout
 
 
 async def sample_probe(sampler: Sampler, prompts: PromptSet, version: int = 0) -> list[SampleGroup]:
-    """Return a short response of every engine to each of a few prompts; not graded."""
-    config, sampling = sampler.config, training_sampling(sampler.config)
+    """Return a group for each of a few random prompts, with one short, ungraded response of every engine."""
+    config = sampler.config
+    sampling = training_sampling(config)
     sampling = replace(sampling, max_tokens=min(PROBE_TOKENS, sampling.max_tokens))
-    asked = _probe_prompts(config, prompts, PROBE_PROMPTS, version)
-    return await _responses(sampler, asked, sampling, range(config.rollout.engines), version)
+    probe_prompts = _probe_prompts(config, prompts, PROBE_PROMPTS, version)
+    return await _generate_probe(sampler, probe_prompts, sampling, range(config.rollout.engines), version)
 
 
 def _probe_prompts(config: Config, prompts: PromptSet, count: int, version: int) -> list[Prompt]:
-    """Return other prompts for each version: what rounding does to one outlasts a step. A small set's repeat."""
+    """Return `count` random prompts for a probe, none of schedule.skip_prompts. If there are too few, they repeat.
+
+    Each weight version gets other prompts, because a large rounding error on one prompt lasts for more than a step.
+    """
     chosen = prompts.drawn(count, stable_hash(config.run.seed, "probe", version), {*config.schedule.skip_prompts})
     return list(islice(cycle(chosen), count))
 
 
-async def _responses(
+async def _generate_probe(
     sampler: Sampler,
-    asked: list[Prompt],
+    prompts: list[Prompt],
     sampling: Sampling,
     engines: Iterable[int],
     version: int,
     on_response: OnResponse = lambda place, response: None,
 ) -> list[SampleGroup]:
-    """Return a group for each prompt, with a response of each of these engines.
+    """Return a group for each prompt, with one ungraded response of each of these engines.
 
-    They are never truncated: within a mask of one token, any two policies agree.
+    Top-p and top-k are switched off, because any two policies agree where these leave only one token.
     """
     sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False)
-    seeds = (stable_hash(sampler.config.run.seed, "probe", version, len(asked), i) for i in range(len(asked)))
-    requests = [
-        Request(one.token_ids.tolist(), seed, images=one.images) for one, seed in zip(asked, seeds, strict=True)
+    requests = []
+    for place, prompt in enumerate(prompts):
+        seed = stable_hash(sampler.config.run.seed, "probe", version, len(prompts), place)
+        requests.append(Request(prompt.token_ids.tolist(), seed, images=prompt.images))
+    generating = (sampler.pool.generate(requests, sampling, on_response=on_response, on=engine) for engine in engines)
+    responses_by_engine = await asyncio.gather(*generating)
+    responses_by_prompt = zip(*responses_by_engine, strict=True)
+    return [
+        SampleGroup(prompt, [response.as_sample(index) for index, response in enumerate(responses)])
+        for prompt, responses in zip(prompts, responses_by_prompt, strict=True)
     ]
-    generating = (sampler.pool.generate(requests, sampling, on_response=on_response, on=index) for index in engines)
-    of_prompts = zip(asked, zip(*await asyncio.gather(*generating), strict=True), strict=True)
-    return [SampleGroup(prompt, [one.as_sample(i) for i, one in enumerate(own)]) for prompt, own in of_prompts]
 
 
-async def _with_probe(sampled: Future[Rollout], probe: Future[Any]) -> Rollout:
-    rollout = await asyncio.wrap_future(sampled)
-    rollout.probe = await asyncio.wrap_future(probe)
+async def _with_probe(rollout_future: Future[Rollout], probe_future: Future[Any]) -> Rollout:
+    """Wait for a rollout and a probe, and return the rollout with the probe's groups in its `probe` field."""
+    rollout = await asyncio.wrap_future(rollout_future)
+    rollout.probe = await asyncio.wrap_future(probe_future)
     return rollout
 
 
 def check_staleness(rollout: Rollout, step: int, most: int) -> None:
-    """Raises StalenessError if a token's weights are more than `most` versions older than the step's, or newer."""
+    """Raise StalenessError unless every token was sampled by a weight version from `step - most` to `step`."""
     for sample in rollout.samples:
         oldest, newest = int(sample.weight_versions.min()), int(sample.weight_versions.max())
         if not step - most <= oldest <= newest <= step:
@@ -228,13 +286,16 @@ def check_staleness(rollout: Rollout, step: int, most: int) -> None:
 
 
 def _load_prompts(config: Config, problems: Splits, tokenizer: Any, log: RunLog) -> tuple[PromptSet, PromptSet]:
-    """Return the training and evaluation prompts (none without data.eval), checked against the schedule."""
-    train, held_out = (
+    """Return the training prompts, in the run's data order, and the evaluation prompts (none without data.eval).
+
+    The prompts are checked against the schedule. The log says how many were dropped for being too long.
+    """
+    train_prompts, eval_prompts = (
         checked_prompts(config, split, tokenizer, problems[split]) if split in problems else PromptSet([], 0)
         for split in ("train", "eval")
     )
-    for name, prompts in (("train", train), ("eval", held_out)):
+    for name, prompts in (("train", train_prompts), ("eval", eval_prompts)):
         if prompts.dropped:
             limit = config.data.max_prompt_tokens
             log.say(f"data.{name}: dropped {prompts.dropped} prompts of over {limit} tokens{prompts.dropped_by_source}")
-    return in_order(config, train, problems["train"], tokenizer), held_out
+    return in_order(config, train_prompts, problems["train"], tokenizer), eval_prompts

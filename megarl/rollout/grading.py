@@ -17,10 +17,11 @@ from megarl.types import Prompt, RewardStatus
 
 
 class Grading:
-    """Grades one response to each of these prompts; every `group` consecutive ones share their prompt.
+    """Grades a batch of responses as they arrive. A response's *place* is its position in the batch.
 
-    `thread` decodes, and waits for no verdict. With `only_answered`, prompts without a ground truth aren't graded.
-    Nor are the groups whose verdicts are `recorded`, by place.
+    `prompts` has the prompt of each place, and every `group` consecutive places share their prompt. `thread` decodes
+    the responses, and never waits for a verdict. With `only_answered`, prompts without a ground truth aren't graded.
+    Groups whose verdicts are `recorded` (by place) get those verdicts, and aren't graded again.
     """
 
     def __init__(
@@ -34,49 +35,66 @@ class Grading:
         only_answered: bool = False,
         recorded: Mapping[int, Verdict] | None = None,
     ) -> None:
-        self._recorded = recorded or {}
-        self._reader, self._rewards, self._size, self._only_answered = reader, rewards, group, only_answered
+        self._recorded_verdicts = recorded or {}
+        self._reader, self._rewards = reader, rewards
+        self._group_size = group
+        self._only_answered = only_answered
         self._groups = [Group(prompt, group, state) for prompt in prompts[::group]]
-        self._decoding = Batcher(thread, self._submit_all)
-        self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}
+        self._decoding = Batcher(thread, self._decode_and_submit)
+        self._submitted: dict[int, tuple[str, Future[Verdict]]] = {}  # place -> the response's text and its verdict
 
     @property
     def graded(self) -> dict[int, tuple[str, Verdict]]:
-        """The texts and verdicts so far, by place."""
-        return {place: (text, one.result()) for place, (text, one) in self._submitted.copy().items() if one.done()}
+        """The text and the verdict of each response that has been graded so far, by place."""
+        submitted = self._submitted.copy()  # the decoding thread may add to the original
+        return {place: (text, verdict.result()) for place, (text, verdict) in submitted.items() if verdict.done()}
 
     def put(self, place: int, response: Response) -> None:
+        """Queue a response to be decoded and graded in the background."""
         self._decoding.put((place, response))
 
     async def results(self) -> list[tuple[str, Verdict]]:
-        """Return the text and the verdict of every response, in order, once all are graded. Raises the first error."""
-        await self._decoding.finish()
-        left = [asyncio.wrap_future(one) for _, one in self._submitted.values() if not one.done() or one.exception()]
-        if left:
-            with phase("grading", len(left)) as grading:
-                for verdict in left:
-                    verdict.add_done_callback(lambda _: grading.advance(grading.done + 1))
-                await asyncio.gather(*left)
-        graded = self.graded
-        return [graded[place] for place in range(len(self._groups) * self._size)]
+        """Wait until all responses are graded, and return the text and verdict of each, in order.
 
-    def _submit_all(self, batch: list[tuple[int, Response]]) -> None:
+        Raises the first error of decoding or grading.
+        """
+        await self._decoding.finish()
+        pending_or_failed = [
+            asyncio.wrap_future(verdict)
+            for _, verdict in self._submitted.values()
+            if not verdict.done() or verdict.exception()
+        ]
+        if pending_or_failed:
+            with phase("grading", len(pending_or_failed)) as progress:
+                for future in pending_or_failed:
+                    future.add_done_callback(lambda _: progress.advance(progress.done + 1))
+                await asyncio.gather(*pending_or_failed)
+        graded = self.graded
+        return [graded[place] for place in range(len(self._groups) * self._group_size)]
+
+    def _decode_and_submit(self, batch: list[tuple[int, Response]]) -> None:
+        """Decode a batch of (place, response) pairs, submit each for grading, and store its text and future verdict."""
         texts = self._reader.read([response.token_ids for _, response in batch])
         for text, (place, response) in zip(texts, batch, strict=True):
-            self._submitted[place] = text, self._submit(self._groups[place // self._size], place, response, text)
+            group = self._groups[place // self._group_size]
+            self._submitted[place] = text, self._submit(group, place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
+        """Submit a response to the reward pool, and return the future of its verdict.
+
+        The verdict is there at once, without grading, if it was recorded, if the environment has failed or has scored
+        the response itself, or if the prompt has no ground truth and only prompts with one are graded.
+        """
         verdict = Future[Verdict]()
-        if place in self._recorded:
-            verdict.set_result(self._recorded[place])
+        if place in self._recorded_verdicts:
+            verdict.set_result(self._recorded_verdicts[place])
             return verdict
-        is_graded = group.prompt.answer or not self._only_answered
-        if response.failure is None and response.score is None and is_graded:
-            # Judge the policy's last turn only: what an environment has said is no answer.
+        is_gradable = group.prompt.answer or not self._only_answered
+        if response.failure is None and response.score is None and is_gradable:
             completion = Completion(text, response.truncated, response.token_ids)
-            if response.sampled is not None:
-                judged, messages = _judged(self._reader, response), response.messages or ()
-                completion = replace(completion, text=judged, whole=text, messages=messages)
+            if response.sampled is not None:  # grade only the policy's last turn: an environment's words are no answer
+                last_turn_text = _judged(self._reader, response)
+                completion = replace(completion, text=last_turn_text, whole=text, messages=response.messages or ())
             return self._rewards.submit(group, place, completion)
         if response.failure is not None:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
@@ -90,12 +108,18 @@ class Grading:
 
 
 def _judged(reader: Reader, response: Response) -> str:
-    """Return the policy's last turn, with what the prompt, or a message before it, had already written of it."""
+    """Return the text that the reward grades in an episode: the policy's last turn.
+
+    If the prompt or the preceding message has already written the turn's opening (a `<think>`), the text includes it.
+    """
     turn = response.last_turn
-    read = response.token_ids[: turn.start]
+    preceding_ids = response.token_ids[: turn.start]
     if response.parents is not None and response.context_ids is not None:
-        read = response.context_ids[response.path_to(turn.start)[:-1]]
+        preceding_ids = response.context_ids[response.path_to(turn.start)[:-1]]
     elif response.context_ids is not None and not turn.start:  # a request may have switched thinking off
-        read = response.context_ids[: -len(response.token_ids)]
-    said, before = reader.text_of(response.token_ids[turn]), reader.text_of(read)
-    return reader.opened + said if not len(read) or before.endswith(reader.opened) else said
+        preceding_ids = response.context_ids[: -len(response.token_ids)]
+    turn_text = reader.text_of(response.token_ids[turn])
+    preceding_text = reader.text_of(preceding_ids)
+    if len(preceding_ids) == 0 or preceding_text.endswith(reader.opened):
+        return reader.opened + turn_text
+    return turn_text

@@ -17,13 +17,14 @@ from megarl.config import Config
 from megarl.data.prompts import PromptSet, shared_out
 from megarl.plugins.state import States
 from megarl.rewards.unscored import score_unscored
+from megarl.rollout.draw import ADDED, all_of, at_once
 from megarl.rollout.group_hook import GroupHook
 from megarl.rollout.replacements import Draw, Replacements
-from megarl.rollout.sampler import ADDED, all_of, at_once, draws_by_prompt, training_sampling
+from megarl.rollout.sampler import draws_by_prompt, training_sampling
 from megarl.rollout.selection import pass_rate as pass_rate
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
-MOST_TIMES = 4
+MAX_EVEN_SHARES = 4  # with backfill=budget, a prompt gets at most this many times an even share of the further samples
 
 
 async def sample_step(
@@ -37,168 +38,237 @@ async def sample_step(
     hook: GroupHook | None = None,
     states: States | None = None,
 ) -> Rollout:
-    """Return the samples of a step. They depend only on the step, the retired prompts, the callbacks' `states`
-    and what `sample` (that of `Sampler`) draws. With `barriers`, each round is one batch that waits for the round
-    before it. Without, every draw starts as soon as it is known to be needed; the samples are the same."""
-    recipe, schedule, sampling = config.recipe, config.schedule, training_sampling(config)
+    """Choose a step's prompts, and return their graded samples from all rounds that the recipe asks for.
+
+    The result includes the group hook's additions and the greedy baselines. It depends only on the step, the retired
+    prompts, the callbacks' `states`, and what `sample` (that is, `Sampler.sample`) draws. With `barriers`, each round
+    is one batch that waits for the round before it. Without them, every draw starts as soon as it is known to be
+    needed. The samples are the same either way.
+    """
+    recipe, schedule = config.recipe, config.schedule
+    sampling = training_sampling(config)
     retired = {*retired, *schedule.skip_prompts}
-    n, timed = schedule.samples_per_prompt, TimedDraws(partial(sample, due=step, on_response=on_response))
-    draw = partial(timed.draw, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
-    chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, retired)
-    if any(prompt.id in schedule.skip_prompts for prompt in chosen):  # too many are retired to replace it
-        chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, {*schedule.skip_prompts})
-    replacements = Replacements(config, prompts, step, chosen, retired, states)
-    greedy: dict[str, Sample] = {}  # one more response per prompt (ReMax, 2310.10505)
+    n = schedule.samples_per_prompt
+    timed_draws = TimedDraws(partial(sample, due=step, on_response=on_response))
+    draw = partial(timed_draws.draw, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
+    step_prompts = _choose_prompts(config, prompts, step, retired)
+    replacements = Replacements(config, prompts, step, step_prompts, retired, states)
+    greedy_samples: dict[str, Sample] = {}  # by prompt id: one more response per prompt (ReMax, 2310.10505)
+    groups: dict[int, SampleGroup] = {}  # by slot, which is the place of a prompt in the step
 
-    async def draw_greedy(asked: list[Prompt]) -> None:
-        if recipe.baseline == "greedy" and (asked := [prompt for prompt in asked if prompt.id not in greedy]):
-            likeliest = replace(sampling, temperature=0.0, keeps_support=False)
-            for group in await timed.draw(asked, n=1, sampling=likeliest, seed=("greedy", step)):
-                greedy[group.prompt.id] = group.samples[0]
+    async def draw_greedy(candidates: list[Prompt]) -> None:
+        """If the recipe's baseline is greedy, draw and store a greedy response to each prompt that has none yet."""
+        if recipe.baseline != "greedy":
+            return
+        if missing := [prompt for prompt in candidates if prompt.id not in greedy_samples]:
+            greedy_sampling = replace(sampling, temperature=0.0, keeps_support=False)
+            for group in await timed_draws.draw(missing, n=1, sampling=greedy_sampling, seed=("greedy", step)):
+                greedy_samples[group.prompt.id] = group.samples[0]
 
-    async def extend(graded: list[SampleGroup]) -> list[SampleGroup]:
-        """Add what the hook asks for to groups whose own samples are complete, and return them."""
-        batches = hook.batches(graded, step, states or {}) if hook else []
+    async def add_hook_samples(complete_groups: list[SampleGroup]) -> list[SampleGroup]:
+        """Draw the samples that recipe.group_hook asks for, append them to their groups, and return the same groups."""
+        batches = hook.batches(complete_groups, step, states or {}) if hook else []
         draws = (
             draw(
                 [addition.prompt for addition in batch],
                 n=batch[0].count,
                 seed=(ADDED, step),
-                first=first,
+                first=first_index,
                 given=[addition.response for addition in batch if addition.response],
             )
-            for first, batch in batches
+            for first_index, batch in batches
         )
-        for (_, batch), drawn in zip(batches, await all_of(config, draws), strict=True):
-            for addition, more in zip(batch, drawn, strict=True):
-                for added in more.samples:
-                    addition.group.samples.append(addition.as_added(added))
-        return graded
+        groups_by_batch = await all_of(config, draws)
+        for (_, batch), new_groups in zip(batches, groups_by_batch, strict=True):
+            for addition, new_group in zip(batch, new_groups, strict=True):
+                for new_sample in new_group.samples:
+                    addition.group.samples.append(addition.as_added(new_sample))
+        return complete_groups
 
-    async def draw_extended(asked: list[Prompt]) -> list[SampleGroup]:
-        return await extend(await draw(asked))
+    async def draw_with_hook(new_prompts: list[Prompt]) -> list[SampleGroup]:
+        """Return a graded group for each prompt, with the samples that recipe.group_hook adds to it."""
+        return await add_hook_samples(await draw(new_prompts))
 
-    groups: dict[int, SampleGroup] = {}  # by slot: the place of a prompt in the step
+    async def fill_slots(slots: Sequence[int]) -> None:
+        """Draw a group for each of these slots into `groups`, with any further rounds and the hook's additions.
 
-    async def fill(slots: Sequence[int]) -> None:
-        """Run the rounds of these slots, which wait for each other."""
-        part = Rollout(await draw([chosen[slot] for slot in slots]))
+        The slots go through the rounds together, so each round waits for all of them.
+        """
+        part = Rollout(await draw([step_prompts[slot] for slot in slots]))
         groups.update(zip(slots, part.groups, strict=True))
         if recipe.backfill == "resample":
-            await extend(part.groups)  # a group that the hook rescues is not replaced
-            await replacements.draw_assigned(groups, slots, draw_extended)
+            await add_hook_samples(part.groups)  # first, because a group that the hook rescues is not replaced
+            await replacements.draw_assigned(groups, slots, draw_with_hook)
             if not barriers:
                 await draw_greedy([groups[slot].prompt for slot in slots if replacements.is_final(groups[slot])])
-        elif recipe.samples_on:
+            return
+        if recipe.samples_on:
             await sample_on(recipe, part, draw, n)
         elif recipe.backfill == "budget":
             await spend(recipe, part, draw, partial(all_of, config))
-        if recipe.backfill != "resample":
-            await extend(part.groups)
+        await add_hook_samples(part.groups)
 
-    every = range(len(chosen))
-    work = [fill([slot]) for slot in every] if draws_by_prompt(recipe) and not barriers else [fill(every)]
-    await at_once(work if barriers or recipe.backfill == "resample" else [*work, draw_greedy(chosen)])
+    all_slots = range(len(step_prompts))
+    if draws_by_prompt(recipe) and not barriers:
+        coroutines = [fill_slots([slot]) for slot in all_slots]
+    else:
+        coroutines = [fill_slots(all_slots)]
+    if not barriers and recipe.backfill != "resample":  # no prompt will be replaced, so the baselines can start now
+        coroutines.append(draw_greedy(step_prompts))
+    await at_once(coroutines)
     if recipe.backfill == "resample":
-        await replacements.draw_rest(groups, draw_extended)
-    rollout = Rollout([groups[slot] for slot in every], replacements.replaced, requested_states=states or {})
+        await replacements.draw_rest(groups, draw_with_hook)
+    rollout = Rollout([groups[slot] for slot in all_slots], replacements.replaced, requested_states=states or {})
     await draw_greedy([group.prompt for group in rollout.groups])
     for group in rollout.groups:
-        group.greedy = greedy.get(group.prompt.id)
-    for name, task in config.of_tasks.items():  # later rounds may have brought lower scores
-        own = [group for group in (*rollout.groups, *rollout.replaced) if group.prompt.task == name]
-        score_unscored(own, task.reward.truncated_score)
-    rollout.seconds = timed.seconds()
+        group.greedy = greedy_samples.get(group.prompt.id)
+    _rescore_unscored(config, rollout)
+    rollout.seconds = timed_draws.seconds()
     return rollout
+
+
+def _choose_prompts(config: Config, prompts: PromptSet, step: int, retired: Set[str]) -> list[Prompt]:
+    """Return the prompts of a step's first round, with replacements for those whose ids are in `retired`.
+
+    `retired` includes schedule.skip_prompts. If too few prompts are left to replace a skipped one, only the skipped
+    prompts are replaced.
+    """
+    schedule = config.schedule
+    chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, retired)
+    if any(prompt.id in schedule.skip_prompts for prompt in chosen):
+        chosen = prompts.at_step(step, schedule.prompts_per_step, config.run.seed, {*schedule.skip_prompts})
+    return chosen
+
+
+def _rescore_unscored(config: Config, rollout: Rollout) -> None:
+    """Score each task's truncated and empty responses again, in place: later rounds may have brought lower scores."""
+    for task_name, task_config in config.of_tasks.items():
+        task_groups = [group for group in (*rollout.groups, *rollout.replaced) if group.prompt.task == task_name]
+        score_unscored(task_groups, task_config.reward.truncated_score)
 
 
 class TimedDraws:
     """Times a step's draws, which may overlap. Grading counts only while nothing is being generated."""
 
     def __init__(self, sample: Draw) -> None:
-        self._sample, self._spans = sample, list[tuple[float, float, float]]()
+        self._sample = sample
+        self._spans: list[tuple[float, float, float]] = []  # each draw's start, end of generation, and end of grading
 
     async def draw(self, prompts: list[Prompt], **arguments: Any) -> list[SampleGroup]:
-        began, seconds = time.monotonic(), defaultdict[str, float](float)
+        """Return the sampler's groups for these prompts, and record when their generation and grading took place."""
+        start = time.monotonic()
+        seconds = defaultdict[str, float](float)
         groups = await self._sample(prompts, seconds=seconds, **arguments)
         if seconds:
-            self._spans.append((began, began + seconds["generation"], began + sum(seconds.values())))
+            self._spans.append((start, start + seconds["generation"], start + sum(seconds.values())))
         return groups
 
     def seconds(self) -> dict[str, float]:
-        generation = _covered((began, generated) for began, generated, _ in self._spans)
-        both = _covered((began, graded) for began, _, graded in self._spans)
-        return {"generation": generation, "grading": max(both - generation, 0.0)} if self._spans else {}
+        """Return the wall-clock seconds in which any draw was generating, and in which draws were only grading.
+
+        The keys are "generation" and "grading". The result is empty if no draw has been timed.
+        """
+        if not self._spans:
+            return {}
+        generation = _union_length((start, generation_end) for start, generation_end, _ in self._spans)
+        total = _union_length((start, grading_end) for start, _, grading_end in self._spans)
+        return {"generation": generation, "grading": max(total - generation, 0.0)}
 
 
-def _covered(spans: Iterable[tuple[float, float]]) -> float:
-    total, reached = 0.0, -math.inf
+def _union_length(spans: Iterable[tuple[float, float]]) -> float:
+    """Return the total length that these (start, end) intervals cover, counting overlaps once."""
+    total = 0.0
+    covered_until = -math.inf
     for start, end in sorted(spans):
-        total, reached = total + max(end - max(start, reached), 0), max(reached, end)
+        total += max(end - max(start, covered_until), 0)
+        covered_until = max(covered_until, end)
     return total
 
 
 async def spend(
     recipe: Recipe, rollout: Rollout, draw: Draw, wait: Callable[..., Any] = lambda draws: asyncio.gather(*draws)
 ) -> None:
-    """Distribute as many samples as the later rounds would bring over the prompts (GVM-RAFT, arXiv 2505.02391).
+    """Divide a budget of further samples among the prompts, and append them to the groups (GVM-RAFT, arXiv 2505.02391).
 
-    A prompt gets more samples the less often it was solved in the first round, at most MOST_TIMES an even share, and
-    none if it was never solved. The constants are those of the paper's code; its weighting by gradient norms is left
-    out. All samples are learned from. `wait` awaits the draws.
+    The budget is as many samples as the later rounds would bring. A prompt gets more samples the less often it was
+    solved in the first round, at most MAX_EVEN_SHARES times an even share, and none if it was never solved. The
+    constants are those of the paper's code; its weighting by gradient norms is left out. All samples are learned from.
+    `wait` awaits the draws.
     """
-    drawn = len(rollout.groups[0].samples)
-    rates = [pass_rate(group) for group in rollout.groups]
-    shares = [(rate + 1e-3 / rate) ** -0.5 if rate else 0.0 for rate in rates]
-    if not any(shares):
+    first_round_size = len(rollout.groups[0].samples)
+    pass_rates = [pass_rate(group) for group in rollout.groups]
+    weights = [(rate + 1e-3 / rate) ** -0.5 if rate else 0.0 for rate in pass_rates]
+    if not any(weights):
         return
-    even = (recipe.backfill_rounds - 1) * drawn
-    counts = [min(count, MOST_TIMES * even) for count in shared_out(even * len(shares), shares)]
-    alike = defaultdict[int, list[SampleGroup]](list)
+    even_share = (recipe.backfill_rounds - 1) * first_round_size
+    counts = [min(count, MAX_EVEN_SHARES * even_share) for count in shared_out(even_share * len(weights), weights)]
+    groups_by_count = defaultdict[int, list[SampleGroup]](list)
     for group, count in zip(rollout.groups, counts, strict=True):
-        alike[count].append(group)
-    asked = [(groups, count) for count, groups in alike.items() if count]
-    draws = (draw([group.prompt for group in groups], n=count, first=drawn) for groups, count in asked)
-    more = await wait(draws)
-    for (groups, _), found in zip(asked, more, strict=True):
-        for group, added in zip(groups, found, strict=True):
-            group.samples += added.samples
+        groups_by_count[count].append(group)
+    batches = [(groups, count) for count, groups in groups_by_count.items() if count]
+    draws = (draw([group.prompt for group in groups], n=count, first=first_round_size) for groups, count in batches)
+    new_groups_by_batch = await wait(draws)
+    for (groups, _), new_groups in zip(batches, new_groups_by_batch, strict=True):
+        for group, new_group in zip(groups, new_groups, strict=True):
+            group.samples += new_group.samples
 
 
 async def sample_on(recipe: Recipe, rollout: Rollout, draw: Draw, n: int) -> None:
-    """Sample each prompt until half of n samples are correct and half wrong, or n are correct (Reinforce-Ada,
-    2510.04996, section 3.2).
+    """Draw further rounds for each group until it has enough correct and wrong samples, and then select n of them.
 
-    The group then consists of n samples, as balanced as possible; the others stay in `unused`, for the baseline.
+    Enough is n / 2 of each kind, or n correct ones with backfill=adaptive_positive (Reinforce-Ada, 2510.04996, section
+    3.2). There are at most recipe.backfill_rounds rounds in all. The groups are changed in place: `samples` gets the
+    selection, which is as balanced as possible, and the others stay in `unused`, for the baseline.
     """
-
-    def counts(sample: Sample) -> bool:
-        return sample.status.is_verdict and not is_masked(recipe, sample)
-
-    def right_and_wrong(group: SampleGroup) -> tuple[list[Sample], list[Sample]]:
-        counted = [sample for sample in group.drawn if counts(sample)]
-        return [s for s in counted if s.correct], [s for s in counted if not s.correct]
-
-    def lacks(group: SampleGroup) -> bool:
-        right, wrong = map(len, right_and_wrong(group))
-        if recipe.backfill == "adaptive_positive":
-            return right < n
-        return len(group.drawn) < n or min(right, wrong) < n // 2
-
-    for round in range(1, recipe.backfill_rounds):
-        active = [group for group in rollout.groups if lacks(group)]
-        if not active:
+    for round_index in range(1, recipe.backfill_rounds):
+        active_groups = [group for group in rollout.groups if _needs_more_samples(recipe, group, n)]
+        if not active_groups:
             break
-        more = await draw([group.prompt for group in active], first=round * (recipe.samples_per_round or n))
-        for group, drawn in zip(active, more, strict=True):
-            group.unused += drawn.samples
+        first_index = round_index * (recipe.samples_per_round or n)
+        new_groups = await draw([group.prompt for group in active_groups], first=first_index)
+        for group, new_group in zip(active_groups, new_groups, strict=True):
+            group.unused += new_group.samples
     for group in rollout.groups:
-        right, wrong = right_and_wrong(group)
-        most = n if recipe.sample_filter == "positive" else max(n // 2, n - len(wrong))
-        count = min(len(right), most)
-        chosen = right[:count] + wrong[: n - count]
-        # Samples that don't count fill up a group that is too small; they are left out of the loss again.
-        chosen += [sample for sample in group.drawn if not counts(sample)][: n - len(chosen)]
-        indices = {sample.index for sample in chosen}
-        group.unused = [sample for sample in group.drawn if sample.index not in indices]
-        group.samples = chosen
+        _select_balanced(recipe, group, n)
+
+
+def _needs_more_samples(recipe: Recipe, group: SampleGroup, n: int) -> bool:
+    """Return whether adaptive sampling should draw another round for a group.
+
+    With backfill=adaptive_positive a group needs n correct samples. Otherwise it needs n samples, of which at least
+    n // 2 are correct and at least n // 2 are wrong.
+    """
+    correct, wrong = _correct_and_wrong(recipe, group)
+    if recipe.backfill == "adaptive_positive":
+        return len(correct) < n
+    return len(group.drawn) < n or min(len(correct), len(wrong)) < n // 2
+
+
+def _select_balanced(recipe: Recipe, group: SampleGroup, n: int) -> None:
+    """Set `group.samples` to n of the drawn samples, as evenly correct and wrong as possible, and `unused` to the rest.
+
+    With recipe.sample_filter=positive, as many correct samples as possible are selected instead.
+    """
+    correct, wrong = _correct_and_wrong(recipe, group)
+    max_correct = n if recipe.sample_filter == "positive" else max(n // 2, n - len(wrong))
+    correct_count = min(len(correct), max_correct)
+    selected = correct[:correct_count] + wrong[: n - correct_count]
+    # Unusable samples fill up a group that is too small. They are left out of the loss later.
+    unusable = [sample for sample in group.drawn if not _is_usable(recipe, sample)]
+    selected += unusable[: n - len(selected)]
+    selected_indices = {sample.index for sample in selected}
+    group.unused = [sample for sample in group.drawn if sample.index not in selected_indices]
+    group.samples = selected
+
+
+def _correct_and_wrong(recipe: Recipe, group: SampleGroup) -> tuple[list[Sample], list[Sample]]:
+    """Return a group's correct samples and its wrong ones, among the drawn samples that can be in the loss."""
+    usable = [sample for sample in group.drawn if _is_usable(recipe, sample)]
+    correct = [sample for sample in usable if sample.correct]
+    wrong = [sample for sample in usable if not sample.correct]
+    return correct, wrong
+
+
+def _is_usable(recipe: Recipe, sample: Sample) -> bool:
+    """Return whether a sample can be in the loss: it has a verdict, and the recipe doesn't mask it as truncated."""
+    return sample.status.is_verdict and not is_masked(recipe, sample)

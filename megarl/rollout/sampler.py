@@ -1,4 +1,4 @@
-"""Samples responses to prompts and has them verified, in the background, from one process that needs no ranks."""
+"""Samples responses to prompts and has them graded, in the background, from one process that needs no ranks."""
 
 from __future__ import annotations
 
@@ -7,26 +7,25 @@ import itertools
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
-
-import torch
+from typing import Any, Protocol
 
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
-from megarl.data.prompts import stable_hash
 from megarl.models.weights import Manifest
 from megarl.monitoring.reward_alarms import Alarm
 from megarl.rewards.pool import RewardPool, Verdict
-from megarl.rewards.process import NoVerdict
 from megarl.rewards.scoring import TrainerState
-from megarl.rewards.unscored import score_unscored
 from megarl.rollout.decoding import Reader
+from megarl.rollout.draw import ADDED as ADDED
+from megarl.rollout.draw import GradedDraw, ResponseCollector, TaskDraw, is_bitwise
+from megarl.rollout.draw import all_of as all_of
+from megarl.rollout.draw import at_once as at_once
 from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
@@ -39,19 +38,14 @@ from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.task import Task
 from megarl.rollout.task import reward_pool as reward_pool
-from megarl.run.stopping import got_sigterm
 from megarl.runtime.batcher import Batcher
 from megarl.runtime.storage import best_effort
 from megarl.services.waits import WaitReporter
 from megarl.types import Prompt, Rollout, SampleGroup
 
-T = TypeVar("T")
-ADDED = "added"  # begins the seed of the samples that recipe.group_hook adds
-Graded = tuple[Task, list[SampleGroup], list[Verdict], list[str]]  # a draw, with the texts of its responses
-
 
 class Log(Protocol):
-    """Where engines write their logs, and how to tell the user something."""
+    """The run's folder, where engines write their logs, and a way to show the user a message."""
 
     folder: Path
 
@@ -59,46 +53,62 @@ class Log(Protocol):
 
 
 class Sampler:
-    """The rollout engines and the verifier."""
+    """Turns prompts into graded samples. It owns the rollout engines, each task's reward workers, and the journal."""
 
     def __init__(
         self, config: Config, tokenizer: Any, manifest: Manifest, log: Log, nodes: Nodes | None = None
     ) -> None:
         self.config, self.log = config, log
-        tasks, logs = config.of_tasks, log.folder / "logs"
-        readers = {name: Reader(task, tokenizer) for name, task in tasks.items()}
-        self._reader, self._grader = next(iter(readers.values())), ThreadPoolExecutor(1, "grader")
-        self.pool, self.alarm = RolloutPool(config, logs, manifest, log.say, nodes, self._reader.closing), Alarm()
-        self.tasks = {name: Task(name, task, readers[name], self.pool, logs, log.say) for name, task in tasks.items()}
-        self._first = next(iter(self.tasks.values()))
+        task_configs = config.of_tasks
+        log_folder = log.folder / "logs"
+        readers = {name: Reader(task_config, tokenizer) for name, task_config in task_configs.items()}
+        self._reader = next(iter(readers.values()))
+        self._grader_thread = ThreadPoolExecutor(1, "grader")
+        self.pool = RolloutPool(config, log_folder, manifest, log.say, nodes, self._reader.closing)
+        self.alarm = Alarm()
+        self.tasks = {
+            name: Task(name, task_config, readers[name], self.pool, log_folder, log.say)
+            for name, task_config in task_configs.items()
+        }
+        self._first_task = next(iter(self.tasks.values()))
         self.hook = GroupHook(config, tokenizer) if config.recipe.group_hook else None
-        self.epochs_per_step, self.first_step = 0.0, 0  # for rewards; whoever has the training prompts sets them
-        warns, skipped = config.run.on_spike == "warn", config.schedule.skip_prompts
-        more = math.inf if config.run.checkpoint_minutes else config.schedule.max_staleness  # then time limits its size
-        self.kept = KeptResponses(log.folder, log.say, learns_from_spikes=warns, skipped=skipped, more_steps=more)
+        # Rewards are told the epoch, which follows from these two. The owner of the training prompts sets them.
+        self.epochs_per_step, self.first_step = 0.0, 0
+        self.kept = KeptResponses(
+            log.folder,
+            log.say,
+            learns_from_spikes=config.run.on_spike == "warn",
+            skipped=config.schedule.skip_prompts,
+            # With run.checkpoint_minutes, the time between two checkpoints limits the journal's size.
+            more_steps=math.inf if config.run.checkpoint_minutes else config.schedule.max_staleness,
+        )
         self.has_barriers = not depends_on_timing(config, self.pool.on_gpu)  # between the rounds of a step
-        self._by_prompt = draws_by_prompt(config.recipe) and not self.has_barriers
-        self._unreviewed = defaultdict[int, list[Graded]](list)  # by step
-        self._discards = 0  # calls of `discard` so far
-        self._journal = ThreadPoolExecutor(1, "journal")  # a slow shared file system must not stall the engines' loop
-        self._waits = WaitReporter(log.folder, log.say)
+        self._draws_by_prompt = draws_by_prompt(config.recipe) and not self.has_barriers
+        self._unreviewed_draws = defaultdict[int, list[GradedDraw]](list)  # by step
+        self._discard_count = 0  # calls of `discard` so far
+        # The journal has its own thread, because a slow shared file system must not stall the engines' event loop.
+        self._journal_thread = ThreadPoolExecutor(1, "journal")
+        self._wait_reporter = WaitReporter(log.folder, log.say)
 
     @property
     def rewards(self) -> RewardPool:
-        """Of the first task, as is `episodes`."""
-        return self._first.rewards
+        """The reward pool of the first task."""
+        return self._first_task.rewards
 
     @rewards.setter
     def rewards(self, rewards: RewardPool) -> None:
-        self._first.rewards = rewards
+        """Replace the reward pool of the first task."""
+        self._first_task.rewards = rewards
 
     @property
     def episodes(self) -> Episodes | None:
-        return self._first.episodes
+        """The object that plays the first task's multi-turn episodes, or None if that task has no episodes."""
+        return self._first_task.episodes
 
     @episodes.setter
     def episodes(self, episodes: Episodes | None) -> None:
-        self._first.episodes = episodes
+        """Replace the object that plays the first task's multi-turn episodes."""
+        self._first_task.episodes = episodes
 
     async def sample(
         self,
@@ -113,197 +123,167 @@ class Sampler:
         seconds: defaultdict[str, float] | None = None,
         given: Sequence[Response] = (),
     ) -> list[SampleGroup]:
-        """Return n scored samples of each prompt, with indices from `first` on.
+        """Return a group of n graded samples for each prompt, in the prompts' order. Sample indices begin at `first`.
 
-        The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. The seconds of
-        generation, and of grading after it, are added to `seconds`. `due` goes into the requests to the engines.
-        If a response to each prompt is `given`, these are graded and nothing is generated.
+        The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. `due` is the
+        training step that the samples are for, and the priority of their requests. The duration of generation, and of
+        grading after it, are added to `seconds`. If a response to each prompt is `given`, these responses are graded
+        and nothing is generated.
         """
-        places = defaultdict[str, list[int]](list)
+        places_by_task = defaultdict[str, list[int]](list)
         for place, prompt in enumerate(prompts):
-            places[prompt.task].append(place)
-        spans: list[tuple[float, float]] = []
+            places_by_task[prompt.task].append(place)
+        end_times: list[tuple[float, float]] = []
 
-        def draw(name: str) -> Awaitable[list[SampleGroup]]:
-            task, own = self.tasks[name], sampling
-            if name and not (due == FIRST and self.config.eval.max_response_tokens):
-                own = replace(sampling, max_tokens=task.config.rollout.max_response_tokens)
-            asked, responses = [prompts[i] for i in places[name]], [given[i] for i in places[name] if given]
-            return self._of_task(task, asked, n, own, seed, first, due, on_response, spans, responses)
+        def sample_task(task_name: str) -> Awaitable[list[SampleGroup]]:
+            """Return the coroutine that samples this task's prompts, with the task's own limit on response tokens."""
+            task, places = self.tasks[task_name], places_by_task[task_name]
+            task_sampling = sampling
+            has_evaluation_limit = due == FIRST and self.config.eval.max_response_tokens
+            if task_name and not has_evaluation_limit:
+                task_sampling = replace(sampling, max_tokens=task.config.rollout.max_response_tokens)
+            task_prompts = [prompts[place] for place in places]
+            supplied_responses = [given[place] for place in places] if given else []
+            draw = TaskDraw(task, task_prompts, n, task_sampling, seed, first, due, supplied_responses)
+            return self._run_draw(draw, on_response, end_times)
 
-        started, found = time.monotonic(), await all_of(self.config, map(draw, places))
-        if seconds is not None and spans:
-            generated, graded = map(max, zip(*spans, strict=True))
-            seconds["generation"] += generated - started
-            seconds["grading"] += graded - generated
-        groups = dict(zip(itertools.chain(*places.values()), itertools.chain(*found), strict=True))
-        return [groups[place] for place in range(len(prompts))]
+        start_time = time.monotonic()
+        groups_by_task = await all_of(self.config, map(sample_task, places_by_task))
+        if seconds is not None and end_times:
+            generation_end = max(end_time for end_time, _ in end_times)
+            grading_end = max(end_time for _, end_time in end_times)
+            seconds["generation"] += generation_end - start_time
+            seconds["grading"] += grading_end - generation_end
+        group_by_place: dict[int, SampleGroup] = {}
+        for places, groups in zip(places_by_task.values(), groups_by_task, strict=True):
+            group_by_place.update(zip(places, groups, strict=True))
+        return [group_by_place[place] for place in range(len(prompts))]
 
-    async def _of_task(
-        self,
-        task: Task,
-        prompts: Sequence[Prompt],
-        n: int,
-        sampling: Sampling,
-        seed: tuple[Any, ...],
-        first: int,
-        due: int,
-        on_response: Callable[[], object],
-        spans: list[tuple[float, float]],
-        given: Sequence[Response],
+    async def _run_draw(
+        self, draw: TaskDraw, on_response: Callable[[], object], end_times: list[tuple[float, float]]
     ) -> list[SampleGroup]:
-        """`spans` gets the times at which generation and grading have ended."""
-        step = (self.pool.version or 0) if due == FIRST else due
-        state = TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
-        each = [prompt for prompt in prompts for _ in range(n)]
-        requests = [
-            Request(token_ids, stable_hash(self.config.run.seed, *seed, prompt.id, i), due, images=prompt.images)
-            for prompt in prompts
-            for token_ids in [prompt.token_ids.tolist()]
-            for i in range(first, first + n)
-        ]
-        if seed[0] == ADDED:  # a resumed run may ask for other samples in these places
-            requests = [_by_content(request, given[i] if given else None) for i, request in enumerate(requests)]
-        if self.kept.is_open(due):
-            responses = self.kept.of(requests, n, self._by_prompt)
+        """Return a group of graded samples for each prompt of a draw, generating only what the journal doesn't have.
+
+        The times at which generation and grading have ended are appended to `end_times`, as a pair. Reward alarms are
+        shown at once, or left to `review` if the step draws its groups one by one.
+        """
+        task, n = draw.task, draw.n
+        state = self._trainer_state(draw.due)
+        requests = draw.build_requests(self.config.run.seed)
+        journaled, recorded = await self._read_journal(requests, n, draw.due)
+        prompts = [prompt for prompt in draw.prompts for _ in range(n)]  # of each request
+        grading = Grading(
+            task.reader, task.rewards, self._grader_thread, prompts, n, state, task.only_answered, recorded
+        )
+        journal_writes = Batcher(self._journal_thread, partial(self._write_to_journal, self._discard_count))
+        collector = ResponseCollector(draw, requests, grading, recorded, journal_writes, on_response)
+        graded = await collector.collect(self.pool, journaled)
+        end_times.append((collector.generation_end, time.monotonic()))
+        groups = draw.build_groups(requests, collector.responses, graded)
+        training_groups = groups if draw.seed[0] == "step" else []
+        graded_draw = GradedDraw(
+            task, training_groups, [verdict for _, verdict in graded], [text for text, _ in graded]
+        )
+        if self._draws_by_prompt and draw.due != FIRST:  # the first groups to end are few and short, and would mislead
+            self._unreviewed_draws[draw.due].append(graded_draw)
         else:
-            responses = await asyncio.wrap_future(self._journal.submit(self.kept.of, requests, n, self._by_prompt))
-        if len(responses) < len(requests) and is_bitwise(self.config):
-            responses = {}  # the rest alone would be another batch, with other rounding
-        recorded: dict[int, Verdict] = {}
-        if responses:
-            reading = self._journal.submit(recorded_verdicts, self.log.folder / FOLDER, requests, responses, n)
-            recorded = await asyncio.wrap_future(reading)
-        grading = Grading(task.reader, task.rewards, self._grader, each, n, state, task.only_answered, recorded)
-        writes = Batcher(self._journal, partial(self._keep, self._discards))
-        teacher = task.teacher if due != FIRST and sampling.temperature else None  # not for a greedy baseline
-        teaching: dict[int, asyncio.Task[Response]] = {}
-
-        def arrive(place: int, response: Response, is_new: bool = True) -> None:
-            grading.put(place, response)
-            on_response()
-            if task.episodes and got_sigterm():  # which may have killed the episode's tools
-                is_new = False
-            is_masked = response.failure is not None or (place in recorded and recorded[place].status.failed)
-            if teacher and response.teacher_logprobs is None and not is_masked:
-                teaching[place] = asyncio.create_task(teacher.taught(requests[place], response))
-            if is_new:
-                writes.put((requests[place], response))
-
-        for place, response in responses.items():
-            arrive(place, response, is_new=False)
-        places = [place for place in range(len(requests)) if place not in responses]
-        asked = [requests[place] for place in places]
-
-        def finish(i: int, response: Response) -> None:
-            arrive(places[i], response)
-
-        try:
-            if given:
-                answers = [given[place] for place in places]
-                for i, answer in enumerate(answers):
-                    finish(i, answer)
-            elif task.episodes:
-                answers = await task.episodes.play([prompts[i // n] for i in places[::n]], asked, sampling, finish)
-            else:
-                answers = await self.pool.generate(asked, sampling, n, finish)
-            responses |= zip(places, answers, strict=True)
-            generated, graded = time.monotonic(), await grading.results()
-            for place, taught in teaching.items():
-                try:
-                    responses[place] = await taught
-                except NoVerdict as failure:
-                    graded[place] = graded[place][0], Verdict(failure.status, None, str(failure))
-                else:
-                    if not (task.episodes and got_sigterm()):
-                        writes.put((requests[place], responses[place]))  # the later record counts
-        finally:
-            for taught in teaching.values():
-                if not taught.cancel() and not taught.cancelled():
-                    taught.exception()  # asyncio would log it
-        await writes.finish()  # the step may be marked as complete once this returns
-        spans.append((generated, time.monotonic()))
-        texts, verdicts = [text for text, _ in graded], [verdict for _, verdict in graded]
-        samples = [
-            responses[i].as_sample(
-                first + i % n,
-                text,
-                status=verdict.status,
-                score=verdict.score,
-                parts=verdict.parts,
-                extracted=verdict.extracted,
-                reason=verdict.reason if verdict.status.failed else None,
-                extra=verdict.extra,
-                seed=requests[i].seed,
-            )
-            for i, (text, verdict) in enumerate(graded)
-        ]
-        reward = task.config.reward
-        groups = [
-            SampleGroup(prompt, samples[i * n : (i + 1) * n], has_correctness=reward.correct_at is not None)
-            for i, prompt in enumerate(prompts)
-        ]
-        score_unscored(groups, reward.truncated_score, across_prompts=due != FIRST)
-        draw = task, groups if seed[0] == "step" else [], verdicts, texts
-        if self._by_prompt and due != FIRST:  # the first groups to end are few and short, so they would mislead
-            self._unreviewed[due].append(draw)
-        else:
-            self._review(due, [draw])
+            self._show_alarms(draw.due, [graded_draw])
         return groups
 
+    def _trainer_state(self, due: int) -> TrainerState:
+        """Return the training progress that rewards are told: at step `due`, or for FIRST at the engines' version."""
+        step = due
+        if due == FIRST:
+            step = self.pool.version or 0
+        return TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
+
+    async def _read_journal(
+        self, requests: list[Request], n: int, due: int
+    ) -> tuple[dict[int, Response], dict[int, Verdict]]:
+        """Return the responses and the verdicts that the journal has for these requests, both by the request's place.
+
+        Only complete groups of n count. A bitwise reproducible run gets all of the responses or none.
+        """
+        if self.kept.is_open(due):
+            responses = self.kept.of(requests, n, self._draws_by_prompt)
+        else:
+            reading_responses = self._journal_thread.submit(self.kept.of, requests, n, self._draws_by_prompt)
+            responses = await asyncio.wrap_future(reading_responses)
+        if len(responses) < len(requests) and is_bitwise(self.config):
+            responses = {}  # the missing requests alone would form another batch, with other rounding
+        if not responses:
+            return responses, {}
+        folder = self.log.folder / FOLDER
+        reading_verdicts = self._journal_thread.submit(recorded_verdicts, folder, requests, responses, n)
+        return responses, await asyncio.wrap_future(reading_verdicts)
+
+    def _write_to_journal(self, discard_count: int, batch: list[tuple[Request, Response]]) -> None:
+        """Write responses to the journal, unless `discard` has been called since their draw noted `discard_count`."""
+        if discard_count == self._discard_count:
+            for request, response in batch:
+                self.kept.keep(request, response)
+
     def review(self, step: int) -> None:
-        """Once a step is sampled, raise the alarms about the groups that were drawn one by one."""
-        self._review(step, self._unreviewed.pop(step, []))
+        """Show the reward alarms that were put off until the end of a step that drew its groups one by one."""
+        self._show_alarms(step, self._unreviewed_draws.pop(step, []))
 
-    def _review(self, due: int, draws: list[Graded]) -> None:
-        verdicts = [verdict for _, _, own, _ in draws for verdict in own]
-        if alarm := self.alarm.message(self.pool.version if due == FIRST else ("step", due), verdicts):
-            self.log.say(alarm)
+    def _show_alarms(self, due: int, draws: list[GradedDraw]) -> None:
+        """Warn if too many of the draws' verdicts have failed, or if a task's rewards don't let the recipe learn."""
+        verdicts = [verdict for draw in draws for verdict in draw.verdicts]
+        alarm_key = self.pool.version if due == FIRST else ("step", due)
+        if message := self.alarm.message(alarm_key, verdicts):
+            self.log.say(message)
         for task in self.tasks.values():
-            if trained := [draw[1:] for draw in draws if draw[0] is task and draw[1]]:
-                task.look(*([*itertools.chain(*column)] for column in zip(*trained, strict=True)))
-
-    def _keep(self, discards: int, batch: list[tuple[Request, Response]]) -> None:
-        for request, response in batch if discards == self._discards else ():  # else its step was given up meanwhile
-            self.kept.keep(request, response)
+            if training_draws := [draw for draw in draws if draw.task is task and draw.training_groups]:
+                task.look(
+                    [group for draw in training_draws for group in draw.training_groups],
+                    [verdict for draw in training_draws for verdict in draw.verdicts],
+                    [text for draw in training_draws for text in draw.texts],
+                )
 
     def complete(self, step: int, rollout: Rollout) -> None:
-        """Mark a step complete in the journal, and have its verdicts written there."""
+        """Mark a step as complete in the journal, and write its prompts and verdicts there in the background."""
 
-        def write() -> None:
-            with best_effort():  # a resume can grade again
+        def write_verdicts() -> None:
+            """Write the step's prompts and verdicts to the journal. This may fail, since a resume can grade again."""
+            with best_effort():
                 write_graded(self.log.folder / FOLDER, step, rollout, journaled_arguments(self.config.recipe))
 
-        added = [sample for group in (*rollout.groups, *rollout.replaced) for sample in group.added]
-        self.kept.complete(step, [(sample.status, sample.score) for sample in (*rollout.samples, *added)])
+        added_samples = [sample for group in (*rollout.groups, *rollout.replaced) for sample in group.added]
+        self.kept.complete(step, [(sample.status, sample.score) for sample in (*rollout.samples, *added_samples)])
         if self.kept.is_open(step):
-            self._journal.submit(write)
+            self._journal_thread.submit(write_verdicts)
 
     def flush(self) -> None:
-        """Wait until the journal is written."""
-        self._journal.submit(lambda: None).result()
+        """Wait until all queued writes to the journal are done."""
+        self._journal_thread.submit(lambda: None).result()
 
     def discard(self, engines: Set[int], step: int) -> None:
-        """Remove these engines' responses from the journal, from this step on. Cancel all sampling first."""
-        self._discards += 1
-        self._unreviewed.clear()
-        self._journal.submit(self.kept.forget_engines, engines, step).result()
+        """Remove these engines' responses for this step and later ones from the journal. Cancel all sampling first.
+
+        Responses that are still queued for the journal, and reward alarms that were put off, are dropped too.
+        """
+        self._discard_count += 1
+        self._unreviewed_draws.clear()
+        self._journal_thread.submit(self.kept.forget_engines, engines, step).result()
 
     async def evaluate(self, prompts: Sequence[Prompt], advance: Callable[[int], object]) -> list[SampleGroup]:
-        """Return eval.samples_per_prompt scored samples of each held-out prompt, always with the same random numbers.
+        """Return eval.samples_per_prompt graded samples of each held-out prompt, always with the same random numbers.
 
-        `advance` is called with the number of responses that have arrived.
+        After each response, `advance` is called with the number of responses that have arrived.
         """
-        n, sampling, arrived = self.config.eval.samples_per_prompt, evaluation_sampling(self.config), itertools.count(1)
-        return await self.sample(prompts, n, sampling, ("eval",), on_response=lambda: advance(next(arrived)))
+        n, sampling = self.config.eval.samples_per_prompt, evaluation_sampling(self.config)
+        arrival_counter = itertools.count(1)
+        return await self.sample(prompts, n, sampling, ("eval",), on_response=lambda: advance(next(arrival_counter)))
 
     def close(self) -> None:
-        self._waits.close()
+        """Stop the engines, the threads and each task's workers, and close the journal once its writes are done."""
+        self._wait_reporter.close()
         self.pool.close()
-        self._grader.shutdown(cancel_futures=True)
+        self._grader_thread.shutdown(cancel_futures=True)
         for task in self.tasks.values():
             task.close()
-        self._journal.shutdown()
+        self._journal_thread.shutdown()
         self.kept.close()
 
     def __enter__(self) -> Sampler:
@@ -313,46 +293,26 @@ class Sampler:
         self.close()
 
 
-def _by_content(request: Request, given: Response | None) -> Request:
-    """Return the request with a seed that also depends on its prompt, and on the response if that is given."""
-    response = [given.token_ids.tolist(), given.logprobs.tolist(), given.score] if given else None
-    return replace(request, seed=stable_hash(request.seed, request.prompt_ids, response))
-
-
-def is_bitwise(config: Config) -> bool:
-    """Return whether runs of this config are bitwise reproducible on this machine."""
-    return config.is_reproducible and not torch.cuda.is_available()
-
-
-async def all_of(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
-    """Await draws of samples at once; in a bit-reproducible run in turn, or timing would decide the batches."""
-    if is_bitwise(config):
-        return [await draw for draw in draws]
-    return await at_once(draws)
-
-
-async def at_once(draws: Iterable[Awaitable[T]]) -> list[T]:
-    """Await draws concurrently. If one fails, the others are cancelled."""
-    tasks = [asyncio.ensure_future(draw) for draw in draws]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-
-
 def draws_by_prompt(recipe: Recipe) -> bool:
-    """Whether a group's own verdicts decide its further rounds, so that without barriers each is drawn by itself."""
+    """Return whether each group's own verdicts decide its further rounds, so that it can be drawn by itself."""
     return recipe.backfill == "resample" or recipe.samples_on or bool(recipe.group_hook and recipe.backfill == "none")
 
 
 def training_sampling(config: Config) -> Sampling:
-    rollout, temperature = config.rollout, used_temperature(config.rollout.temperature)
-    limits = rollout.max_response_tokens, tuple(rollout.stop)
-    return Sampling(temperature, rollout.top_p, rollout.top_k, *limits, keeps_support=rollout.sampling_mask)
+    """Return the sampling parameters of training responses, from the config's rollout section."""
+    rollout = config.rollout
+    return Sampling(
+        temperature=used_temperature(rollout.temperature),
+        top_p=rollout.top_p,
+        top_k=rollout.top_k,
+        max_tokens=rollout.max_response_tokens,
+        stop=tuple(rollout.stop),
+        keeps_support=rollout.sampling_mask,
+    )
 
 
 def evaluation_sampling(config: Config) -> Sampling:
+    """Return the sampling parameters of evaluations. The stop strings and the default length are the rollout's."""
     max_tokens = config.eval.max_response_tokens or config.rollout.max_response_tokens
     temperature = used_temperature(config.eval.temperature)
     return Sampling(temperature, config.eval.top_p, config.eval.top_k, max_tokens, tuple(config.rollout.stop))

@@ -1,4 +1,4 @@
-"""From a step's rollout to its credit, through the user's filter and advantage; and what these see of the samples."""
+"""Filters a step's samples and computes their advantages, and provides the arguments of the user's custom functions."""
 
 from __future__ import annotations
 
@@ -26,120 +26,158 @@ from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
 
 def credit_step(config: Config, rollout: Rollout, step: int, scored: Offered | None = None) -> Credit:
-    """Return the credit of the samples of a step (from 0), with the metrics of the user's functions.
+    """Return which of a step's samples are in the loss, their advantages, and the metrics of the custom functions.
 
-    `scored`: the advantage's arguments that the learner has computed.
+    `step` counts from 0. `scored` has those arguments of a custom advantage function that the learner has computed.
     """
-    recipe, drawn = config.recipe, [*rollout.groups, *rollout.replaced]
-    for group in drawn:
-        passes_filter(config, group, step, rollout.requested_states)
-    offered = None
+    recipe = config.recipe
+    all_groups = [*rollout.groups, *rollout.replaced]
+    for group in all_groups:
+        passes_filter(config, group, step, rollout.requested_states)  # sets group.passed and group.filter_metrics
+    advantage_arguments = None
     if recipe.advantage:
-        offered = {
+        advantage_arguments = {
             **sample_arguments(config, valid_groups(recipe, rollout.groups), step, rollout.states),
             **(scored or {}),
         }
-    credit = credit_groups(recipe, rollout.groups, config.response_limits, offered)
-    of_groups = mean_metrics(group.hook_metrics | group.filter_metrics for group in drawn)
-    return replace(credit, metrics=of_groups | credit.metrics)
+    credit = credit_groups(recipe, rollout.groups, config.response_limits, advantage_arguments)
+    group_metrics = mean_metrics(group.hook_metrics | group.filter_metrics for group in all_groups)
+    return replace(credit, metrics=group_metrics | credit.metrics)
 
 
 def passes_filter(config: Config, group: SampleGroup, step: int, states: States | None = None) -> bool:
-    """Return whether recipe.filter keeps any sample of a complete group. It is asked once; the group has its answer."""
+    """Return whether recipe.filter keeps any sample of a complete group. Without a filter, every group passes.
+
+    The filter is called at most once per group: its result is stored in `group.passed` and `group.filter_metrics`.
+    """
     if not config.recipe.filter:
         return True
     if group.passed is None:
-        alone, kept = graded_alone(config, group), list[bool]()
-        if alone.samples:
-            offered = sample_arguments(config, [alone], step, states)
-            kept, group.filter_metrics = own_filter(config.recipe, offered, len(alone.samples))
-        answers = iter(kept)
-        group.passed = [sample.status.is_verdict and next(answers) for sample in group.samples]
+        graded_group = graded_alone(config, group)
+        decisions: list[bool] = []  # one for each sample that has a verdict
+        if graded_group.samples:
+            arguments = sample_arguments(config, [graded_group], step, states)
+            decisions, group.filter_metrics = own_filter(config.recipe, arguments, len(graded_group.samples))
+        remaining_decisions = iter(decisions)
+        group.passed = [sample.status.is_verdict and next(remaining_decisions) for sample in group.samples]
     return any(group.passed)
 
 
 def graded_alone(config: Config, group: SampleGroup) -> SampleGroup:
-    """Return a copy of the group with the samples that have a verdict.
+    """Return a copy of the group whose `samples` are copies of those that have a verdict.
 
-    Truncated and empty responses are scored by their own group here: which others are complete depends on timing.
+    The scores of its truncated and empty responses follow from this group alone, because timing decides which other
+    groups are complete.
     """
-    alone = SampleGroup(group.prompt, [copy(sample) for sample in group.samples if sample.status.is_verdict])
-    score_unscored([alone], config.truncated_scores[group.prompt.task], across_prompts=False)
-    return replace(alone, unused=group.unused)
+    graded_group = SampleGroup(group.prompt, [copy(sample) for sample in group.samples if sample.status.is_verdict])
+    score_unscored([graded_group], config.truncated_scores[group.prompt.task], across_prompts=False)
+    return replace(graded_group, unused=group.unused)
 
 
 def pass_rate(group: SampleGroup) -> float:
-    """Return the share of correct samples among those with a verdict; 0 if none has one."""
-    verdicts = [sample.correct for sample in group.drawn if sample.status.is_verdict]
-    return sum(verdicts) / len(verdicts) if verdicts else 0.0
+    """Return the fraction of correct samples among a group's drawn samples with a verdict, or 0 if none has one."""
+    is_correct = [sample.correct for sample in group.drawn if sample.status.is_verdict]
+    return sum(is_correct) / len(is_correct) if is_correct else 0.0
 
 
 def make_up_terms(config: Config, groups: Sequence[SampleGroup]) -> None:
-    """Give the samples of a trial or a rehearsal a score for each term of their reward, as grading would."""
+    """Give the made-up samples of a trial or a rehearsal a score for each term of their reward, as grading would.
+
+    If the reward has several terms, each term in a finished sample's `parts` is set to the sample's whole reward.
+    """
     for group in groups:
-        names = terms(config.of_tasks[group.prompt.task].reward.name)
+        term_names = terms(config.of_tasks[group.prompt.task].reward.name)
         for sample in group.samples:
-            if len(names) > 1 and sample.status in FINISHED:
-                sample.parts = dict.fromkeys(names, sample.reward)
+            if len(term_names) > 1 and sample.status in FINISHED:
+                sample.parts = dict.fromkeys(term_names, sample.reward)
 
 
 def sample_arguments(
     config: Config, groups: Sequence[SampleGroup], step: int, states: States | None = None
 ) -> dict[str, Callable[[], Any]]:
-    """Return what a function may ask for about these groups' samples. It gets copies, which it is free to change."""
+    """Return the arguments that a custom function may take about these groups' samples, by name.
+
+    Each value is a callable that computes the argument on demand. The custom function gets copies, which it may change.
+    """
     pairs = [(group.prompt, sample) for group in groups for sample in group.samples]
 
-    def of_samples(name: str, dtype: torch.dtype) -> Callable[[], Tensor]:
-        return lambda: torch.tensor([getattr(sample, name) for _, sample in pairs], dtype=dtype)
+    def per_sample(attribute: str, dtype: torch.dtype) -> Callable[[], Tensor]:
+        """Return a callable that gathers this attribute of all samples into one tensor."""
+        return lambda: torch.tensor([getattr(sample, attribute) for _, sample in pairs], dtype=dtype)
 
-    def of_tokens(name: str, dtype: torch.dtype) -> Callable[[], list[Tensor]]:
-        return lambda: [torch.tensor(_sampled(one, getattr(one, name)), dtype=dtype) for _, one in pairs]
-
-    def reward_terms() -> dict[str, Tensor]:
-        names = {name: terms(task.reward.name) for name, task in config.trained_tasks.items()}
-        only = {name: own for name, own in names.items() if len(own) == 1}
-        scores = [  # a score without parts is that of the reward's only term, or an environment's own
-            one.parts or dict.fromkeys(only.get(prompt.task, ()) if one.status in FINISHED else (), one.reward)
-            for prompt, one in pairs
+    def per_token(attribute: str, dtype: torch.dtype) -> Callable[[], list[Tensor]]:
+        """Return a callable that gives one tensor per sample: this attribute at the tokens that the policy sampled."""
+        return lambda: [
+            torch.tensor(_at_sampled_tokens(sample, getattr(sample, attribute)), dtype=dtype) for _, sample in pairs
         ]
-        every = dict.fromkeys(term for own in names.values() for term in own)
-        return {term: torch.tensor([own.get(term, math.nan) for own in scores], dtype=torch.float64) for term in every}
+
+    def repeat_per_sample(group_value: Callable[[SampleGroup], Any]) -> list[Any]:
+        """Compute a value once for each group, and return a list that repeats it for each of the group's samples."""
+        values: list[Any] = []
+        for group in groups:
+            values += [group_value(group)] * len(group.samples)
+        return values
 
     return {
         **step_arguments(step, states or {}),
-        "rewards": of_samples("reward", torch.float64),
+        "rewards": per_sample("reward", torch.float64),
         "prompts": lambda: torch.tensor([i for i, group in enumerate(groups) for _ in group.samples]).long(),
-        "correct": of_samples("correct", torch.bool),
-        "lengths": of_samples("own_tokens", torch.int64),
-        "truncated": of_samples("truncated", torch.bool),
-        "added": of_samples("added", torch.bool),
-        "off_policy": of_samples("off_policy", torch.bool),
-        "pool_pass_rate": lambda: torch.tensor(
-            [rate for group in groups for rate in [pass_rate(group)] * len(group.samples)], dtype=torch.float64
-        ),
-        "terms": reward_terms,
-        "rows": lambda: [row for group in groups for row in [plain_row(group.prompt)] * len(group.samples)],
+        "correct": per_sample("correct", torch.bool),
+        "lengths": per_sample("own_tokens", torch.int64),
+        "truncated": per_sample("truncated", torch.bool),
+        "added": per_sample("added", torch.bool),
+        "off_policy": per_sample("off_policy", torch.bool),
+        "pool_pass_rate": lambda: torch.tensor(repeat_per_sample(pass_rate), dtype=torch.float64),
+        "terms": lambda: _scores_by_term(config, pairs),
+        "rows": lambda: repeat_per_sample(lambda group: plain_row(group.prompt)),
         "row_ids": lambda: [prompt.id for prompt, _ in pairs],
         "task_names": lambda: [prompt.task for prompt, _ in pairs],
         "responses": lambda: [sample.text for _, sample in pairs],
-        "token_ids": of_tokens("response_ids", torch.int64),
-        "rollout_logprobs": of_tokens("rollout_logprobs", torch.float64),
-        "turn_rewards": of_tokens("turn_rewards", torch.float64),
+        "token_ids": per_token("response_ids", torch.int64),
+        "rollout_logprobs": per_token("rollout_logprobs", torch.float64),
+        "turn_rewards": per_token("turn_rewards", torch.float64),
+    }
+
+
+def _scores_by_term(config: Config, pairs: Sequence[tuple[Prompt, Sample]]) -> dict[str, Tensor]:
+    """Return the f64[samples] scores of each reward term of the trained tasks, with NaN where a sample has none."""
+    terms_by_task = {name: terms(task.reward.name) for name, task in config.trained_tasks.items()}
+    sample_scores: list[dict[str, float]] = []
+    for prompt, sample in pairs:
+        task_terms = terms_by_task.get(prompt.task, {})
+        if sample.parts:
+            sample_scores.append(sample.parts)
+        elif len(task_terms) == 1 and sample.status in FINISHED:
+            # A score without parts is that of the reward's only term, or an environment's own score.
+            sample_scores.append(dict.fromkeys(task_terms, sample.reward))
+        else:
+            sample_scores.append({})
+    all_terms = dict.fromkeys(term for names in terms_by_task.values() for term in names)
+    return {
+        term: torch.tensor([scores.get(term, math.nan) for scores in sample_scores], dtype=torch.float64)
+        for term in all_terms
     }
 
 
 def plain_row(prompt: Prompt) -> dict[str, Any]:
-    """Return a prompt's row as JSON values, which a replay reads back unchanged."""
+    """Return a copy of a prompt's data row as JSON values, which a replay reads back unchanged.
+
+    Values that are not JSON-serializable become strings.
+    """
     return dict(json.loads(json.dumps(prompt.row | prompt.columns, default=str)))
 
 
 def journaled_arguments(recipe: Recipe) -> set[str]:
-    """Return the bulky arguments that the journal must keep, for a replay to call this recipe's functions."""
+    """Return which of the bulky arguments "rows", "responses" and "state" the recipe's custom functions take.
+
+    The journal must store these, so that a replay can call the functions. The group hook doesn't count.
+    """
     functions = [own_function(recipe, field) for field in recipe.functions if field != "group_hook"]
     return {name for name in ("rows", "responses", "state") if any(function.takes(name) for function in functions)}
 
 
-def _sampled(sample: Sample, values: np.ndarray | None) -> np.ndarray:
+def _at_sampled_tokens(sample: Sample, values: np.ndarray | None) -> np.ndarray:
+    """Return a response's per-token values at the tokens that the policy sampled, or zeros if `values` is None."""
     if values is None:
         return np.zeros(sample.own_tokens)
     return values if sample.sampled is None else values[sample.sampled]
