@@ -131,7 +131,7 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder, unusab
     for name, (_, details) in found.items():
         if undecided := sum(details.get(status, 0) for status in ("timeout", "error")):
             folder.say(
-                f"{undecided:.0f} samples of {name} have no verdict (timeout, error); they count as not right, so its "
+                f"{undecided:.0f} samples of {name} have no verdict (timeout, error); they count as incorrect, so its "
                 f"avg@{n} could be up to {undecided / (details['problems'] * n):.3f} higher"
             )
     if prompts.dropped:
@@ -139,7 +139,7 @@ def _report(config: Config, prompts: PromptSet, folder: EvaluationFolder, unusab
         folder.say(f"{prompts.dropped} prompts of over {limit} tokens were dropped{prompts.dropped_by_source}")
     for name, count in unusable.items():
         folder.say(f"{count} unusable rows of {name} were dropped, and don't count: {folder.folder / UNUSABLE}")
-    folder.say(f"every sample: {folder.path}; numbers: {folder.folder / 'eval.json'}")
+    folder.say(f"samples: {folder.path}; metrics: {folder.folder / 'eval.json'}")
 
 
 def as_a_whole(config: Config, prompts: Sequence[Prompt], rows: list[Row]) -> list[Row]:

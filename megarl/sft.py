@@ -77,7 +77,7 @@ def _load(job: Job, problems: Splits, legacy: bool) -> tuple[Demonstrations, Dem
     for warning in chosen.warnings:
         say(f"warning: {warning}")
     if legacy and config.data.chat_template:
-        say("warning: an older version began this run, which goes on training on each answer's content and EOS alone")
+        say("warning: an older version began this run, so it still trains only on each answer's content and EOS")
     held_out = None
     if "eval" in problems and config.data.validation:
         held_out = Demonstrations(config, tokenizer, problems["eval"], "eval", legacy=legacy)

@@ -71,8 +71,10 @@ class RecipeFields(BaseModel):
         "correct, half wrong; adaptive_positive: until all correct; budget: more samples for rarely "
         "solved prompts (GVM-RAFT)",
     )
-    backfill_rounds: int = Field(4, ge=1, description="most sampling rounds per step")
-    samples_per_round: int | None = Field(None, ge=1, description="adaptive, budget: per prompt; null: the group size")
+    backfill_rounds: int = Field(4, ge=1, description="maximum sampling rounds per step")
+    samples_per_round: int | None = Field(
+        None, ge=1, description="adaptive, budget: samples per prompt and round; null: the group size"
+    )
     retire_at: float | None = Field(None, gt=0, le=1, description="pass rate at which a prompt leaves training")
     sample_filter: Literal["none", "positive"] = Field(
         "none", description="positive: rejection sampling, only correct samples"
@@ -83,7 +85,9 @@ class RecipeFields(BaseModel):
     group_hook: str | None = Field(
         None, pattern=f"^{FUNCTION}$", description="custom module:function that adds samples to a graded group"
     )
-    max_added: int | None = Field(None, ge=1, description="group_hook: most samples per group; null: the group size")
+    max_added: int | None = Field(
+        None, ge=1, description="group_hook: maximum added samples per group; null: the group size"
+    )
     dropped: Literal["remove", "zero"] = Field(
         "remove", description="whether dropped samples leave the denominator, or count with zero advantage"
     )
@@ -105,7 +109,7 @@ class RecipeFields(BaseModel):
         "none", description="advantage normalization"
     )
     std_ddof: Literal[0, 1] = Field(1, description="1: Bessel's correction")
-    scale_eps: float = Field(1e-6, gt=0, description="added to the divisor")
+    scale_eps: float = Field(1e-6, gt=0, description="epsilon added to the divisor of scale")
     advantage_clip: float | None = Field(None, gt=0, description="largest absolute advantage")
     reward_coef: float = Field(1.0, ge=0, description="weight of reward advantages; 0: distillation only")
     entropy_share: float = Field(1.0, gt=0, le=1, description="train on this fraction of highest-entropy tokens")
@@ -152,7 +156,7 @@ class RecipeFields(BaseModel):
     off_policy_limit: float | None = Field(
         None,
         gt=0,
-        description="mask negative-advantage responses whose mean log-prob fell by more nats since sampling",
+        description="mask negative-advantage responses whose mean log-prob fell by more than this since sampling",
     )
     dual_clip: float | None = Field(None, gt=1, description="dual-clip PPO's ratio cap for negative advantages")
     sapo_tau_positive: float = Field(1.0, gt=0, description="gate temperature, positive advantages")
@@ -220,7 +224,7 @@ class RecipeFields(BaseModel):
     kl_top_k: int | None = Field(
         None,
         ge=1,
-        description="in the loss, the exact KL over a served teacher's k likeliest tokens and the rest as one",
+        description="in the loss, the exact KL over a served teacher's k likeliest tokens and one bucket for the rest",
     )
     kl_target: float | None = Field(
         None,
@@ -235,7 +239,7 @@ class RecipeFields(BaseModel):
         None, description="settings of the custom functions, by parameter, or by function and then parameter"
     )
     call_convention: Literal["by_name", "46ba7b60", "edf48da"] = Field(
-        "by_name", description="a release: custom functions are called as it did, as in a run that began with it"
+        "by_name", description="how custom functions get their arguments: by name, or as in the named release"
     )
 
     @classmethod

@@ -71,8 +71,8 @@ def try_objective(recipe: Recipe, has_reference: bool, of_step: Offered | None =
         )
     if not torch.equal(values, repeated):
         warn_once(
-            f"{function} gives other values when it is called again, so ranks that share a response may disagree, and "
-            "a resume won't repeat the run; seed its random numbers by step, and keep its state in a callback",
+            f"{function} is not deterministic, so ranks that share a response may disagree, and a resume won't repeat "
+            "the run; seed its random numbers by step, and keep its state in a callback",
             function.key,
         )
     if of_step is None and not any(slope.any() for slope in slopes):

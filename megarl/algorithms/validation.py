@@ -101,8 +101,8 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     among_kept = ("batch_token_mean", "critic", *(CENTRED if r.samples_on else ()))
     if r.sample_filter == "positive" and r.baseline in among_kept:
         yield (
-            f"recipe.baseline={r.baseline} compares what recipe.sample_filter=positive keeps, all correct; use "
-            f"{'pool_mean' if r.samples_on else 'none, or mean'}"
+            f"recipe.baseline={r.baseline} compares only correct samples, as recipe.sample_filter=positive keeps no "
+            f"others; use {'pool_mean' if r.samples_on else 'none, or mean'}"
         )
     if r.objective == "dpo" and r.overlong == "soft":
         yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo ignores; use overlong=mask"
@@ -157,7 +157,9 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     if r.reward_coef == 0 and (r.kl_coef == 0 or r.kl_in == "loss" and not r.kl_top_k):
         yield "recipe.reward_coef=0 leaves nothing to learn; use it with kl_coef > 0 and kl_in=advantage or reward"
     if r.length_penalty and r.scale == "group_mean":
-        yield "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another"
+        yield (
+            "recipe.scale=group_mean divides by the mean reward, which recipe.length_penalty lowers; use another scale"
+        )
     if r.whitens and r.dropped == "zero" and (r.group_filter, r.sample_filter, r.filter) != ("none", "none", None):
         yield f"recipe.{r.token_fields[0]} gives dropped samples advantages, too; use dropped=remove with its filter"
     if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef and r.token_objective is None:
@@ -165,6 +167,9 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     if r.baseline == "pool_mean" and not r.samples_on:
         yield "recipe.baseline=pool_mean is the mean over adaptive rounds; use backfill=adaptive, or baseline=mean"
     if r.backfill == "resample" and r.group_filter == "none" and not r.filter:
-        yield "recipe.backfill=resample replaces dropped prompts, but recipe.group_filter=none drops none; use both"
+        yield (
+            "recipe.backfill=resample replaces dropped prompts, but recipe.group_filter=none drops none; use "
+            "group_filter=both"
+        )
     if r.backfill == "resample" and r.dropped == "zero":
         yield "recipe.backfill=resample replaces dropped prompts, but dropped=zero keeps them; use dropped=remove"

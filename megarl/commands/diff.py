@@ -164,12 +164,14 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
         table.add_row(name, f"{difference.mean():.2g}", f"{difference.max():.2g}")
     console.print(table)
     if rounding is not None:
-        console.print(f"transformers is in fp32 here; its own rounding is how far it is from that in {precision}")
+        console.print(
+            f"transformers runs in fp32 here; its own rounding is the difference between fp32 and {precision}"
+        )
     elif dtype != torch.float32 and (parted or not agree):
         console.print("this may be transformers' own rounding: there is too little memory to run it in fp32")
     if parted:
         where, size = parted
-        console.print(f"learner and transformers diverge at the {where}: its output differs by {size:.1%} of its size")
+        console.print(f"learner and transformers diverge at the {where}: its output has a relative error of {size:.1%}")
     else:
         console.print("no part of the learner's model differs from transformers' by more than rounding")
     if not agree:

@@ -110,12 +110,16 @@ def versions() -> Finding:
         return Finding(", ".join(wrong), "fails", f"pip install {' '.join(right)}" * bool(right))
     if changed := [key for key, target in TARGETS.items() if target.library in installed and change_of(key)]:
         fix = "; ".join(dict.fromkeys(installation(TARGETS[key].library) for key in changed))
-        return Finding(f"runs that need these are refused, as they have changed: {', '.join(changed)}", "warning", fix)
+        return Finding(
+            f"these library internals have changed, so runs that need them are refused: {', '.join(changed)}",
+            "warning",
+            fix,
+        )
     if others := untested(installed):
         fix = f"if a run fails, {'; '.join(map(installation, others))}"
         return Finding(f"untested: {', '.join(map(described, others))}", "warning", fix)
     if "megarl" not in found:
-        fix = "to have all checked, run in the checkout: pip install --no-deps -e ."
+        fix = "to check all dependencies, run in the checkout: pip install --no-deps -e ."
         return Finding(_listed(found), "warning", fix)
     return Finding(_listed(found))
 
@@ -182,7 +186,7 @@ def network() -> Finding:
     except socket.gaierror:
         return Finding(f"hostname {host} does not resolve", "warning", "for several nodes: add it to /etc/hosts")
     except OSError:
-        return Finding(f"port {PORT} is taken", "warning", "for several nodes: set MASTER_PORT to another")
+        return Finding(f"port {PORT} is taken", "warning", "for several nodes: set MASTER_PORT to another port")
     return Finding(f"{host} resolves, ports are free")
 
 
@@ -229,7 +233,10 @@ def gpus() -> Finding:
         fix = f"to use them, install the GPU build as in {INSTALLATION}"
         return Finding(f"{here}; this torch is a CPU-only build", "warning", fix)
     why = said[0].message if said else "torch finds none"
-    fix = "install a newer driver; or for an A100 or H100 NVIDIA's cuda-compat-13-0, its folder in LD_LIBRARY_PATH"
+    fix = (
+        "install a newer driver; or, for an A100 or H100, install NVIDIA's cuda-compat-13-0 and add its folder to "
+        "LD_LIBRARY_PATH"
+    )
     return Finding(f"{here}; {why}", "fails", fix)
 
 
@@ -251,7 +258,7 @@ def layers() -> Finding:
     if uses_transformer_engine(torch.bfloat16):
         return Finding("Transformer Engine's in bf16 and fp8 where it has a kernel for the model, else megarl's own")
     if find_spec("transformer_engine"):
-        why = f"before Hopper Transformer Engine's attention needs flash-attn, {FLASH_ATTENTION} or older"
+        why = f"on GPUs before Hopper, Transformer Engine's attention needs flash-attn, {FLASH_ATTENTION} or older"
         fix = f"pip install --no-build-isolation flash-attn=={FLASH_ATTENTION}"
         return Finding(f"megarl's own, which are slower: {why}", "warning", fix)
     fix = f"install it as in {INSTALLATION}"
@@ -335,7 +342,7 @@ def between_nodes() -> Finding:
     if not (chosen := [name for name, port in active if is_selected(name, port)]):
         return tcp("NCCL_IB_HCA selects no active port", f"unset it, or name {', '.join(name for name, _ in active)}")
     if not plugin and all((ADAPTERS / name / "device/driver").resolve().name == "efa" for name in chosen):
-        return tcp("EFA needs a plugin of NCCL", "install aws-ofi-nccl, with its folder in LD_LIBRARY_PATH")
+        return tcp("EFA needs an NCCL plugin", "install aws-ofi-nccl, with its folder in LD_LIBRARY_PATH")
     found = f"RDMA on {', '.join(dict.fromkeys(chosen))}" + f", with NCCL's plugin {plugin}" * bool(plugin)
     if (limit := pinnable_bytes()) < GIB:
         fix = "ulimit -l unlimited; in a container: --ulimit memlock=-1, or the capability IPC_LOCK"

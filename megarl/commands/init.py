@@ -123,7 +123,7 @@ def write_config(model: str, data: str, out: Path, gpus: int | None = None, subs
         raise
     why = "torch can't use the GPUs here, as megarl doctor says" if unusable_gpus() else "there is no GPU here"
     where = f" ({why}; --gpus 8 is for a machine with eight)" if is_here and not gpus else ""
-    said = f"{out}, for {machine}{where}: {found}. Look it through, then megarl doctor {out} and megarl train {out}"
+    said = f"{out}, for {machine}{where}: {found}. Review it, then run megarl doctor {out} and megarl train {out}"
     return f"{said}\n{notice}" if notice else said
 
 
@@ -170,7 +170,7 @@ def _image_keys(data: str, rows: list[Row], prompt: str, folder: Path | str) -> 
 
 def _check_is_new(out: Path) -> None:
     if out.exists() or out.is_symlink() or not out.parent.is_dir():
-        why = "is here already" if out.parent.is_dir() else f"can't be written: there is no folder {out.parent}"
+        why = "already exists" if out.parent.is_dir() else f"can't be written: there is no folder {out.parent}"
         raise UserError(f"{out} {why}; name another with --out")
 
 

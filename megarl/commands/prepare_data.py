@@ -105,8 +105,8 @@ def _parser(name: str) -> argparse.ArgumentParser:
         help="pass-rate range of the problems to keep (default: 0.01 0.99, those solved sometimes)",
     )
     split = parser.add_argument_group("splitting")
-    split.add_argument("--eval-fraction", type=_fraction, default=0.0, metavar="F", help="share to hold out")
-    split.add_argument("--seed", type=int, default=0, help="of the split")
+    split.add_argument("--eval-fraction", type=_fraction, default=0.0, metavar="F", help="fraction to hold out")
+    split.add_argument("--seed", type=int, default=0, help="random seed of the split")
     return parser
 
 
@@ -117,7 +117,7 @@ def _job(options: argparse.Namespace) -> Preparation:
     for option in ("subset", "split"):
         if getattr(options, option) and is_file_name(options.source):
             raise UserError(
-                f"--{option} {getattr(options, option)}: {options.source} is a file; that is for hub data sets"
+                f"--{option} {getattr(options, option)}: {options.source} is a file; this option is for hub data sets"
             )
     preset = options.preset or (options.source.partition("@")[0] if named else "generic")
     columns = (options.problem_column, options.answer_column, options.answer_rule)
@@ -241,7 +241,10 @@ def _show(job: Preparation, manifest: dict, config: str | None) -> None:
     console = PlainConsole(soft_wrap=True)
     console.print(table)
     if manifest["duplicates_with_another_answer"]:
-        console.print(f"{manifest['duplicates_with_another_answer']} duplicates have another answer than the first one")
+        console.print(
+            f"{manifest['duplicates_with_another_answer']} duplicates have a different answer from their first "
+            "occurrence"
+        )
     with job.out.open(encoding="utf-8") as file:
         has_answers = "answer" in json.loads(file.readline())
     console.print(f"train with data.train={job.out}{_overrides(config, has_answers)}")

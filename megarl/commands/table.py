@@ -154,7 +154,7 @@ def _init(options: argparse.Namespace) -> None:
             raise UserError(f"megarl init {options.name} DATA: the problems to train it on are missing")
         copy = copy_config(options.name)
         command = next((command for command in ("study", "eval", "sft") if command in options.name), "train")
-        print(f"{copy} is here; edit it, then megarl {command} {copy}")
+        print(f"wrote {copy}; edit it, then run megarl {command} {copy}")
         return
     from megarl.commands.init import write_config
 
@@ -228,9 +228,9 @@ def _plan_arguments(parser: Parser) -> None:
     parser.add_argument("--gpu", type=str.lower, default="h100", help=f"{', '.join(GPUS)}; default: %(default)s")
     for name in ("prompt", "response"):
         parser.add_argument(
-            f"--{name}-tokens", type=int, metavar="N", help=f"mean of a {name}; default: half the limit"
+            f"--{name}-tokens", type=int, metavar="N", help=f"mean length of a {name}; default: half the limit"
         )
-    parser.add_argument("--tool-tokens", type=int, metavar="N", help="of a response's tokens, those that tools write")
+    parser.add_argument("--tool-tokens", type=int, metavar="N", help="mean tokens of tool results per response")
     parser.add_argument(
         "--acceptance", type=float, metavar="X", help="tokens per decode step with drafts, from tools/bench/drafts.py"
     )

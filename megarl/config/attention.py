@@ -58,14 +58,14 @@ def missing_kernel(arch: Architecture, learner: LearnerConfig, kernels: Kernels)
         if kernels.deterministic:
             return "cuDNN has no deterministic attention with sinks"
         if arch.head_dim not in SINK_HEADS:
-            return f"cuDNN's gradient of attention sinks is wrong with heads of {arch.head_dim}"
+            return f"cuDNN's gradient of attention sinks is wrong with head_dim={arch.head_dim}"
     if arch.head_dim <= 128:
         return None
     by_cudnn = has_hopper and arch.head_dim <= 256  # also for MLA: Megatron pads packed values to the keys' size
     by_flash = kernels.flash and not arch.sinks and arch.head_dim <= (256 if kernels.capability in WIDE_FLASH else 192)
     if (by_cudnn and backend != "flash") or (by_flash and backend != "fused"):
         return None
-    return f"neither cuDNN nor an installed flash-attn trains heads of {arch.head_dim} on this GPU"
+    return f"neither cuDNN nor an installed flash-attn can train with head_dim={arch.head_dim} on this GPU"
 
 
 def check_deterministic(arch: Architecture, learner: LearnerConfig, kernels: Kernels, gpu_bytes: int) -> None:

@@ -42,7 +42,9 @@ class Sections(Section):
     reward: RewardConfig = RewardConfig()
     eval: Controlled[EvalConfig] = EvalConfig()
     teacher: TrainingOnly[TeacherConfig | None] = Field(None, description="a served KL reference; null: none")
-    tasks: Controlled[dict[str, TaskConfig]] = Field({}, description="name -> task; empty: the sections above are one")
+    tasks: Controlled[dict[str, TaskConfig]] = Field(
+        {}, description="name -> task; empty: the sections above define a single task"
+    )
 
     @model_validator(mode="before")
     @classmethod

@@ -22,8 +22,8 @@ def contradictions(config: Sections) -> Iterator[str]:
         )
     if recipe.samples_per_round and recipe.samples_per_round * recipe.backfill_rounds < n:
         yield (
-            f"recipe.samples_per_round={recipe.samples_per_round} in recipe.backfill_rounds="
-            f"{recipe.backfill_rounds} rounds cannot reach schedule.samples_per_prompt={n}; raise one, or lower that"
+            f"recipe.samples_per_round={recipe.samples_per_round} in recipe.backfill_rounds={recipe.backfill_rounds} "
+            f"rounds cannot reach schedule.samples_per_prompt={n}; raise one of them, or lower samples_per_prompt"
         )
     truncated = config.rollout.truncates_alone
     masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
@@ -36,9 +36,9 @@ def contradictions(config: Sections) -> Iterator[str]:
         )
     if (truncated or config.rollout.sampling_mask) and recipe.kl_coef and recipe.kl_in != "loss":
         yield (
-            f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: recipe.kl_in="
-            f"{recipe.kl_in} compares the reference with what the sampler has renormalised, which penalises every "
-            f"token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}"
+            f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: "
+            f"recipe.kl_in={recipe.kl_in} compares the reference with the sampler's renormalised log-probs, which "
+            f"penalises every token; use top_p=1 and top_k=0{' and sampling_mask=false' * (not truncated)}"
             + ", or recipe.kl_in=loss"
             * bool(recipe.reward_coef)  # without rewards, that would leave nothing to learn
         )
@@ -146,8 +146,8 @@ def _taught(config: Sections) -> Iterator[str]:
             yield f"recipe.kl_top_k={recipe.kl_top_k} needs a served teacher; set teacher.url and teacher.model"
         if recipe.reward_coef == 0 and config.model.reference is None:
             yield (
-                f"recipe {recipe.name} learns from model.reference alone, which is null: the policy itself; name a "
-                "teacher's folder, or set teacher.url"
+                f"recipe {recipe.name} learns from model.reference alone, which is null and so means the policy "
+                "itself; name a teacher's folder, or set teacher.url"
             )
         return
     if not recipe.needs_reference and not config.run.track_kl:
@@ -216,8 +216,8 @@ def _engines(config: Sections) -> Iterator[str]:
     corrected = recipe.mismatch != "none" or recipe.old_policy == "rollout" and recipe.off_policy_fields
     if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
         yield (
-            f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would take "
-            f"for the learner's; set {_correction(recipe)}, or another correction"
+            f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would "
+            f"treat as the learner's; set {_correction(recipe)}, or another correction"
         )
     if rollout.quantization != "none" and config.model.precision == "fp32":
         yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
@@ -239,17 +239,17 @@ def _stale(config: Sections) -> Iterator[str]:
         )
     if update == "carry_over" and config.rollout.placement != "colocated":
         yield (
-            "rollout.weight_update=carry_over is for engines that sleep, which those of rollout.placement="
-            f"{config.rollout.placement} never do; use weight_update=in_flight"
+            "rollout.weight_update=carry_over is for engines that sleep, but with "
+            f"rollout.placement={config.rollout.placement} they never do; use weight_update=in_flight"
         )
     if update != "drain" and not behind:
         yield (
-            f"rollout.weight_update={update} interrupts responses, but with schedule.max_staleness=0 none are being "
-            "generated then; use max_staleness of at least 1, or weight_update=drain"
+            f"rollout.weight_update={update} interrupts responses, but with schedule.max_staleness=0 none are in "
+            "progress during a weight sync; use max_staleness of at least 1, or weight_update=drain"
         )
     if partial is not None and update != "drain":
         yield (
-            f"schedule.partial_rollouts={partial} is for rollout.weight_update=drain: {update} waits for no tokens; "
+            f"schedule.partial_rollouts={partial} is for rollout.weight_update=drain, and has no effect with {update}; "
             "use drain, or partial_rollouts=null"
         )
     if not behind or recipe.objective == "dpo":  # DPO learns from any policy's samples
@@ -257,13 +257,13 @@ def _stale(config: Sections) -> Iterator[str]:
     if not recipe.off_policy_fields and schedule.epochs > 1:
         yield (
             f"schedule.max_staleness={behind} with schedule.epochs={schedule.epochs}: recipe {recipe.name} has no "
-            "ratio to the policy that sampled; use epochs=1, max_staleness=0, or recipe.ratio=token with a clip"
+            "importance ratio to the sampling policy; use epochs=1, max_staleness=0, or recipe.ratio=token with a clip"
         )
     if recipe.off_policy_fields and recipe.old_policy == "trainer" and recipe.mismatch == "none":
         simpler = "recipe.old_policy=rollout, or " * (recipe.rejection == "none")  # a rejection excludes it
         yield (
-            f"schedule.max_staleness={behind}: recipe {recipe.name} takes its ratio against the policy that begins the "
-            f"step, which is not the one that sampled; use {simpler}{_correction(recipe)}"
+            f"schedule.max_staleness={behind}: recipe {recipe.name} takes its importance ratio against the policy at "
+            f"the start of the step, not the sampling policy; use {simpler}{_correction(recipe)}"
         )
 
 
@@ -282,6 +282,9 @@ def _images(config: Sections) -> Iterator[str]:
     if any(task.teacher for task in config.of_tasks.values()):
         yield "data.images=true: a served teacher wouldn't see the images; remove teacher"
     for name in filter(config.rollout.vllm.__contains__, OF_PIXELS):
-        yield f"rollout.vllm.{name} would give engines other pixels than the learner; use data.image_processor"
+        yield (
+            f"rollout.vllm.{name} would make engines and learner preprocess images differently; use "
+            "data.image_processor"
+        )
     for name in {config.data.image_key or "image", config.data.image_key or "images"} & set(config.data.columns):
         yield f"data.columns has {name}, but rewards and environments get a row's images as `images`; remove it"

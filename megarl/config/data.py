@@ -23,7 +23,7 @@ class DataConfig(Section):
     )
     train_split: TrainingOnly[str] = Field("train", description="split of a hub data set or folder to train on")
     train_limit: TrainingOnly[int | None] = Field(None, ge=1, description="use the first N problems of each source")
-    shuffle: TrainingOnly[bool] = Field(True, description="a new order in every epoch; false: that of the source")
+    shuffle: TrainingOnly[bool] = Field(True, description="reshuffle in every epoch; false: keep the source's order")
     eval: str | list[str] | dict[str, str] | None = Field(
         None,
         description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"
@@ -70,7 +70,7 @@ class DataConfig(Section):
     )
     chat_template: bool = Field(False, description="wrap the prompt in the tokenizer's chat template")
     chat_template_kwargs: dict[str, bool | int | float | str] = Field(
-        {}, description="values for the chat template's own switches, e.g. {enable_thinking: false}"
+        {}, description="values of the chat template's variables, e.g. {enable_thinking: false}"
     )
     chat_rendering: Literal["vllm", "transformers"] = Field(
         "vllm",
@@ -82,7 +82,7 @@ class DataConfig(Section):
     )
     max_prompt_tokens: int = Field(1024, ge=1, description="longer prompts are dropped and counted")
     images: bool = Field(False, description="rows and tools may have images; loads the model's vision encoder, frozen")
-    image_key: str | None = Field(None, description="column of a row's image or images; null: images or image")
+    image_key: str | None = Field(None, description="column of a row's image or images; null: `images` or `image`")
     image_processor: dict[str, Any] = Field(
         {}, description="changes to the model's image processor, e.g. {do_image_splitting: false}"
     )
@@ -130,7 +130,7 @@ class DataConfig(Section):
     def _columns_have_names(cls, columns: list[str]) -> list[str]:
         names = [column.rpartition(".")[2] for column in columns]
         if twice := [column for column, name in zip(columns, names, strict=True) if names.count(name) > 1]:
-            raise ValueError(f"{' and '.join(twice)} would have one name; take the column that holds both")
+            raise ValueError(f"{' and '.join(twice)} would get the same name; list their parent column instead")
         return columns
 
     @field_validator("eval", mode="before")
@@ -144,7 +144,7 @@ class DataConfig(Section):
         if wrong := [name for name in names if name == "mean" or not re.fullmatch(r"[\w.-]+", name)]:
             raise ValueError(f"{wrong[0]} can't be the name of a set; use letters, digits, _, - and ., and not mean")
         if twice := sorted({name for name in names if names.count(name) > 1}):
-            raise ValueError(f"{twice[0]} is given twice; name them apart, e.g. {twice[0]}_b=SOURCE")
+            raise ValueError(f"{twice[0]} is given twice; give them different names, e.g. {twice[0]}_b=SOURCE")
         return value
 
     @field_validator("eval")

@@ -21,11 +21,13 @@ class McpServerConfig(Section):
 
     command: PathText | None = Field(None, description="program that serves MCP on its standard input and output")
     args: list[str] = Field([], description="its arguments")
-    env: dict[str, str] = Field({}, description="its environment variables; ${NAME} is one of megarl's")
+    env: dict[str, str] = Field({}, description="its environment variables; ${NAME} is read from megarl's environment")
     url: str | None = Field(
-        None, pattern=r"^(https?://|\$\{)", description="of a running server (streamable HTTP); ${NAME} is a variable"
+        None,
+        pattern=r"^(https?://|\$\{)",
+        description="URL of a running server (streamable HTTP); ${NAME} is an environment variable",
     )
-    headers: dict[str, str] = Field({}, description="of each request to it; ${NAME} is an environment variable")
+    headers: dict[str, str] = Field({}, description="HTTP headers of each request; ${NAME} is an environment variable")
     tools: list[str] = Field([], description="the tools that the policy gets; empty: all")
 
 
@@ -35,7 +37,9 @@ class SandboxConfig(Section):
     seconds: float = Field(5.0, gt=0, description="CPU time; wall time is limited to three times that")
     memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
     processes: int = Field(16, ge=1, le=1024, description="processes and threads")
-    output_characters: int = Field(2000, ge=2, description="of a result; the middle of a longer one is left out")
+    output_characters: int = Field(
+        2000, ge=2, description="length limit of a result; longer ones are cut in the middle"
+    )
     python: str | None = Field(
         None, description="interpreter; null: the worker's if the sandbox's user can run it, else the system's"
     )
@@ -45,7 +49,9 @@ class SandboxConfig(Section):
 class VerifiersConfig(Section):
     """An environment of the verifiers library, which environment.python has."""
 
-    taskset: str = Field(min_length=1, description="its id: an installed package, or a module in the working folder")
+    taskset: str = Field(
+        min_length=1, description="task set id: an installed package, or a module in the working folder"
+    )
     env: dict[str, JsonValue] = Field(
         {}, description="verifiers' own `env` settings; agents default to the null harness and the subprocess runtime"
     )
@@ -53,7 +59,9 @@ class VerifiersConfig(Section):
     allow_code_execution: bool = Field(
         False, description="allow a harness that executes the model's output in the subprocess runtime, unsandboxed"
     )
-    concurrency: Runtime[int] = Field(8, ge=1, description="episodes that a worker plays at a time, each in processes")
+    concurrency: Runtime[int] = Field(
+        8, ge=1, description="concurrent episodes per worker, each with its own processes"
+    )
 
     @field_validator("env")
     @classmethod
@@ -88,12 +96,14 @@ class EnvironmentConfig(Section):
     max_tool_rounds: int | None = Field(
         None, ge=1, description="turns whose tool calls are answered; null: until the episode's tokens are used up"
     )
-    sandbox: SandboxConfig = Field(SandboxConfig(), description="for the tool python: its limits")
-    verifiers: VerifiersConfig | None = Field(None, description="an environment of that library: taskset, env, agent")
+    sandbox: SandboxConfig = Field(SandboxConfig(), description="limits of the tool `python`")
+    verifiers: VerifiersConfig | None = Field(
+        None, description="an environment of the verifiers library: taskset, env, agent"
+    )
     python: Runtime[PathText | None] = Field(
         None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
     )
-    seconds: float = Field(60, gt=0, description="limit for the environment's answer; slower episodes are masked out")
+    seconds: float = Field(60, gt=0, description="timeout for the environment's reply; slower episodes are masked out")
     tool_parser: str = Field(
         "auto",
         min_length=1,
@@ -158,7 +168,7 @@ class EnvironmentConfig(Section):
     @classmethod
     def _environment_exists(cls, name: str | None) -> str | None:
         if name is not None and name not in ENVIRONMENTS and not re.fullmatch(FUNCTION, name):
-            raise ValueError(f"there is {', '.join(ENVIRONMENTS)}, or a function of yours as module:function")
+            raise ValueError(f"expected {', '.join(ENVIRONMENTS)}, or a function of yours as module:function")
         return name
 
     @field_validator("tools", mode="before")
@@ -170,7 +180,9 @@ class EnvironmentConfig(Section):
     @classmethod
     def _tools_exist(cls, tools: list[str]) -> list[str]:
         if wrong := [name for name in tools if name != "python" and not re.fullmatch(FUNCTION, name)]:
-            raise ValueError(f"{wrong[0]!r} is no tool; list python, or functions of yours: [module:one, module:two]")
+            raise ValueError(
+                f"{wrong[0]!r} is not a tool; list python, or functions of yours: [module:one, module:two]"
+            )
         return tools
 
     @field_validator("factory")
@@ -185,7 +197,7 @@ class EnvironmentConfig(Section):
     @model_validator(mode="after")
     def _is_one_environment(self) -> EnvironmentConfig:
         if (self.name or self.verifiers) and len(self._settings) > 1:
-            raise UserError(f"{self._settings[0]} and {self._settings[1]} both answer the policy; remove one")
+            raise UserError(f"{self._settings[0]} and {self._settings[1]} both define the environment; remove one")
         if self.error_score is not None and not self.name:
             raise UserError("environment.error_score is for the exceptions of environment.name; remove it")
         for name, server in self.mcp_servers.items():
@@ -195,8 +207,8 @@ class EnvironmentConfig(Section):
                 raise UserError(f"environment.mcp_servers.{name}: set either command (args, env) or url (headers)")
         if "python" in self.tools and 3 * self.sandbox.seconds >= self.seconds:
             raise UserError(
-                f"environment.sandbox.seconds={self.sandbox.seconds:g} lets a program outlast environment.seconds="
-                f"{self.seconds:g}; raise that above {3 * self.sandbox.seconds:g}"
+                f"environment.sandbox.seconds={self.sandbox.seconds:g} lets a program outlast "
+                f"environment.seconds={self.seconds:g}; raise environment.seconds above {3 * self.sandbox.seconds:g}"
             )
         return self
 

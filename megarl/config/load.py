@@ -190,7 +190,7 @@ def _check_comment(path: Path, key: Any, line: int, comment: str) -> None:
     """Refuse a text that ends at ##, which hardly begins a comment. Warn unless a comment is set off as usual."""
     is_usual = comment[:2].isspace() and comment.lstrip().startswith("# ")
     if str(key).rpartition(".")[2] in FREE_TEXTS and not is_usual:
-        words = f"{path}, line {line}: YAML takes {comment.strip():.40} for a comment, not for a part of {key}"
+        words = f"{path}, line {line}: YAML reads {comment.strip():.40} as a comment, not as part of {key}"
         if comment.startswith(" ##"):
             raise UserError(f"{words}; put the text in single quotes")
         warn_for_job([f"{words}; to keep it, put the text in single quotes"])

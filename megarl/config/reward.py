@@ -20,14 +20,16 @@ REWARDS = tuple(REGISTRY)
 class JudgeConfig(Section):
     """An LLM judge or a reward model behind an OpenAI-compatible URL."""
 
-    url: Runtime[str] = Field(description="base URL, such as http://judge:8000/v1; ${NAME} is a variable")
+    url: Runtime[str] = Field(description="base URL, such as http://judge:8000/v1; ${NAME} is an environment variable")
     model: str = Field(min_length=1, description="model name on that server")
     api: Literal["chat", "classify"] = Field(
         "chat", description="chat: an LLM writes a score; classify: a reward model behind vLLM's /classify"
     )
     api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
     prompt: str | None = Field(
-        None, description="with {response}, {problem}, {answer} and any {column}; null: is the final answer right?"
+        None,
+        description="template with {response}, {problem}, {answer} and any {column}; null: asks whether the final "
+        "answer is right",
     )
     pattern: str | None = Field(
         None, description="regular expression whose group is the score, or yes or no; null: 'Score: N' at the end"
@@ -75,7 +77,7 @@ class CodeConfig(Section):
     seconds: float = Field(5.0, gt=0, description="CPU time of each test; wall time is limited to three times that")
     memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
     processes: int = Field(16, ge=1, le=1024, description="processes and threads")
-    output_mib: int = Field(16, ge=1, description="output, and files in /tmp")
+    output_mib: int = Field(16, ge=1, description="size limit of the output and of files in /tmp")
     python: str | None = Field(
         None, description="interpreter; null: megarl's if the sandbox's user can run it, else the system's"
     )
@@ -91,7 +93,7 @@ class RewardConfig(Section):
         1.0, description="score from which a response counts as correct in filters and pass rates; null: scores only"
     )
     correct_term: Controlled[str | None] = Field(
-        None, description="the term of a sum whose unweighted score decides that; sum or null: the whole sum"
+        None, description="the term of a sum whose unweighted score decides correctness; sum or null: the whole sum"
     )
     truncated_score: Controlled[float | None] = Field(
         None, description="score of a truncated response; null: 0, or that of a finished wrong one if it is lower"
@@ -130,7 +132,7 @@ class RewardConfig(Section):
     def _reward_exists(cls, name: str) -> str:
         for part in terms(name):
             if part not in REWARDS and not re.fullmatch(FUNCTION, part):
-                raise ValueError(f"there is {', '.join(REWARDS)}, or a function of yours as module:function")
+                raise ValueError(f"expected {', '.join(REWARDS)}, or a function of yours as module:function")
         return name
 
     @model_validator(mode="after")
@@ -144,8 +146,8 @@ class RewardConfig(Section):
             raise UserError(f"reward.grade_truncated is for a function of yours, not for {self.name}; remove it")
         if self.correct_term not in (None, "sum", *terms(self.name)):
             raise UserError(
-                f"reward.correct_term={self.correct_term} is no term of reward.name; use {', '.join(terms(self.name))} "
-                "or sum"
+                f"reward.correct_term={self.correct_term} is not a term of reward.name; use "
+                f"{', '.join(terms(self.name))} or sum"
             )
         if self.correct_term and self.correct_at is None:
             raise UserError(f"reward.correct_term={self.correct_term} needs a threshold; set reward.correct_at")

@@ -68,15 +68,13 @@ class RolloutConfig(Section):
         0,
         ge=0,
         le=8,
-        description="the most draft tokens per decode step, from the checkpoint's MTP head or else from n-grams; "
-        "samples keep the policy's distribution; 0: off (GPU only)",
+        description="speculative decoding: maximum draft tokens per step, from the checkpoint's MTP head or else from "
+        "n-grams; samples keep the policy's distribution; 0: off (GPU only)",
     )
     temperature: TrainingOnly[float] = Field(
         1.0, gt=0, le=2, description="sampling temperature, also of the learner's log-probs; raised to at least 0.01"
     )
-    top_p: TrainingOnly[float] = Field(
-        1.0, gt=0, le=1, description="sample from the likeliest tokens of this probability; 1: off"
-    )
+    top_p: TrainingOnly[float] = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
     top_k: TrainingOnly[int] = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
     sampling_mask: TrainingOnly[bool] = Field(
         False,
@@ -95,7 +93,7 @@ class RolloutConfig(Section):
         None, gt=0, lt=1, description="share of a GPU's memory per engine; null: 0.4 if colocated, else 0.9 (GPU only)"
     )
     enforce_eager: Runtime[bool] = Field(
-        False, description="do without CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"
+        False, description="disable CUDA graphs: ready up to a minute sooner, slower to generate (GPU only)"
     )
     kv_cache_gib: Changeable[int] = Field(1, ge=1, description="largest size of an engine's KV cache (CPU only)")
     cpu_threads: Runtime[int] = Field(1, ge=1, description="threads of each engine (CPU only)")
@@ -112,13 +110,13 @@ class RolloutConfig(Section):
         300, gt=0, description="kill and restart an engine that has work but generates no token for this long"
     )
     bucket_mib: Runtime[int] = Field(
-        256, ge=1, description="most that a GPU sends or receives in one round of a weight sync; it keeps two buffers"
+        256, ge=1, description="bucket size of a weight sync; each GPU keeps two buffers of this size"
     )
     verify_every: Runtime[int] = Field(
         50,
         ge=0,
-        description="after every so many weight syncs, check that the engines' weights stay unchanged until the next; "
-        "0: never. Syncs themselves are always checksummed",
+        description="after every Nth weight sync, check that the engines' weights stay unchanged until the next; 0: "
+        "never. Syncs themselves are always checksummed",
     )
     damaged_weights: Changeable[Literal["end", "reload"]] = Field(
         "end",
@@ -126,7 +124,10 @@ class RolloutConfig(Section):
         "samples since the previous check may come from damaged weights",
     )
     max_logprob_difference: Runtime[float | None] = Field(
-        None, gt=0, description="stop above this mean |log-prob difference| of engine and learner; null: by precision"
+        None,
+        gt=0,
+        description="limit on the mean |log-prob difference| of engine and learner; above it, samples are regenerated, "
+        "then the engine is restarted, and if that fails the run stops; null: depends on the precision",
     )
     vllm: Runtime[VllmArguments] = Field(
         {}, description="further arguments of vllm.LLM, such as max_num_batched_tokens"
@@ -153,7 +154,9 @@ class RolloutConfig(Section):
                 f"rollout.top_k={USUAL_TOP_K}"
             )
         if "quantization_config" in self.vllm and self.quantization == "none":
-            raise UserError("rollout.vllm.quantization_config refines rollout.quantization, which is none; set that")
+            raise UserError(
+                "rollout.vllm.quantization_config refines rollout.quantization, which is none; set rollout.quantization"
+            )
         if self.speculative_tokens and self.vllm.get("speculative_config"):
             raise UserError(
                 "rollout.vllm.speculative_config and rollout.speculative_tokens both choose the drafts; use "
@@ -197,12 +200,12 @@ class EvalConfig(Section):
         1.0,
         ge=0,
         le=2,
-        description="sampling temperature; 0: the likeliest token; others are raised to at least 0.01; "
-        "rollout.temperature, top_p and top_k don't apply",
+        description="sampling temperature; 0: greedy; others are raised to at least 0.01; rollout.temperature, top_p "
+        "and top_k don't apply",
     )
     top_p: float = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
-    max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: that of rollout")
+    max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: rollout.max_response_tokens")
     problems_per_batch: Changeable[int] = Field(
-        64, ge=1, description="megarl eval saves results, and can resume, after each batch of so many problems"
+        64, ge=1, description="megarl eval saves results, and can resume, after each batch of this many problems"
     )

@@ -65,7 +65,9 @@ class RunConfig(Section):
     callbacks: TrainingOnly[list[Annotated[str, Field(pattern=f"^{FUNCTION}$")]]] = Field(
         [], description="module:function of each callback, called on rank 0 after every step or evaluation"
     )
-    callback_arguments: TrainingOnly[dict[str, JsonValue]] = Field({}, description="their settings, by parameter")
+    callback_arguments: TrainingOnly[dict[str, JsonValue]] = Field(
+        {}, description="the callbacks' settings, by parameter"
+    )
 
     @field_validator("profile_steps")
     @classmethod

@@ -17,7 +17,7 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
     if reward.correct_at is None and needs:
         other = "recipe.group_filter=zero_variance" if needs[0].startswith("group_filter") else "recipe=grpo"
         yield (
-            f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts those "
+            f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts correct responses "
             f"({', '.join(needs)}); set a threshold, or {other}"
         )
     if needs and _is_bounded(reward) and (doubt := ambiguity(reward)):
@@ -68,6 +68,7 @@ def penalty_decides(reward: RewardConfig) -> str | None:
     if round(weights[main] + penalties, 9) >= reward.correct_at:
         return None
     return (
-        f"reward.name={reward.name}: a penalty makes a right answer count as wrong, being less than reward.correct_at="
-        f"{reward.correct_at:g}; set reward.correct_term={main}, or confirm it with reward.correct_term=sum"
+        f"reward.name={reward.name}: a penalty makes a right answer count as wrong, because its score falls below "
+        f"reward.correct_at={reward.correct_at:g}; set reward.correct_term={main}, or confirm it with "
+        "reward.correct_term=sum"
     )

@@ -48,5 +48,5 @@ def uncounted_branches(config: Config) -> list[str]:
         return []
     return [
         f"Prefixes are not shared, and the budget covers {1 + max(counts)} full context(s) per episode. An agent that "
-        "rewrites its history, retries or calls sub-agents puts one for each branch into a single micro-batch."
+        "rewrites its history, retries or calls sub-agents puts one context per branch into a single micro-batch."
     ]

@@ -40,7 +40,7 @@ class TaskConfig(Section):
     environment: dict[str, Any] = Field({}, description="keys of environment")
     teacher: dict[str, Any] = Field({}, description="keys of teacher")
     max_response_tokens: int | None = Field(
-        None, ge=1, description="length limit, at most rollout.max_response_tokens; null: that"
+        None, ge=1, description="length limit; at most rollout.max_response_tokens, which is the default"
     )
 
 

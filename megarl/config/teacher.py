@@ -29,7 +29,9 @@ def check_server(section: str, url: str, variable: str) -> None:
 class TeacherConfig(Section):
     """A model that vLLM serves, as the KL's reference."""
 
-    url: Runtime[str] = Field(description="base URL, such as http://teacher:8000/v1; ${NAME} is a variable")
+    url: Runtime[str] = Field(
+        description="base URL, such as http://teacher:8000/v1; ${NAME} is an environment variable"
+    )
     model: str = Field(min_length=1, description="model name on that server")
     api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
     concurrency: Runtime[int] = Field(64, ge=1, le=1000, description="requests in flight")

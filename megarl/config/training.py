@@ -37,7 +37,7 @@ class ScheduleConfig(Section):
         "another; per_round: drawn after each whole round, as in runs that earlier releases began",
     )
     skip_prompts: Changeable[list[str]] = Field(
-        [], description="ids of training prompts that other ones replace, as samples/ and megarl replay name them"
+        [], description="ids of training prompts to skip, as in samples/ and megarl replay; other prompts replace them"
     )
 
 
@@ -50,7 +50,7 @@ class OptimConfig(Section):
     )
     warmup_steps: int = Field(0, ge=0, description="steps of linear warm-up")
     warmup_ratio: float = Field(
-        0.0, ge=0, le=1, description="without warmup_steps: their share of run.steps, rounded up"
+        0.0, ge=0, le=1, description="without warmup_steps: warm-up as a fraction of run.steps, rounded up"
     )
     min_lr_ratio: float = Field(0.0, ge=0, le=1, description="cosine and linear end at this fraction of lr")
     beta1: Checkpointed[float] = Field(0.9, ge=0, lt=1, description="Adam's beta1")

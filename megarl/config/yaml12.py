@@ -103,7 +103,7 @@ class _Builder:
     def _node(self, event: Any, depth: int) -> Any:
         if isinstance(event, events.AliasEvent):
             if event.anchor not in self._anchors:
-                raise InvalidYAML(f"*{event.anchor:.40} names no complete value before it", event.start_mark)
+                raise InvalidYAML(f"*{event.anchor:.40} refers to an undefined or recursive anchor", event.start_mark)
             value, values, characters, levels = self._anchors[event.anchor]
             self._count(event, values, characters, depth + levels)
             return value
@@ -152,7 +152,7 @@ class _Builder:
         """Refuse an empty value with a comment in its place, which begins at `mark`: it may be a text with a #."""
         is_empty = isinstance(event, events.ScalarEvent) and not (event.value or event.style or event.tag)
         if is_empty and comment.match(self._text, mark.index):
-            raise InvalidYAML("nothing stands before the comment: write null, or put the text in quotes", mark)
+            raise InvalidYAML("there is no value before the comment: write null, or put the text in quotes", mark)
 
     def _comment_after(self, event: Any) -> str | None:
         """Return the comment that ends an unquoted scalar, with the space before it."""
@@ -166,7 +166,7 @@ class _Builder:
             tag = next((TAG + name for name, (pattern, _) in CORE.items() if re.fullmatch(pattern, text)), None)
         if tag in (None, "!", TAG + "str"):
             if not is_text(text):
-                raise InvalidYAML("half a character, an escape of \\ud800 to \\udfff alone", event.start_mark)
+                raise InvalidYAML("an unpaired surrogate (\\ud800 to \\udfff)", event.start_mark)
             return text.translate(_SHOW)
         if tag == TAG + "null":
             return None
@@ -193,7 +193,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
 
 
 def _unknown_tag(event: Any) -> InvalidYAML:
-    return InvalidYAML(f"{event.tag:.60} is no tag of YAML 1.2's core schema", event.start_mark)
+    return InvalidYAML(f"{event.tag:.60} is not a tag of YAML 1.2's core schema", event.start_mark)
 
 
 class _Representer(SafeRepresenter):

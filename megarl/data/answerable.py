@@ -108,7 +108,9 @@ class Answerable:
             if not (self._keeps_rows or self._is_sft):
                 raise UnusableRow(f"{where}: reward.name=code can't grade it: {error}") from None
             if not self._is_sft:
-                self._gaps.add(where, "have tests that no right program passes", "start another run, which drops them")
+                self._gaps.add(
+                    where, "have tests that no correct program passes", "start another run, which drops them"
+                )
             return problem
         problem = problem.replaced(imports=imports_of(tests))
         if code and self._completes and not is_placed(self._data, STARTERS):

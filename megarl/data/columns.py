@@ -90,7 +90,7 @@ def further_columns(where: str, row: Row, names: Sequence[str]) -> dict[str, Any
         except (TypeError, ValueError):
             kind = type(value).__name__
             raise UserError(
-                f"{where}: column {name} (data.columns) is a {kind}, which JSON hasn't; convert it"
+                f"{where}: column {name} (data.columns) is a {kind}, which is not JSON-serializable; convert it"
             ) from None
     return found
 

@@ -67,7 +67,7 @@ class ImageProcessor:
         """Return one line if the processor would take a setting for something else than it says."""
         for name, value in self._settings.items():
             if name.startswith("do_") and isinstance(value, str):
-                return f"{KEY}.{name}={value!r} is a text, which counts as true; write true or false"
+                return f"{KEY}.{name}={value!r} is a string, which counts as true; write true or false"
         size = self._settings.get("size")
         for edge, bound in (("shortest_edge", "min_pixels"), ("longest_edge", "max_pixels")):
             if isinstance(size, dict) and edge in size and size[edge] != (used := self._processor.size[edge]):

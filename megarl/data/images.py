@@ -63,7 +63,7 @@ class ImageStore:
         elif URL.match(value):
             raise BadImage(f"is at {_shown(value)}, and URLs are never fetched; download it, and give its path")
         if folder is None:
-            raise BadImage(f"is the path {_shown(value)} in a data set of the hub; download that, and name its folder")
+            raise BadImage(f"is the path {_shown(value)} in a hub data set; download the data set, and name its folder")
         path = (folder / os.path.expanduser(value)).absolute()
         if "\\" in value and not os.path.exists(path):  # written on Windows
             path = (folder / value.replace("\\", "/")).absolute()
@@ -99,7 +99,7 @@ class ImageStore:
         """Decode an image; return its width and height when it is upright."""
         import PIL.Image
 
-        limit = f"over data.max_image_pixels={self._most}; scale it down, or raise that"
+        limit = f"over data.max_image_pixels={self._most}; scale it down, or raise that limit"
         try:
             with PIL.Image.open(io.BytesIO(content), "r", IMAGE_FORMATS) as one:
                 width, height = one.size
@@ -145,7 +145,7 @@ class RowImages:
             if own.count(False) != len(of_column):
                 raise UserError(
                     f"{where} has {own.count(False)} image parts without an image in its messages, and "
-                    f"{len(of_column)} images in {column or 'a column (data.image_key)'}; make them as many"
+                    f"{len(of_column)} images in {column or 'a column (data.image_key)'}; the two counts must be equal"
                 )
             left = iter(of_column)
             images = [
@@ -157,11 +157,14 @@ class RowImages:
             for _ in _image_parts(_unpacked(row, data.answer_key)):
                 raise UserError(f"{where} has an image in {data.answer_key} (data.answer_key); move it to the prompt")
         if isinstance(messages, list) and any(isinstance(one, dict) and one.get("images") for one in messages):
-            raise UserError(f"{where} has a message with the key images; make them parts of its content")
+            raise UserError(f"{where} has a message with the key images; move the images into its content")
         for name in row.keys() - self._unread:
             if NUMBERED.fullmatch(name) and folded(name) != folded(column or "") and _looks_like_image(row[name]):
                 self._unread.add(name)
-                warn(f"{where}: the model doesn't see the column {name}; list a row's images in one", "data.image_key")
+                warn(
+                    f"{where}: the model doesn't see the column {name}; list a row's images in one column",
+                    "data.image_key",
+                )
         self.count += len(images)
         return row, tuple(images)
 

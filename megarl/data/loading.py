@@ -56,7 +56,7 @@ def load_splits(
     """
     if command == "sft" and data.answer_pattern:
         raise UserError(
-            f"data.answer_pattern={data.answer_pattern!r} picks answers out of what sft is to learn whole; set "
+            f"data.answer_pattern={data.answer_pattern!r} extracts answers, but sft trains on whole responses; set "
             "data.answer_pattern=null, or have megarl prepare-data cut it out"
         )
     if command == "sft" and data.answer_key is None:
@@ -64,7 +64,7 @@ def load_splits(
     for source in _sources(data):
         if command == "sft" and (known := training_set(source)):
             raise UserError(
-                f"data.train={source} has reference answers alone, sft learns from solutions: name the hub data set "
+                f"data.train={source} has only final answers, but sft learns from solutions: name the hub data set "
                 f"({known.hub}) or a file, and its column in data.answer_key"
             )
     is_sft = command == "sft"

@@ -192,7 +192,7 @@ class MultipleChoice:
         cell = problem.row.get(name)
         if isinstance(cell, str) and " " in cell.strip() and cell.strip() not in shown_text(self._data, problem):
             fix = f"separate its options by |, or add {{row.{name}}} to data.prompt_template"
-            self._gaps.add(where, f"lack the column {name}, which is no list", fix, cell)
+            self._gaps.add(where, f"lack the column {name}, which is not a list", fix, cell)
 
 
 def _lettered_in(shown: str, options: Options) -> Options:

@@ -61,7 +61,9 @@ def check_prompts(
     same_text = texts * repeats == prompt_texts(data, rows * repeats, tokenizer)
     if not same_text or prompts * repeats != encode_prompts(data, rows * repeats, tokenizer):
         what, fix = ("tokenizer", "dropout in tokenizer.json") if same_text else ("chat template", "random part")
-        raise UserError(f"this model's {what} draws, so a resumed run would have other prompts; remove the {fix}")
+        raise UserError(
+            f"this model's {what} is not deterministic, so a resumed run would have different prompts; remove the {fix}"
+        )
     without_tools: list[str] = []
     changes: dict[str, bool] = {}  # the tokenizer's change to a row -> whether it remains under NFKC
     for row, text, ids in zip(rows, texts, prompts, strict=True):
@@ -147,7 +149,7 @@ def _check_switches(data: DataConfig, tokenizer: Any) -> None:
         known = re.search(rf"\b{re.escape(name)}\b", str(tokenizer.chat_template))
         if name == "add_generation_prompt" or not known:
             raise UserError(
-                f"data.chat_template_kwargs.{name}: this model's chat template has no such switch; remove it"
+                f"data.chat_template_kwargs.{name}: this model's chat template has no such variable; remove it"
             )
 
 
@@ -202,7 +204,7 @@ def _warnings(data: DataConfig, problems: Sequence[Problem], text: str, ids: lis
     bos, plain = tokenizer.bos_token, tokenizer("1")["input_ids"][:1]
     if data.chat_template and plain == [tokenizer.bos_token_id] and ids[:1] != plain:
         found.append(
-            f"prompts don't begin with {bos!r}, for the chat template doesn't write it, as the tokenizer would"
+            f"prompts don't begin with {bos!r}: the tokenizer would add it, but the chat template doesn't write it"
         )
     ends = {tokenizer.eos_token_id, tokenizer.pad_token_id, *closing_tokens(data, tokenizer)}
     if ids[-1] in ends:
@@ -218,14 +220,12 @@ def _warnings(data: DataConfig, problems: Sequence[Problem], text: str, ids: lis
         row_id, token = marked[0]
         found.append(f"{len(marked)} problems contain control tokens of this model, e.g. {row_id} {token!r}")
     if problems[0].turns and tokenizer.chat_template and not data.chat_template:
-        found.append(
-            "the prompts are messages, but the model gets plain text; a model for chats needs chat_template=true"
-        )
+        found.append("the prompts are messages, but the model gets plain text; a chat model needs chat_template=true")
     if problems[0].tools and not data.chat_template:
         found.append("the column `tools` is not in the prompts; it needs data.chat_template=true")
     if data.chat_template and re.search(r"\bstrftime_now\b", str(tokenizer.chat_template)):
         found.append(
-            f"the chat template writes the date: it is {CLOCK:%d %b %Y} in every prompt, whenever the run goes on"
+            f"the chat template writes the date: it is {CLOCK:%d %b %Y} in every prompt, regardless of the actual date"
         )
     return found
 

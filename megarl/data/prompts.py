@@ -120,8 +120,8 @@ class PromptSet:
             if not 0 < size <= len(places):
                 enough = math.ceil(round(sum(one.share for one in self.parts) / part.share, 9))
                 raise UserError(
-                    f"schedule.prompts_per_step={count}: {part.source}, of which there are {len(places)} {what}, would "
-                    f"have {size} of them; change its share in data.train, or its task's weight"
+                    f"schedule.prompts_per_step={count}: {part.source} has {len(places)} {what}, and would supply "
+                    f"{size} per step; change its share in data.train, or its task's weight"
                     + f", or use schedule.prompts_per_step={enough}"
                     * (not size)
                 )

@@ -69,7 +69,7 @@ def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:
         reason = _missing_packages(folder) or " ".join((str(error) or type(error).__name__).split())[:300]
         raise UserError(f"{setting}{path}: the tokenizer can't be loaded: {reason}") from None
     if set(tokenizer.get_vocab().values()) <= set(tokenizer.added_tokens_decoder):
-        raise UserError(f"{setting}{path}: the tokenizer reads nothing: its vocabulary is missing; save it again")
+        raise UserError(f"{setting}{path}: the tokenizer's vocabulary is missing; save it again")
     if not _is_known(tokenizer, tokenizer.eos_token, _added_tokens(folder) if is_local else None):
         of_class = f" ({tokenizer.eos_token} is not in its files)" if tokenizer.eos_token else ""
         raise UserError(

@@ -29,7 +29,7 @@ def device_index(local_rank: int, visible: int) -> int:
     """Return the index of a rank's GPU among those it sees; srun may show each task only its own. Raises UserError."""
     if visible > 1 and local_rank >= visible:
         raise UserError(
-            f"LOCAL_RANK={local_rank}, but only {visible} GPUs are visible; start at most as many ranks a node"
+            f"LOCAL_RANK={local_rank}, but only {visible} GPUs are visible; start at most that many ranks per node"
         )
     return local_rank % visible
 
@@ -39,8 +39,8 @@ def check_devices(uuids: list[str]) -> None:
     for rank, uuid in enumerate(uuids):
         if (first := uuids.index(uuid)) < rank:
             raise UserError(
-                f"ranks {first} and {rank} have the same GPU ({uuid}); start one rank a GPU, and let each see all GPUs "
-                "of its node or its own alone"
+                f"ranks {first} and {rank} have the same GPU ({uuid}); start one rank per GPU, and let each see either "
+                "all GPUs of its node or only its own"
             )
 
 

@@ -28,7 +28,7 @@ class CallbackRunner:
             sampled = {group.prompt.id for group in (*rollout.groups, *rollout.replaced)}
             if unknown := [one for one in retired - sampled - source.retired.keys() if one not in self._row_ids]:
                 self._job.log.say(
-                    f"warning: run.retire got {min(unknown)!r}, which is no prompt of data.train; use row_ids"
+                    f"warning: run.retire got {min(unknown)!r}, which is not a prompt of data.train; use row_ids"
                 )
             source.retired = dict.fromkeys(sorted(retired), self._job.done - 1) | source.retired
         return found

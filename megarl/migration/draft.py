@@ -38,7 +38,7 @@ class Draft:
         """Return what the user has to read, by title."""
         titled = {
             f"Differences from {self.source.keys.trainer}:": self.differences,
-            "Assumed defaults that earlier releases had otherwise; to use those, append version=RELEASE:": self.assumed,
+            "Assumed defaults that differed in earlier releases; to use those, append version=RELEASE:": self.assumed,
             "Before training:": self.steps,
         }
         return {title: items for title, items in titled.items() if items}

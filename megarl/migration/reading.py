@@ -84,7 +84,9 @@ def _of_script(file: str, text: str) -> Settings:
         elif DELETION.match(word.text):
             found = {word.text.partition("=")[0]: Setting(None, where)}
         else:
-            found = {key: Setting("...", where, "it is within a text") for key in WITHIN_TEXT.findall(word.text)}
+            found = {
+                key: Setting("...", where, "it is inside a longer string") for key in WITHIN_TEXT.findall(word.text)
+            }
         for key, setting in found.items():
             before = last.get(key)
             if word.is_conditional and not (before and before.text == word.text and not settings[key].doubt):

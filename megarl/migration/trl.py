@@ -74,10 +74,10 @@ def _batches(draft: Draft) -> int:
         why = f"does not divide the {update} responses of an update; change it, or {ACCUMULATION}"
         source.refuse("num_generations", why, *BATCH_KEYS)
     elif generated % update and (update % generated or passes > 1):
-        why = f"a rollout of {generated} responses is no whole number of updates of {update}; use a multiple"
+        why = f"a rollout of {generated} responses is not a whole number of updates of {update}; use a multiple"
         source.refuse(key, why, *BATCH_KEYS)
     elif generated < update:
-        draft.differences.append("Statistics of a batch are those of all rollouts of an update.")
+        draft.differences.append("Batch statistics are computed over all rollouts of an update.")
     why = f"{max(generated, update)} responses"
     draft.set("schedule.prompts_per_step", max(generated, update) // group, PER_DEVICE, "num_processes", key, why=why)
     draft.set("schedule.samples_per_prompt", group, "num_generations")

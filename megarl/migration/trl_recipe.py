@@ -33,7 +33,9 @@ def translate_recipe(draft: Draft, release: Release) -> None:
     if scale != "none":
         draft.set("recipe.scale_eps", SCALE_EPS, why="TRL's")
     if scale == "batch_std":
-        draft.differences.append("batch_std is the deviation of the advantages; TRL takes that of the rewards.")
+        draft.differences.append(
+            "batch_std is the standard deviation of the advantages; TRL takes that of the rewards."
+        )
     _objective(draft, release)
     if draft.copy("recipe.kl_coef", "beta", float):
         is_weighted = source.get("use_bias_correction_kl", bool)

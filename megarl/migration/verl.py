@@ -60,7 +60,7 @@ def translate(
     if has_critic := draft.values["recipe.name"] == "ppo":
         _critic(draft, release, is_megatron)
     elif source.get("trainer.critic_warmup", int) > 1:
-        source.refuse("trainer.critic_warmup", "holds the policy although there is no critic; use 0", ESTIMATOR)
+        source.refuse("trainer.critic_warmup", "freezes the policy although there is no critic; use 0", ESTIMATOR)
     _layout(draft, is_megatron)
     draft.differences += release.differences
     draft.assumed = [*release.assumed()]

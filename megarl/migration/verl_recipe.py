@@ -210,7 +210,9 @@ def _group_filter(draft: Draft) -> None:
     draft.set("recipe.group_filter", "zero_variance", "algorithm.filter_groups.enable")
     draft.set("recipe.backfill", "resample", "algorithm.filter_groups.enable")
     draft.set("recipe.backfill_rounds", rounds if rounds > 0 else REFILL_ROUNDS, most)
-    draft.differences.append("After recipe.backfill_rounds, a step trains on the groups that it has; verl samples on.")
+    draft.differences.append(
+        "After recipe.backfill_rounds, a step trains on the groups that it has; verl keeps sampling."
+    )
     if compared == "reward" and "recipe.overlong" in draft.values:
         draft.differences.append("The group filter compares scores before the overlong penalty, not after it.")
     if compared == "acc" and source.either("reward.custom_reward_function.path", str):

@@ -131,7 +131,9 @@ def _as_qwen3_moe(text: dict[str, Any]) -> dict[str, Any]:
     keys = _without_mrope("Qwen3VLMoeTextConfig", text, (*sizes, *routing))
     keys.pop("num_experts", None)  # another name for num_local_experts
     if not keys.setdefault("norm_topk_prob", True):
-        raise UserError("transformers ignores this model's norm_topk_prob=false, and vLLM doesn't; only true")
+        raise UserError(
+            "transformers ignores this model's norm_topk_prob=false, and vLLM doesn't; only true is supported"
+        )
     if keys["hidden_size"] in (keys["moe_intermediate_size"], 2 * keys["moe_intermediate_size"]):
         raise UserError(
             f"moe_intermediate_size={keys['moe_intermediate_size']} makes stacked experts square, which transformers "

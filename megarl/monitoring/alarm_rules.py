@@ -197,7 +197,7 @@ ALARMS = (
         "mismatch/mean",
         recent,
         "Engine and learner differ by {value:.2g} nats per token",
-        "Training is off-policy: the samples come from another policy than the one that is updated.",
+        "Training is off-policy: the sampling policy differs from the one that is updated.",
         "Correct for it with recipe.mismatch=token_tis (seq_tis under ratio=sequence); lower schedule.max_staleness; "
         "compare them with megarl diff.",
         above=OFF_POLICY,
@@ -223,7 +223,7 @@ ALARMS = (
         "engines/recomputed_prefill",
         recent,
         "{value:.0%} of the episodes' prompt tokens are prefilled again",
-        "Their histories leave the KV cache between turns: it can't hold all that wait for slow tools.",
+        "Their histories are evicted between turns: the KV cache can't hold all episodes that wait for slow tools.",
         "Raise rollout.gpu_memory_utilization or rollout.tensor_parallel_size (on CPUs, rollout.kv_cache_gib); don't "
         "use rollout.load_balancing=round_robin.",
         above=0.5,

@@ -138,7 +138,7 @@ class Alarms:
             who, need = ("rank", "needs") if len(ranks) == 1 else ("ranks", "need")
             yield (
                 f"{who} {', '.join(map(str, ranks))} (node {nodes}) {need} {times:.1f} times as long as the others for "
-                "update (straggler); check for a throttled GPU or other load, or resume without that node"
+                "an update (straggler); check for a throttled GPU or other load, or resume without that node"
             )
 
     def _leaks(self, reports: list[Report]) -> Iterable[str]:
@@ -151,8 +151,9 @@ class Alarms:
             self._leaking.add(host)
             left = min(report.left for report in here)
             yield (
-                f"this run's memory on {host} grows by {1024 * slope:.0f} MiB a step: the {left:.1f} GiB left there "
-                f"last for {left / slope:.0f} steps; touch {self._log.stop_file} before OOM, and continue with --resume"
+                f"this run's memory on {host} grows by {1024 * slope:.0f} MiB per step: the {left:.1f} GiB left there "
+                f"last for {left / slope:.0f} steps; touch {self._log.stop_file} before OOM, and continue with "
+                "--resume"
             )
 
 

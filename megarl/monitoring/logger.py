@@ -72,7 +72,8 @@ class RunLog:
             self.say(f"continuing at step {start}; earlier settings and later metrics are in {aside}")
             if (aside / "versions.json").is_file() and (aside / "versions.json").read_text() != versions:
                 self.say(
-                    f"alarm: packages have changed since then, and numbers may, too: compare {aside / 'versions.json'}"
+                    "alarm: packages have changed since then, so results may change too: compare "
+                    f"{aside / 'versions.json'}"
                 )
         (self.folder / "samples").mkdir(parents=True, exist_ok=True)
         for name, text in records.items():

@@ -54,15 +54,16 @@ def nothing_to_reward(
         correct_at is not None and 0 < best < correct_at and RewardStatus.CORRECT not in asked
     ):  # scores of the user's function or environment
         return (
-            f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong, being "
-            f"less than reward.correct_at={correct_at:g}; lower that, or recipes that filter have nothing to learn"
+            f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong because "
+            f"they are below reward.correct_at={correct_at:g}; lower the threshold, or recipes that filter have "
+            "nothing to learn"
         )
     scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
     if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
         return (
             f"warning: the first {len(verdicts)} scores are {min(scores):.3g} to {max(scores):.3g}, and with "
-            f"reward.correct_at={correct_at:g} all count as {'wrong' if min(scores) < correct_at else 'correct'}, "
-            "which is what this recipe goes by; start a run with another threshold, or with recipe=grpo"
+            f"reward.correct_at={correct_at:g} all count as {'wrong' if min(scores) < correct_at else 'correct'}, and "
+            "this recipe relies on correctness; start a run with another threshold, or with recipe=grpo"
         )
     if name == "format":
         met, wanted = (
@@ -93,8 +94,8 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
         for samples in finished:
             if len({one.reward for one in samples}) > len({one.correct for one in samples}):
                 return (
-                    f"warning: the reward is graded, but recipe.group_filter={recipe.group_filter} counts only correct "
-                    "responses, and may drop groups whose scores differ; start a run with "
+                    f"warning: the reward is not binary, but recipe.group_filter={recipe.group_filter} counts only "
+                    "correct responses, and may drop groups whose scores differ; start a run with "
                     "recipe.group_filter=zero_variance to keep them"
                 )
     if (
@@ -105,8 +106,8 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
         unwanted = (one.reward for samples in finished for one in samples if one.correct and one.reward <= 0)
         if (score := next(unwanted, None)) is not None:
             return (
-                f"warning: recipe {recipe.name} weights a correct response by its score, so one of {score:g} doesn't "
-                "become likelier; make those scores positive, or start a run with recipe=grpo"
+                f"warning: recipe {recipe.name} weights a correct response by its score, so one that scores {score:g} "
+                "doesn't become likelier; make those scores positive, or start a run with recipe=grpo"
             )
     outside = (one.reward for samples in finished for one in samples if not 0 <= one.reward <= 1)
     if recipe.wrong_reward and (score := next(outside, None)) is not None:

@@ -64,14 +64,16 @@ class Trackers:
             self._wandb.give_up(online_only=False)
         for name, feeding in self._feeding.items():
             if not feeding.done():
-                self._say(f"alarm: {name} doesn't finish, and may lack steps; metrics.jsonl has all")
+                self._say(f"alarm: {name} didn't finish in time, and may lack steps; metrics.jsonl has all steps")
 
     def _feed(self, name: str, feed: Callable[[Iterator[Event]], None]) -> None:
         try:
             feed(iter(self._queues[name].get, None))
         except Exception as error:  # of a library, the disk or the network
             del self._queues[name]
-            self._say(f"alarm: {name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all")
+            self._say(
+                f"alarm: {name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all steps"
+            )
 
 
 def _feed_tensorboard(open_board: Callable[[], Any], events: Iterator[Event]) -> None:

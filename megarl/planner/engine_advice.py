@@ -28,13 +28,13 @@ def engine_advice(
     if replace(lengths, acceptance=None) == Lengths.assumed(config):
         quarter, eighth = (_step_range(config, arch, of, gpu, lengths, factor) for factor in (1 / 2, 1 / 4))
         yield (
-            f"Half of the token limits is a guess: a step takes {quarter} at a quarter of them, and {eighth} at an "
-            "eighth. Give the means with --prompt-tokens and --response-tokens."
+            f"Mean lengths are assumed to be half of the token limits: a step takes {quarter} at a quarter of the "
+            f"limits, and {eighth} at an eighth. Give the means with --prompt-tokens and --response-tokens."
         )
     yield f"An engine's KV cache holds about {cached_responses(config, arch, of, lengths):,.0f} running responses."
     if len(by_size) > 1:
         times = ", ".join(f"{time:,.0f} s with {size}" for size, time in sorted(by_size.items()))
-        yield f"By the GPUs of an engine, generation takes {times}."
+        yield f"Depending on the GPUs per engine, generation takes {times}."
     slots = 2 * config.rollout.max_sequences
     if (saved := 1 - seconds(max_sequences=slots) / seconds()) >= WORTHWHILE:
         yield f"Raising rollout.max_sequences to {slots} would save {saved:.0%} of the generation time."

@@ -312,6 +312,6 @@ def check_budget(config: Config, of: Budget) -> None:
         more = f"{'fewer rollout.engines, ' if of.engines > 1 else ''}{more}"
         raise UserError(
             f"{share} for {of.engines} engine(s) takes {engines:.1f} GiB of a GPU of {of.total:.1f} beside the "
-            f"learner's {resting:.1f}, and each process {PROCESS_GIB:g}; lower it, or use {more}more ranks to spread "
-            "the learner over, or rollout.placement=disaggregated"
+            f"learner's {resting:.1f}, and each process takes {PROCESS_GIB:g}; lower it, or use {more}more ranks to "
+            "spread the learner over, or rollout.placement=disaggregated"
         )

@@ -142,7 +142,7 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     fitting = list(best.values())
     if not fitting:
         closest = min(found, key=_shortfall, default=None)
-        why = closest.refusal if closest else "no parallel sizes multiply to it"
+        why = closest.refusal if closest else "no parallel layout uses this number of GPUs"
         advice = _advice(config, arch, options.gpus, gpu)
         raise UserError(f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; {advice}")
     fitting[:SHOWN] = _with_syncs(fitting[:SHOWN], arch, options.gpus, gpu)
@@ -162,9 +162,9 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     of = fitting[0].memory
     console.print(
         f"\nIt also takes about {of.nccl:.0f} GiB of a GPU for NCCL, and of a node's memory "
-        f"{describe(fitting[0].host(arch))}.\n\nTimes assume {responses:,} responses a step of "
-        f"{int(lengths.response):,} tokens on average. They are calibrated on NeMo-RL's published "
-        "runs on H100s, not measured with megarl (docs/scaling.md)."
+        f"{describe(fitting[0].host(arch))}.\n\nTimes assume {responses:,} responses per step of "
+        f"{int(lengths.response):,} tokens on average. They are calibrated on NeMo-RL's published runs on H100s, not "
+        "measured with megarl (docs/scaling.md)."
     )
     alike = (one for one in found if one.refusal is None and one.name == fitting[0].name)
     by_size = {one.config.rollout.tensor_parallel_size: one.seconds["generation"] for one in alike}
@@ -211,10 +211,10 @@ def _advice(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> str:
 
     counts = (2**i for i in range(gpus.bit_length(), MOST_GPUS.bit_length()))
     enough = next((count for count in counts if fits(config, count)), None)
-    ways = [f"more of them ({enough} fit)"] if enough else []
+    ways = [f"more GPUs ({enough} fit)"] if enough else []
     if not config.learner.lora and fits(_changed(config, learner={"lora": LoraConfig()}), gpus):
         ways.append(f"learner.lora.rank={LoraConfig().rank}")
-    return f"use {', or '.join(ways)}" if ways else "more of them don't help; use larger GPUs, or shorter sequences"
+    return f"use {', or '.join(ways)}" if ways else "more GPUs don't help; use larger GPUs, or shorter sequences"
 
 
 def _ranked(found: list[Layout]) -> list[Layout]:
@@ -327,7 +327,7 @@ def _engine_sizes(arch: Architecture, expert_parallel: bool, gpus: int, gib: flo
 def refusal_of(config: Config, of: Budget) -> str | None:
     """Return why this layout doesn't fit a GPU, activations and NCCL included; None if it fits."""
     if (updating := of_update(config, of)) > (usable := of.total * (1 - RESERVE)):
-        return f"an update takes {updating:.0f} GiB, {usable:.0f} of a GPU's {of.total:.0f} can be used"
+        return f"an update takes {updating:.0f} GiB, but only {usable:.0f} of a GPU's {of.total:.0f} can be used"
     overhead = ENGINE_GIB + of.moe_workspace
     if of.engine < of.engine_weights + overhead + CACHED_SEQUENCES * of.longest:
         return f"{of.engine:.0f} GiB are left to an engine, whose weights take {of.engine_weights:.0f}"

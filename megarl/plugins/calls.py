@@ -78,7 +78,7 @@ class UserFunction:
         shown += [f"*{name}" for name in self._binding.placed[len(positional(self._all_parameters)) :]]
         shown += [f"{name}={shortened(repr(value))}" for name, value in self.settings.items()]
         shown += ["**all other arguments"] if self._binding.rest else []
-        as_before = f", as by release {self._convention}" if self._convention in self._earlier else ""
+        as_before = f", as in release {self._convention}" if self._convention in self._earlier else ""
         note(f"{self} is called with ({', '.join(shown)}){as_before}", self.key)
         for warning in () if as_before else self._doubts(pairs):
             warn(f"{self} {warning}", self.key)
@@ -87,7 +87,7 @@ class UserFunction:
         renamed = [name for name, argument in pairs.items() if name != argument]
         if any(self.parameters[name].kind is not Parameter.POSITIONAL_ONLY for name in renamed):
             pairing = ", ".join(f"{pairs[name]} as {name}" for name in renamed)
-            yield f"gets by position {pairing}; use megarl's names, or confirm with `, /` after these parameters"
+            yield f"gets {pairing} by position; use megarl's names, or confirm with `, /` after these parameters"
         for name in (NAMES - pairs.keys()).intersection(self._optional):
             yield f"can't get {name} in this run, so that parameter keeps its default; remove or rename it"
         for name in sorted(self.settings.keys() & {*self.known}):
@@ -176,7 +176,7 @@ def check_settings(functions: Sequence[UserFunction], settings: Mapping[str, Any
         if len({repr(function.parameters[title].default) for function in sharing}) > 1:
             alone = f"{_settings_key(sharing[0].key)}.{sharing[0].name.partition(':')[2]}.{title}"
             names = " and ".join(function.name for function in sharing)
-            warn(f"{key} goes to {names}, whose defaults differ; for one alone, write it as {alone}", key)
+            warn(f"{key} goes to {names}, whose defaults differ; to set it for only one, write it as {alone}", key)
 
 
 def _check_setting(key: str, name: str, functions: Sequence[UserFunction]) -> None:

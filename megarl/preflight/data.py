@@ -31,7 +31,7 @@ Check = Callable[[Config, str, Splits], None]  # of a config, for a command
 def check_data(config: Config, command: str, resume: bool = False) -> Splits:
     """Return the problems of each split that the command uses. Raises UserError for what can't be read."""
     if unused := unused_keys(config):
-        words = f"{', '.join(unused)}: no task takes that from the top level; set it as tasks.NAME.{unused[0]}"
+        words = f"{', '.join(unused)}: no task inherits this top-level setting; set it as tasks.NAME.{unused[0]}"
         warn(words, unused[0])
     problems = load_tasks(config, command, resume, begun_origins(config))
     needs_images = config.data.images and not config.has_episodes  # which may bring their own
@@ -180,8 +180,8 @@ def _check_skipped(config: Config, problems: Problems, fitting: int) -> None:
     skipped, count = set(config.schedule.skip_prompts), config.schedule.prompts_per_step
     if skipped and (unknown := sorted(skipped.difference(problem.id for problem in problems))):
         raise UserError(
-            f"schedule.skip_prompts: {unknown[0]!r} is no prompt of data.train; use the prompt_id of samples/, such as "
-            f"{problems[0].id!r}"
+            f"schedule.skip_prompts: {unknown[0]!r} is not a prompt of data.train; use the prompt_id of samples/, such "
+            f"as {problems[0].id!r}"
         )
     if fitting - len(skipped) < count:
         raise UserError(

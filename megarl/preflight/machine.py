@@ -91,7 +91,7 @@ def check_own_gpus(config: Config, room: int) -> None:
     rollout = config.rollout
     if rollout.placement == "disaggregated" and -(-rollout.engines // room) * config.engine_share > 1:
         raise UserError(
-            f"rollout.engines={rollout.engines}, but the GPUs that ranks leave have room for {room} of "
+            f"rollout.engines={rollout.engines}, but the GPUs without a rank have room for {room} engine(s) of "
             f"rollout.tensor_parallel_size={rollout.tensor_parallel_size}; use at most {room}, or start fewer ranks"
         )
 

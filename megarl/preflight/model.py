@@ -86,7 +86,9 @@ def _describe_adapter(config: Config, command: str, adapter: Path, tokenizer: An
         warn(f"{adapter} has another chat template than its base model, whose template is used; {fix}", "model.base")
     if config.data.images and (changed := image_processor(model.path, config.data.image_processor).unlike(adapter)):
         fix = f"set data.image_processor={json.dumps(changed)}"
-        warn(f"{adapter} has other image settings than this run; for its own, {fix}", "data.image_processor")
+        warn(
+            f"{adapter} has different image settings from this run; to use the adapter's, {fix}", "data.image_processor"
+        )
 
 
 def check_reference(config: Config, *, weights: bool = True) -> None:
@@ -130,7 +132,7 @@ def _checked_folder(key: str, path: str, weights: bool, adapter: str | None = No
             key,
         )
     if files is not None and files.unread:
-        note(f"{key}={path}: not part of the model, not read: {', '.join(files.unread)}", key)
+        note(f"{key}={path}: these files are not part of the model and are ignored: {', '.join(files.unread)}", key)
     for file in model_files(path):
         if not os.access(file, os.R_OK):
             raise UserError(f"{file} can't be read; check its permissions")

@@ -39,6 +39,6 @@ def check_same_images(config: Config, reference: str) -> None:
     probes = [Image("", "", width, height) for width, height in ((32, 32), (300, 200), (700, 1100), (8192, 8192))]
     if ours.token_id != theirs.token_id or any(not np.array_equal(ours.tokens(x), theirs.tokens(x)) for x in probes):
         raise UserError(
-            f"model.reference={reference} turns images into other tokens than the policy; use a model with the same "
+            f"model.reference={reference} tokenizes images differently from the policy; use a model with the same "
             "image processor"
         )

@@ -57,7 +57,7 @@ def out_of_memory(config: Config, phase: str, memory: Memory, usage: PhaseUsage,
     planned = _figures(PhasePlan(config, arch, hardware), memory)[phase]
     changes = nearest_layout(config, arch, hardware, phase, memory, usage)
     used = usage.gpu if memory == "GPU" else usage.host
-    advice = "no layout nearby should fit; use more nodes (megarl plan), or lower the token limits"
+    advice = "no similar layout is expected to fit; use more nodes (megarl plan), or lower the token limits"
     if changes:
         advice = "the nearest layout that should fit: " + " ".join(f"{key}={value}" for key, value in changes.items())
     return RehearsalFailed(

@@ -104,7 +104,7 @@ def conclusions(
     cache, preemptions = (max(row[f"engines/{name}"] for row in steps) for name in ("kv_cache_max", "preemptions"))
     terms = ", ".join(f"{use} {size / GIB:,.2f}" for use, size in uses.items())
     lines = [
-        "Host memory is that of all processes on the node; its plan has only what grows with the model.",
+        "Host memory is that of all processes on the node; the planned figure counts only what grows with the model.",
         f"KV cache: up to {cache:.0%} full, and {preemptions:,.0f} preemptions in a step.",
         f"Duration: {duration} for {config.run.steps:,} steps, if every sequence has its maximum length.",
         f"Disk: {sum(uses.values()) / GIB:,.2f} GiB ({terms}), of {free / GIB:,.1f} free.",

@@ -92,7 +92,7 @@ def _of_engines(config: Config, result: Replayed, samples: list[Traced], limit: 
             yield Cause(result.step, what, advice, samples=worst[:2])
         elif count := int(is_outlier.sum()):
             what = _wrong_token(worst[0], int(rows[worst[0]].argmax()), texts)
-            what += f"; {count - 1} more of that engine's are far off" * (count > 1)
+            what += f"; {count - 1} more tokens of that engine are outliers" * (count > 1)
             advice = f"resume; if that recurs, test the GPUs of engine {engine} (logs/rollout_{engine}.log)"
             yield Cause(result.step, what, advice, samples=worst[:1])
 
@@ -116,7 +116,9 @@ def _spikes(config: Config, result: Replayed, texts: Texts) -> Iterator[Cause]:
             yield Cause(result.step, f"{what}; {_dominant(top, gradient, texts)}", "", gradient.suspects, [top])
         elif gradient.is_spike:
             largest = max(gradient.of_parameters, key=gradient.of_parameters.__getitem__)
-            what += f"; no few prompts explain that, and {largest} has {gradient.of_parameters[largest]:.3g} of it"
+            what += (
+                f"; no small set of prompts explains it, and {largest} has {gradient.of_parameters[largest]:.3g} of it"
+            )
             skip = "resume with run.on_spike=skip, or " * (config.run.on_spike != "skip")
             yield Cause(result.step, what, f"{skip}start a run with a lower optim.lr")
 
@@ -156,7 +158,9 @@ def _unlike(config: Config, result: Replayed) -> Iterator[Cause]:
     )
     is_close = math.isclose(*norms, rel_tol=REPRODUCED[config.model.precision], abs_tol=1e-6)
     if refused[0] != refused[1]:
-        what = "the run skipped {:.0f} updates for their gradient, and the replay {:.0f}".format(*refused)
+        what = "the run skipped {:.0f} updates because of their gradient, and the replay skipped {:.0f}".format(
+            *refused
+        )
         yield Cause(result.step, what, advice)
     elif not is_close and not config.learner.router_aux_loss:
         yield Cause(

@@ -71,7 +71,7 @@ def section(result: Replayed, causes: list[Cause], texts: Texts, prompt_text: Ca
             [repr(texts(one)[i]), f"{value:.3g}", str(i), one.name]
             for value, i, one in sorted(places, key=lambda place: -place[0])[:TOKENS]
         ]
-        table = _card("Largest tokens", _table(["token", "size", "position", "of"], rows))
+        table = _card("Tokens with the largest values", _table(["token", "size", "position", "of"], rows))
         return f"<h2>Step {result.step}: {title}</h2>{table}{''.join(sample(one, column) for one in ranked[:SAMPLES])}"
 
     def gradient(one: Traced) -> np.ndarray | None:
@@ -103,7 +103,7 @@ def _parameters(result: Replayed) -> str:
     ranked = sorted(gradient.of_parameters.items(), key=lambda item: -np.nan_to_num(item[1], nan=np.inf))
     rows, head = [[name, f"{norm:.3g}"] for name, norm in ranked], ["parameter", "norm"]
     rest = f"<details><summary>{len(rows) - PARAMETERS} more</summary>{_table(head, rows[PARAMETERS:])}</details>"
-    title = f"Gradient norms by parameter, in update {number}: {gradient.norm:.3g} in all"
+    title = f"Gradient norms by parameter, in update {number}: {gradient.norm:.3g} in total"
     return _card(title, _table(head, rows[:PARAMETERS]) + rest * (len(rows) > PARAMETERS))
 
 

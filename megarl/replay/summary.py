@@ -85,7 +85,7 @@ def _print(console: PlainConsole, steps: Steps, causes: list[Cause], norms: list
     elif not causes:
         console.print("nothing unusual was found")
     if steps.others:
-        console.print(f"the run has also kept, for --step: {', '.join(map(str, steps.others))}")
+        console.print(f"other steps that --step can replay: {', '.join(map(str, steps.others))}")
 
 
 def _ways_on(config: Config, steps: Steps, causes: list[Cause]) -> list[str]:

@@ -124,7 +124,7 @@ def reward_named(name: str, lenient: bool = False) -> Reward:
         )
     if name not in REWARDS:
         raise UserError(
-            f"reward.name={name!r}: there is {', '.join(REWARDS)}, or a function of yours as module:function"
+            f"reward.name={name!r}: expected {', '.join(REWARDS)}, or a function of yours as module:function"
         )
     reward = REWARDS[name]
     if not lenient:

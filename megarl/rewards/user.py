@@ -297,7 +297,7 @@ def _called(function: Function, parameters: Parameters, known: dict[str, Any], *
             if name in UNAVAILABLE:
                 raise TypeError(f"the function needs {name}, but {UNAVAILABLE[name]}")
             raise TypeError(
-                f"the function needs {name}, which is no column of this row; give it a default, or name a nested "
+                f"the function needs {name}, which is not a column of this row; give it a default, or name a nested "
                 f"column in data.columns (a.{name})"
             )
     return function(*given, **arguments)

@@ -96,7 +96,9 @@ class Callbacks:
                     function.key,
                 )
         if "evaluation" in offered and own.retired:  # later steps are being sampled by now, so timing would decide
-            raise UserError(f"{function} retires prompts after an evaluation; do that in a callback of steps")
+            raise UserError(
+                f"{function} retires prompts after an evaluation; do that in a callback that runs after a step"
+            )
         with suppress(TypeError, ValueError):
             # The next call gets what a resumed run would read: no defaultdict, no list that two keys share.
             if (stored := json.loads(json.dumps(state))) == state:

@@ -82,7 +82,7 @@ class GroupHook:
         for request in requests:
             addition = self._addition(group, request, step)
             if (unfit := self._exceeded_limit(addition)) or addition.count > room:
-                limit = unfit or f"recipe.max_added={self.max_added} samples a group"
+                limit = unfit or f"recipe.max_added={self.max_added} samples per group"
                 warn_once(
                     f"{self._function} exceeds {limit}; added/skipped counts what is left out", self._function.key
                 )

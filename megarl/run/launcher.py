@@ -46,7 +46,10 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
     gpus = usable_gpus()
     ranks = rank_count(config.learner, gpus)
     if gpus > ranks and config.learner.world_size is None:
-        print(f"{ranks} ranks on {gpus} GPUs: the parallel sizes make it a multiple of {config.learner.fewest_ranks}")
+        print(
+            f"{ranks} ranks on {gpus} GPUs: the parallel sizes need a rank count that is a multiple of "
+            f"{config.learner.fewest_ranks}"
+        )
     logs = Path(config.run.dir) / "logs"
     try:
         logs.mkdir(parents=True, exist_ok=True)

@@ -62,7 +62,7 @@ def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
             warn_for_job([f"model.{key}={name}, but the results so far are of {repo}@{asked[0]} ({pin})"])
             continue
         if revision and not asked:
-            warn_for_job([f"model.{key}={name} stands for the commit of the results so far, {pin}"])
+            warn_for_job([f"model.{key}={name} resolves to the commit of the results so far, {pin}"])
         same[key] = pin
     return model.model_copy(update=same)
 

@@ -40,7 +40,10 @@ def find_origin(config: Config) -> Path | None:
     if not STEP.fullmatch(checkpoint.name) or not (run / "inputs.json").is_file():
         raise UserError(f"{key} is not a checkpoint in its run folder; {ANEW}")
     if config.run.steps <= (step := step_of(checkpoint)):
-        raise UserError(f"run.steps={config.run.steps}, but {key} is at step {step}, and steps count on; use more")
+        raise UserError(
+            f"run.steps={config.run.steps}, but {key} is at step {step}, and the step count continues from there; "
+            "increase run.steps"
+        )
     check_changes(config, recorded_config(run))
     for name, expected in read_json(run / "inputs.json").items():
         file = Path(config.model.path) / Path(name).name

@@ -319,7 +319,7 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     for name in ("nnodes", "nproc-per-node", "gpus", "max-restarts", "join-seconds"):
         parser.add_argument(f"--{name}", type=int, required=True)
-    parser.add_argument("--allocated-gpus", type=int, default=0, help="a node with fewer usable ones is faulty")
+    parser.add_argument("--allocated-gpus", type=int, default=0, help="a node with fewer usable GPUs is faulty")
     parser.add_argument("--spares", type=int, default=0)
     parser.add_argument("--node-rank", type=int, default=0, help="NNODES or more: a spare")
     parser.add_argument("--master-addr", help="the first node; omit it if there is no other")

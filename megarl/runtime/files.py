@@ -201,7 +201,7 @@ def writing(path: Path, fix: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise UserError(f"{path} can't be written: {error.strerror}; see to it, {fix}") from None
+        raise UserError(f"{path} can't be written: {error.strerror}; fix that, {fix}") from None
 
 
 def refusal(error: BaseException, folder: Path | None = None) -> str | None:

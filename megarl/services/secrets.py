@@ -25,7 +25,7 @@ _VALUE_KEY = re.compile(r"\bmcp_servers\..+\.(headers|env|args)\b")
 def expanded(key: str, url: str) -> str:
     """Return the URL with the environment's value for each ${NAME}. Raises Unusable."""
     if missing := [name for name in VARIABLE.findall(url) if not os.environ.get(name)]:
-        raise Unusable(f"{key}: no variable {missing[0]}; export it")
+        raise Unusable(f"{key}: no environment variable {missing[0]}; export it")
 
     def value(found: re.Match[str]) -> str:
         before, text = url[: found.start()], os.environ[found[1]].strip()
@@ -34,7 +34,7 @@ def expanded(key: str, url: str) -> str:
 
     whole = VARIABLE.sub(value, url)
     if not re.match(r"https?://[^/?#\s]", whole):
-        raise Unusable(f"{key} is no URL once its variables are filled in; begin it with http:// or https://")
+        raise Unusable(f"{key} is not a URL once its variables are filled in; begin it with http:// or https://")
     return whole
 
 

@@ -251,7 +251,7 @@ REFUSED = [
         {"baseline": "pool_mean", "backfill": "resample", "group_filter": "both"},
         "recipe.baseline=pool_mean .*use backfill=adaptive",
     ),
-    ({"backfill": "resample"}, "recipe.backfill=resample .*recipe.group_filter=none .*use both"),
+    ({"backfill": "resample"}, "recipe.backfill=resample .*recipe.group_filter=none .*use group_filter=both"),
     (
         {"backfill": "resample", "group_filter": "both", "dropped": "zero"},
         "recipe.backfill=resample .*dropped=zero .*use dropped=remove",
@@ -277,7 +277,7 @@ REFUSED = [
     # Fields without a meaning for pairs.
     ({"objective": "dpo", "overlong": "soft"}, "recipe.overlong=soft .*use overlong=mask"),
     ({"baseline": "critic", "group_filter": "both", "dropped": "zero"}, "baseline=critic .*use dropped=remove"),
-    ({"baseline": "critic", "sample_filter": "positive"}, "compares what recipe.sample_filter=positive keeps"),
+    ({"baseline": "critic", "sample_filter": "positive"}, "only correct samples, as recipe.sample_filter=positive"),
     (
         {"baseline": "critic", "ratio": "sequence"},
         "recipe.baseline=critic .*recipe.ratio=sequence .*use ratio=sequence_token",

@@ -21,7 +21,7 @@ def test_the_columns_are_found_and_the_config_is_one_to_train_with(qwen2, tmp_pa
     assert (config.model.path, config.data.train) == (str(qwen2), "problems.jsonl")
     assert (config.data.prompt_key, config.data.answer_pattern) == ("problem", "#### (.*)")
     assert not config.data.chat_template and config.run.dir == "runs/mine"
-    with pytest.raises(UserError, match=r"mine.yaml is here already; name another with --out"):
+    with pytest.raises(UserError, match=r"mine.yaml already exists; name another with --out"):
         write_config(str(qwen2), "problems.jsonl", tmp_path / "mine.yaml")
 
 

@@ -312,7 +312,7 @@ def test_a_full_disk_leaves_nothing_behind_and_an_earlier_result_alone(folder, c
         message = refusal(capsys, folder)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
-    assert "out.jsonl can't be written: File too large; see to it, or name another --out" in message
+    assert "out.jsonl can't be written: File too large; fix that, or name another --out" in message
 
 
 @pytest.mark.processes

@@ -28,16 +28,16 @@ CP = {"context_parallel_size": 2}
         ("gpt_oss", 64, replace(H100, cudnn=91700), {}, "cuDNN 9.18"),
         ("gpt_oss", 64, replace(H100, deterministic=True), {}, "no deterministic"),
         ("gpt_oss", 64, replace(H100, flash=True), {"attention_backend": "flash"}, "flash has no attention sinks"),
-        ("gpt_oss", 32, H100, {}, "wrong with heads of 32"),
+        ("gpt_oss", 32, H100, {}, "wrong with head_dim=32"),
         ("gpt_oss", 64, H100, CP, "ring attention"),
         ("gemma3_text", 256, H100, {}, None),
         ("gemma3_text", 256, H100, CP, "ring attention"),
         ("gemma3_text", 128, B200, {}, None),
-        ("gemma3_text", 256, B200, {}, "heads of 256"),
+        ("gemma3_text", 256, B200, {}, "head_dim=256"),
         ("gemma3_text", 256, replace(B200, flash=True), {}, None),
-        ("gemma3_text", 256, replace(B200, flash=True), {"attention_backend": "fused"}, "heads of 256"),
+        ("gemma3_text", 256, replace(B200, flash=True), {"attention_backend": "fused"}, "head_dim=256"),
         ("gemma3_text", 256, replace(A100, flash=True), {}, None),
-        ("gemma3_text", 256, replace(ADA, flash=True), {}, "heads of 256"),
+        ("gemma3_text", 256, replace(ADA, flash=True), {}, "head_dim=256"),
     ],
 )
 def test_a_model_without_a_fused_kernel_is_told_why(family, head_dim, kernels, options, reason):
@@ -49,7 +49,7 @@ def test_a_model_without_a_fused_kernel_is_told_why(family, head_dim, kernels, o
 def test_latent_attention_has_a_kernel_on_blackwell_only_with_flash_attn():
     arch, learner = architecture(AutoConfig.for_model("deepseek_v3")), LearnerConfig()
     found = [missing_kernel(arch, learner, kernels) for kernels in (H100, replace(B200, flash=True), B200)]
-    assert found[:2] == [None, None] and "heads of 192" in found[2]
+    assert found[:2] == [None, None] and "head_dim=192" in found[2]
 
 
 @pytest.mark.parametrize("options", [{"packing": False}, {"megatron": {"recompute_modules": ["mla_up_proj"]}}])

@@ -343,7 +343,7 @@ def test_what_compares_with_the_policy_that_sampled_refuses_truncated_sampling_u
 def test_a_kl_against_renormalised_log_probs_is_refused(tmp_path, allowed):
     text = "recipe: {name: rloo, kl_coef: 0.01, kl_in: reward}"
     message = refusal(tmp_path, text, "rollout.top_p=0.9", f"rollout.allow_truncated_sampling={allowed}")
-    assert "recipe.kl_in=reward compares the reference with what the sampler has renormalised" in message
+    assert "recipe.kl_in=reward compares the reference with the sampler's renormalised log-probs" in message
     load(tmp_path, text.replace("reward", "loss"), "rollout.top_p=0.9")
 
 
@@ -503,7 +503,7 @@ def test_rounds_that_never_fill_a_group_are_refused(tmp_path):
     message = refusal(tmp_path, "recipe: reinforce_ada\nschedule: {samples_per_prompt: 33}")
     assert message == (
         "recipe.samples_per_round=8 in recipe.backfill_rounds=4 rounds cannot reach schedule.samples_per_prompt=33; "
-        "raise one, or lower that"
+        "raise one of them, or lower samples_per_prompt"
     )
     assert load(tmp_path, "recipe: reinforce_ada\nschedule: {samples_per_prompt: 32}").recipe.samples_per_round == 8
 

@@ -64,7 +64,7 @@ def test_every_text_comes_back_from_a_dump_and_is_text_to_yaml_1_1_too():
 
 @pytest.mark.parametrize("text", ["pattern: #### (.*)", "a: {b: 1}\nc:   # none", "- a\n- # b", "a: #\nb: 1"])
 def test_a_text_that_a_comment_has_eaten_is_refused(text):
-    with pytest.raises(yaml.YAMLError, match="nothing stands before the comment"):
+    with pytest.raises(yaml.YAMLError, match="there is no value before the comment"):
         yaml12.load(text)
     for fine in ("a: null # none", "a: ~ # none", "a: # below\n  b: 1", "a: # below\n- b", "# all", "a: '' # none"):
         yaml12.load(fine)
@@ -110,8 +110,8 @@ def test_a_template_that_a_comment_cuts_short_is_not_used_in_silence(tmp_path, c
         (tmp_path / "c.yaml").write_text(f"{before}  prompt_template: {text}\n")
         return load_config(tmp_path / "c.yaml").data.prompt_template, capsys.readouterr().err
 
-    with pytest.raises(UserError, match="line 4: YAML takes #### please for a comment.*in single quotes"):
+    with pytest.raises(UserError, match="line 4: YAML reads #### please as a comment.*in single quotes"):
         template("Solve {problem} and put the result after #### please")
-    assert "line 4: YAML takes #1 first for a comment" in template("Solve {problem}, part #1 first")[1]
+    assert "line 4: YAML reads #1 first as a comment" in template("Solve {problem}, part #1 first")[1]
     assert template("'Solve {problem} #### please' ## mine") == ("Solve {problem} #### please", "")
     assert template("Solve {problem}  # mine") == ("Solve {problem}", "")

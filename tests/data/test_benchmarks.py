@@ -129,7 +129,7 @@ NO_NAME = "can't be the name of a set; use letters, digits, _, - and ., and not 
         ([3], "expected a data set, a list of them, or {name: source}"),
         ({"math500": None}, "expected a data set, a list of them, or {name: source}"),
         ("", "expected a data set, a list of them, or {name: source}"),
-        (["own.parquet", "own.jsonl"], "own is given twice; name them apart, e.g. own_b=SOURCE"),
+        (["own.parquet", "own.jsonl"], "own is given twice; give them different names, e.g. own_b=SOURCE"),
         ({"mean": "a.jsonl", "b": "b.jsonl"}, f"mean {NO_NAME}"),
         ({"a/b": "a.jsonl"}, f"a/b {NO_NAME}"),
     ],

@@ -153,7 +153,7 @@ def test_a_look_at_a_newer_commit_or_a_failed_download_leaves_the_model_usable_o
         download("lab/tiny")
     hub.offline()
     assert download("lab/tiny").name == first
-    with pytest.raises(UserError, match=f"only in part in the cache, .* `hf download lab/tiny --revision {second}`"):
+    with pytest.raises(UserError, match=f"only partly cached, .* `hf download lab/tiny --revision {second}`"):
         download(f"lab/tiny@{second}")
 
 

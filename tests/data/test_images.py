@@ -237,7 +237,7 @@ SAID = [{"role": "assistant", "content": [url_part(A)]}]
         ({"question": "<image>?"}, "has 0 images, but 1 <image>"),
         ({"image": "a.png", "question": "<|image_pad|>?"}, "has 1 images, but 2 image tokens"),
         ({"question": [*user(text("Draw.")), *SAID, *user(text("Good?"))]}, "an image in the assistant's turn"),
-        ({"question": [{"role": "user", "content": "Q?", "images": ["a.png"]}]}, "make them parts of its content"),
+        ({"question": [{"role": "user", "content": "Q?", "images": ["a.png"]}]}, "move the images into its content"),
         ({"answer": SAID}, "has an image in answer (data.answer_key)"),
     ],
 )

@@ -65,7 +65,7 @@ def test_an_error_of_the_source_is_its_own_and_a_full_disk_is_named(monkeypatch)
     with pytest.raises(UserError, match="^rows.jsonl:3 is not JSON$"):
         Problems(torn())
     monkeypatch.setattr("tempfile.TemporaryFile", partial(open, "/dev/full", "wb"))
-    with pytest.raises(UserError, match="can't be written: No space left on device; see to it, or set TMPDIR"):
+    with pytest.raises(UserError, match="can't be written: No space left on device; fix that, or set TMPDIR"):
         Problems(rows(3))
 
 

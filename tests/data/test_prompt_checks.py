@@ -44,7 +44,7 @@ def test_sound_templates_and_tokenizers_pass(template, begin):
     warnings = check(byte_level(template, begin=begin), system_prompt=system)
     assert len(warnings) == dated + unbegun
     assert not unbegun or warnings[0].startswith(
-        "prompts don't begin with '<s>', for the chat template doesn't write it"
+        "prompts don't begin with '<s>': the tokenizer would add it, but the chat template doesn't write it"
     )
 
 
@@ -126,9 +126,9 @@ def test_a_template_that_does_not_open_the_assistants_turn_is_refused(template):
 def test_a_template_that_draws_is_refused():
     drawing = CHATML.replace(CONTENT, "{{ ['Think.', 'Go.'] | random }} {{ m['content'] }}")
     message = refusal(byte_level(drawing))
-    assert message.startswith("this model's chat template draws, so a resumed run would")
+    assert message.startswith("this model's chat template is not deterministic, so a resumed run would")
     message = refusal(byte_level(dropout=0.5), texts=["12 at 12 at 12 at 12 at 12 at 12 at 12 at 12 at"])
-    assert message.startswith("this model's tokenizer draws, so a resumed run would")
+    assert message.startswith("this model's tokenizer is not deterministic, so a resumed run would")
 
 
 def test_a_template_that_writes_the_date_writes_the_same_one_at_any_time():
@@ -137,7 +137,9 @@ def test_a_template_that_writes_the_date_writes_the_same_one_at_any_time():
     assert "Today Date: 26 Jul 2024\n" in text
     assert tokenizer.decode(encode_prompts(data, ["1+1?"], tokenizer)[0]) == text
     (warning,) = check(tokenizer)
-    assert warning == "the chat template writes the date: it is 26 Jul 2024 in every prompt, whenever the run goes on"
+    assert (
+        warning == "the chat template writes the date: it is 26 Jul 2024 in every prompt, regardless of the actual date"
+    )
 
 
 @pytest.mark.parametrize("template", [None, LLAMA_3])
@@ -164,7 +166,7 @@ def test_a_switch_that_the_chat_template_does_not_have_is_refused():
     switched = CHATML + "{% if enable_thinking %}{% endif %}"
     assert check(byte_level(switched), chat_template_kwargs={"enable_thinking": False}) == []
     message = refusal(byte_level(switched), chat_template_kwargs={"thinking": False})
-    assert message.startswith("data.chat_template_kwargs.thinking: this model's chat template has no such switch")
+    assert message.startswith("data.chat_template_kwargs.thinking: this model's chat template has no such variable")
 
 
 def test_messages_that_a_model_for_chats_gets_as_plain_text_are_worth_a_warning():

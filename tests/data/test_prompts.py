@@ -200,7 +200,9 @@ def test_further_columns_go_with_a_problem_and_must_be_there_to_train_on(tmp_pat
 
 
 def test_two_columns_of_one_name_are_refused():
-    with pytest.raises(ValueError, match=r"a\.level and b\.level would have one name; take the column that holds both"):
+    with pytest.raises(
+        ValueError, match=r"a\.level and b\.level would get the same name; list their parent column instead"
+    ):
         DataConfig(train="arithmetic", columns=["a.level", "style", "b.level"])
 
 
@@ -209,7 +211,7 @@ def test_a_column_that_json_has_no_words_for_is_refused(tmp_path):
     day = pyarrow.array([datetime.date(2026, 1, 2)])
     pyarrow.parquet.write_table(pyarrow.table({"question": ["1+2="], "answer": ["3"], "day": day}), path)
     message = refusal(load_problems, DataConfig(train=str(path), columns=["day"]), "train")
-    assert message == f"{path}:1: column day (data.columns) is a date, which JSON hasn't; convert it"
+    assert message == f"{path}:1: column day (data.columns) is a date, which is not JSON-serializable; convert it"
 
 
 def test_a_problem_of_no_tokens_is_refused_by_row(tmp_path):
@@ -245,8 +247,8 @@ def test_limits_and_splits_choose_their_own_file(tmp_path):
         ({"question": "1+2=", "answer": float("nan")}, "not text: nan"),
         ('{"question": "1+2=", "answer": 1e999}', "column 'answer' (data.answer_key) is empty or not text: inf"),
         ('{"question": "1+2=", "answer": -Infinity}', "column 'answer' (data.answer_key) is empty or not text: -inf"),
-        ('{"question": "1+2=", "answer": "\\ud800"}', "has half a character, an escape of \\ud800 to \\udfff alone"),
-        ('{"question": "1+2=", "answer": "3", "\\udfff": 1}', "has half a character"),
+        ('{"question": "1+2=", "answer": "\\ud800"}', "has an unpaired surrogate (\\ud800 to \\udfff)"),
+        ('{"question": "1+2=", "answer": "3", "\\udfff": 1}', "has an unpaired surrogate"),
         ('{"question": "1+2=", "answer": ' + "9" * 5000 + "}", "has an integer of more than 4300 digits; write it as"),
         ('{"question": "1+2=", "answer": ' + "[" * 100_000 + "]" * 100_000 + "}", "is nested too deeply"),
         ({"question": "1+2=", "answer": [""] * 1000}, "not text: ['', '', '', '', '', '', ...]"),
@@ -401,7 +403,7 @@ def test_a_known_set_needs_no_columns(tmp_path, monkeypatch):
     data = DataConfig(train="gsm8k")
     (problem,) = load_splits(data, "train")["train"]
     assert (problem.text, problem.answer, problem.source) == ("6x7?", "42", "gsm8k")
-    with pytest.raises(UserError, match="data.train=gsm8k has reference answers alone, sft learns from solutions"):
+    with pytest.raises(UserError, match="data.train=gsm8k has only final answers, but sft learns from solutions"):
         load_splits(data, "sft")
 
 
@@ -487,9 +489,9 @@ def test_every_step_has_each_sources_share_and_each_source_its_own_epochs():
 
 def test_a_step_that_a_source_cannot_fill_or_has_no_part_in_is_refused():
     mixture([40, 6], [3, 1]).check_step(24, "prompts")
-    with pytest.raises(UserError, match=r"source 1, of which there are 6 prompts, would have 7 of them"):
+    with pytest.raises(UserError, match=r"source 1 has 6 prompts, and would supply 7 per step"):
         mixture([40, 6], [3, 1]).check_step(28, "prompts")
-    with pytest.raises(UserError, match="would have 0 of them"):
+    with pytest.raises(UserError, match="would supply 0 per step"):
         mixture([40, 6], [30, 1]).check_step(8, "prompts")
 
 

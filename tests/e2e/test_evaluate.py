@@ -430,9 +430,7 @@ def test_a_batch_replaces_what_a_crash_left_and_a_full_disk_loses_nothing(evalua
         unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (len(path.read_bytes()) - 10, unlimited[1]))
         try:
-            with pytest.raises(
-                UserError, match=r"problems.jsonl can't be written: File too large; see to it, then run"
-            ):
+            with pytest.raises(UserError, match=r"problems.jsonl can't be written: File too large; fix that, then run"):
                 folder.append(groups[8:12])
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)

@@ -74,7 +74,7 @@ def test_what_cannot_take_images_is_refused(damage, setting, words, vision_model
 def test_a_reference_must_turn_images_into_the_same_tokens(vision_model, tmp_path):
     other = make_vision_model(tmp_path / "other", "idefics3", splits=False)
     models = [f"model.path={vision_model('idefics3')}", f"model.reference={other}", "run.track_kl=true"]
-    with pytest.raises(UserError, match="turns images into other tokens than the policy"):
+    with pytest.raises(UserError, match="tokenizes images differently from the policy"):
         check_reference(load_config("quickstart", [*models, *IMAGES]))
 
 

@@ -65,7 +65,7 @@ def test_schemas_equal_those_of_transformers():
         ("def f(a: int): 'Do.'", "no description for the argument 'a'"),
         ("def f(a: 'Missing'): 'Do.'", "name 'Missing' is not defined"),
         ("def f(a: set[int]): 'Do.'", "set[int] has no JSON schema"),
-        ("def f(*a: int): 'Do.'", "is called with named arguments"),
+        ("def f(*a: int): 'Do.'", "is called with keyword arguments"),
         ("def f(a: str): 'Do.\\nArgs:\\n a: A (choices: x, y)'", "write the choices"),
         ("class f: pass", "name it in environment.factory"),
         ("import functools; f = functools.partial(print)", "wrap it in a function"),

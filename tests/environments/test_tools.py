@@ -248,9 +248,9 @@ def full(*case):
     [
         ({"tools": ["kit:bare"]}, {}, "environment.tools=kit:bare: Cannot generate JSON schema for bare"),
         ({"tools": ["kit:divide"]}, {"family": "gemma3"}, "chat template drops tools"),
-        ({"tools": ["kit divide"]}, {}, "'kit divide' is no tool"),
-        ({"tools": ["kit:divide"], "name": "kit:play"}, {}, "both answer the policy"),
-        ({"tools": ["python"], "seconds": 10}, {}, "raise that above 15"),
+        ({"tools": ["kit divide"]}, {}, "'kit divide' is not a tool"),
+        ({"tools": ["kit:divide"], "name": "kit:play"}, {}, "both define the environment"),
+        ({"tools": ["python"], "seconds": 10}, {}, "raise environment.seconds above 15"),
         ({"mcp_servers": {"a": {"args": ["x"]}}}, {}, "set either command"),
         full({"tools": ["kit:divide"]}, {"chat_template": False}, "set data.chat_template=true"),
         full({"tools": ["kit:divide"]}, {"max_prompt_tokens": 40}, "with the tools' schemas, 1 of 1 prompts"),
@@ -259,7 +259,7 @@ def full(*case):
         full({"factory": {"count": "kit:Counter"}}, {}, "the column environment is None"),
         full({"mcp_servers": {"a": {"command": "false"}}}, {}, "environment.mcp_servers.a doesn't answer"),
         full({"mcp_servers": {"a": {"command": "./none"}}}, {}, "FileNotFoundError"),
-        full({"mcp_servers": {"a": {"command": "true", "env": {"A": "${UNSET_HERE}"}}}}, {}, "no variable"),
+        full({"mcp_servers": {"a": {"command": "true", "env": {"A": "${UNSET_HERE}"}}}}, {}, "no environment variable"),
     ],
 )
 def test_tools_that_cannot_work_are_refused_before_the_run(here, environment, more, words):

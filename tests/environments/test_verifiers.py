@@ -196,7 +196,7 @@ def test_a_task_has_its_own_task_set_and_held_out_tasks(here):
     [
         ({"env": {"agent": {"harness": {"id": "bash"}}}}, "the harness bash executes the model's output"),
         ({"taskset": "absent"}, "taskset 'absent' not found"),
-        ({"train": "verifiers"}, "lockers has endless tasks"),
+        ({"train": "verifiers"}, "lockers is an unbounded task set"),
         ({"train": "verifiers(stop=1, frist=2)"}, "frist"),
         ({"train": "verifiers(start=2, stop=1)"}, "0 <= start < stop"),
         ({"train": "arithmetic"}, "plays only its own tasks"),

@@ -54,7 +54,7 @@ UNDECIDABLE = {
 
 # Besides contradictions within a config, these refusals have other variants drawn: a pattern -> when it is right.
 OF_VARIANTS = {
-    r"data.answer_pattern=.* sft is to learn whole": lambda settings: settings.get("+command") == "sft",
+    r"data.answer_pattern=.* sft trains on whole responses": lambda settings: settings.get("+command") == "sft",
     "gives an advantage to each token": lambda settings: settings["recipe"] in ("gspo", "gmpo"),
     "would ignore them": lambda settings: settings["recipe.advantage"] != "user_code:of_tokens",
     "recompute=full would lose gradients|take embeddings, keys and values": lambda settings: (
@@ -63,7 +63,7 @@ OF_VARIANTS = {
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "model.reference=.* can't share a prompt": lambda settings: True,
-    "would have 0 of them": lambda settings: "tasks" in settings,
+    "would supply 0 per step": lambda settings: "tasks" in settings,
     "are only in this model's experts": lambda settings: True,
     "vLLM's kernel for CPUs needs each shard": lambda settings: True,
     "compares with answers": lambda settings: settings["reward.name"] != "math" or "data.eval" in settings,

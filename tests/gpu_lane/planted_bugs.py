@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 PACKAGE = Path(__file__).parents[2] / "megarl"
 VARIABLE = "PLANTED_BUG"  # for the processes of a job, which run this file as their hook
-STALL = r"(?s)[1-9]\d* responses unfinished.*has been silent"
+STALL = r"(?s)[1-9]\d* responses unfinished.*has made no progress for"
 
 
 class Bug(NamedTuple):

@@ -238,7 +238,7 @@ def test_a_damaged_checkpoint_is_refused_in_one_line(qwen2, mesh, tmp_path):
     with pytest.raises(UserError, match="step_000001 can't be loaded") as refusal:
         store.load(path, learner.trainables)
     assert "\n" not in str(refusal.value)
-    with pytest.raises(UserError, match="step_000001 is damaged, like all before it"):
+    with pytest.raises(UserError, match="step_000001 is damaged, like all earlier checkpoints"):
         store.latest()
     (path / "state.json").unlink()
     with pytest.raises(UserError, match="not a complete checkpoint"):

@@ -186,7 +186,7 @@ def test_the_command_takes_settings_around_its_options_and_overwrites_nothing(ca
     config, text = load_config("new.yaml"), Path("new.yaml").read_text()
     assert (config.data.shuffle, config.run.seed, config.run.epochs, config.data.prompt_key) == (False, 3, 2, "q")
     assert capsys.readouterr().out.startswith("new.yaml, from job.sh as verl 0.9.1 reads it")
-    with pytest.raises(UserError, match="new.yaml is here already"):
+    with pytest.raises(UserError, match="new.yaml already exists"):
         options.execute(options)
     assert Path("new.yaml").read_text() == text
 

@@ -108,5 +108,5 @@ def test_a_slow_rank_is_named_and_equal_ones_are_not(ranks):
 def test_memory_that_only_grows_is_said_once_with_how_long_it_lasts(ranks):
     said, _ = ranks
     (line,) = said["leak"]
-    growth, steps = re.search(r"grows by (\d+) MiB a step: the .* last for (\d+) steps", line).groups()
+    growth, steps = re.search(r"grows by (\d+) MiB per step: the .* last for (\d+) steps", line).groups()
     assert 12 <= int(growth) <= 20 and int(steps) > 0

@@ -146,7 +146,7 @@ def test_an_error_advises_only_what_fits(name, lora_helps, tmp_path, capsys):
         dense = ("learner.expert_model_parallel_size=1", *overrides)
         plan(argparse.Namespace(gpus=gpus, gpu="h100", json=True), listed(name, tmp_path, *dense)[0])
 
-    with pytest.raises(UserError, match=r"use more of them \(\d+ fit\)") as error:
+    with pytest.raises(UserError, match=r"use more GPUs \(\d+ fit\)") as error:
         plan_for(4)
     plan_for(int(re.search(r"\((\d+) fit", str(error.value))[1]))
     assert str(error.value).endswith(", or learner.lora.rank=32") == lora_helps
@@ -167,7 +167,7 @@ def test_one_engines_sync_stands_for_all_on_many_gpus(tmp_path, capsys):
 @pytest.mark.full
 def test_more_gpus_are_not_advised_if_the_largest_engine_is_too_small(tmp_path):
     config, _ = listed("Qwen3.5-397B-A17B", tmp_path)
-    with pytest.raises(UserError, match=r"whose weights take 46; more of them don't help; use larger GPUs"):
+    with pytest.raises(UserError, match=r"whose weights take 46; more GPUs don't help; use larger GPUs"):
         plan(argparse.Namespace(gpus=2048, gpu="a100-40gb", json=False), config)
 
 
@@ -176,7 +176,7 @@ def test_the_plan_takes_mean_lengths_and_advises_on_engines(tmp_path, capsys):
     flags = {"gpus": 2, "gpu": "h200", "json": False}
     plan(argparse.Namespace(**flags, response_tokens=6000), config)
     said = " ".join(capsys.readouterr().out.split())
-    assert "3,326 responses a step of 6,000 tokens" in said and "s with 2" in said and "An FP8 cache" in said
+    assert "3,326 responses per step of 6,000 tokens" in said and "s with 2" in said and "An FP8 cache" in said
     with pytest.raises(UserError, match="--tool-tokens 101: expected a mean from 0 to 100"):
         plan(argparse.Namespace(**flags, response_tokens=100, tool_tokens=101), config)
 

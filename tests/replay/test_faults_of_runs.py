@@ -117,7 +117,9 @@ def test_an_extreme_advantage_is_named_and_the_run_resumes_without_its_prompt(tr
     command(re.search("to continue: (.*)", said)[1])
     later = [row["prompt_id"] for step in range(16, 20) for row in rows_of(Path(f"run/samples/step_{step:06d}.jsonl"))]
     assert len(later) == 4 * 16 and prompt not in later
-    assert "is no prompt of data.train" in command("megarl train run/config.yaml --resume schedule.skip_prompts=[x]", 2)
+    assert "is not a prompt of data.train" in command(
+        "megarl train run/config.yaml --resume schedule.skip_prompts=[x]", 2
+    )
 
 
 @pytest.mark.full

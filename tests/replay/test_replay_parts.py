@@ -98,7 +98,7 @@ def texts(one):
         (step_with([0.02, 0.3, 0.0, 0.01]), None),
         (step_with([0.2, 0.2]), "the log-probs of engine 1 differ from the learner's by 0.2 on average in 32 tokens"),
         (step_with([0.0] * 199 + [9.0]), "token 199"),
-        (step_with([0.0], is_spike=True, usual=0.1), "no few prompts explain that, and p has 1 of it"),
+        (step_with([0.0], is_spike=True, usual=0.1), "no small set of prompts explains it, and p has 1 of it"),
         (step_with([0.0], suspects=["p0"], without_suspects=0.9), None),
         (step_with([math.nan]), "the learner's log-probs are NaN or Inf in 32 of 32 samples"),
     ],

@@ -184,7 +184,7 @@ def test_a_function_written_for_batches_of_one_still_scores_every_response(score
         (lambda completions: 1.0, "returned 1.0, not a list of 3 scores"),
         (lambda completions: "100", "returned '100', not a list of 3 scores"),
         (lambda solution_strs: [1], "returned 1 scores for 3 responses"),
-        (lambda completions, level: [], "needs level, which is no column of this row"),
+        (lambda completions, level: [], "needs level, which is not a column of this row"),
         (lambda completions, environments: [], "needs environments, but megarl has no environment objects"),
         (lambda solution_str, reward_router_address: 0, "use reward.name=judge"),
     ],

@@ -284,7 +284,7 @@ def test_a_machine_gives_a_quarter_of_its_cores_to_grading():
 
 
 def test_impossible_settings_are_named():
-    with pytest.raises(UserError, match="reward.name='chess': there is math, math_verify, countdown, format"):
+    with pytest.raises(UserError, match="reward.name='chess': expected math, math_verify, countdown, format"):
         RewardPool(reward="chess")
     with pytest.raises(UserError, match="workers"):
         RewardPool(workers=0)

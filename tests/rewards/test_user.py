@@ -184,8 +184,8 @@ def test_functions_made_for_trl_and_verl_are_called_as_there(folder):
         assert [(v.status, v.score) for v in verdicts] == [("correct", 0.5), ("wrong", 0.0), ("abstained", None)]
         (lacking,) = grade(pool, asked[:1])
         assert lacking.reason.endswith(
-            "the function needs level, which is no column of this row; give it a default, or name a nested column in "
-            "data.columns (a.level)"
+            "the function needs level, which is not a column of this row; give it a default, or name a nested column "
+            "in data.columns (a.level)"
         )
     with RewardPool(reward="grader:for_verl") as pool:
         assert [verdict.score for verdict in grade(pool, asked, level=3)] == [3.0, 0.0, 0.0]
@@ -289,7 +289,7 @@ def test_unreadable_countdown_references_are_refused_before_the_run():
     [
         (
             {"name": "chess"},
-            "reward.name='chess': there is math, math_verify, countdown, format, judge, code, reasoning_gym, verl",
+            "reward.name='chess': expected math, math_verify, countdown, format, judge, code, reasoning_gym, verl",
         ),
         ({"name": "a b:c"}, "reward.name='a b:c': 'a b:c' is an unknown or duplicate reward"),
         (

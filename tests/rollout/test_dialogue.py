@@ -248,7 +248,9 @@ def test_the_vllm_parser_for_a_template_is_found_and_reads_its_calls(parser, mon
 @pytest.mark.processes
 def test_named_parsers_are_used_or_refused_and_their_process_is_replaced_if_it_dies(parser, monkeypatch):
     monkeypatch.setattr(parser, "_tool", "hermse")
-    with pytest.raises(UserError, match="environment.tool_parser=hermse can't be used: vLLM has no hermse, but .*"):
+    with pytest.raises(
+        UserError, match="environment.tool_parser=hermse can't be used: vLLM has no parser hermse; it has .*"
+    ):
         parser.check()
     monkeypatch.setattr(parser, "_tool", "hermes")
     monkeypatch.setattr(parser, "_reasoning", "qwen3")

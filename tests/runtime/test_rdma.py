@@ -77,7 +77,7 @@ def test_a_container_without_the_library_or_the_devices_uses_tcp(node, monkeypat
 
 def test_efa_needs_its_plugin(node, monkeypatch):
     node({"rdmap1": "4: ACTIVE"}, driver="efa")
-    assert why_tcp() == "EFA needs a plugin of NCCL"
+    assert why_tcp() == "EFA needs an NCCL plugin"
     monkeypatch.setenv("NCCL_NET_PLUGIN", "absent,libm.so.6")  # any library that loads
     assert doctor.between_nodes() == doctor.Finding("RDMA on rdmap1, with NCCL's plugin libm.so.6")
 

@@ -52,5 +52,5 @@ def test_a_variables_value_is_quoted_where_it_would_change_the_url(monkeypatch):
     assert expanded("url", "${BASE}?$top=1&key=${A_KEY}") == "http://host:1/v1?$top=1&key=a%2Bb%2Fc%26d%40"
     assert expanded("url", "http://me:${A_KEY}@host") == "http://me:a%2Bb%2Fc%26d%40@host"
     assert public("http://host:1/v1?key=${A_KEY}", "teacher.url") == "http://host:1/v1?key=${A_KEY}"
-    with pytest.raises(Unusable, match="teacher.url: no variable UNSET_HERE; export it"):
+    with pytest.raises(Unusable, match="teacher.url: no environment variable UNSET_HERE; export it"):
         expanded("teacher.url", "http://${UNSET_HERE}")

@@ -139,7 +139,7 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
         ("reward.name=math-0.1*format", "warning: .* a penalty .* reward.correct_term=math"),
         ("reward.name=2*math-0.1*format", None),
         ("reward.name=own:right reward.correct_at=null", "error: .* recipe.group_filter=zero_variance"),
-        ("reward.correct_term=format", "error: .* no term of reward.name"),
+        ("reward.correct_term=format", "error: .* not a term of reward.name"),
         ("reward.name=own:right reward.python=missing/python", "error: reward.python=missing/python can't be run"),
     ],
 )

@@ -70,7 +70,7 @@ def test_a_task_takes_what_it_does_not_set_from_the_top_level():
             "tasks.sums.teacher.url is set, but recipe grpo has no KL",
         ),
         ("tasks.tests.data.prompt_template={row.level}", "tasks.tests: b/train.jsonl.* has no column level"),
-        ("tasks.sums.weight=30", "tests, .* would have 0 of them.* schedule.prompts_per_step=31"),
+        ("tasks.sums.weight=30", "tests has .* would supply 0 per step.* schedule.prompts_per_step=31"),
     ],
 )
 def test_a_mistake_names_its_task(override, message):
@@ -142,7 +142,7 @@ def test_epochs_work_on_ranks_that_do_not_read_the_data():
 def test_a_top_level_key_that_no_task_takes_is_named(override):
     config, key = load_config("tasks.yaml", [override, "tasks.sums.reward.name=math"]), override.partition("=")[0]
     found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
-    said = f"{key}: no task takes that from the top level; set it as tasks.NAME.{key}"
+    said = f"{key}: no task inherits this top-level setting; set it as tasks.NAME.{key}"
     assert found == [said] * (key != "data.eval_limit")
 
 

@@ -143,7 +143,7 @@ def test_with_the_whole_vocabulary_the_top_k_loss_is_the_full_kl():
 @pytest.mark.parametrize(
     ("server", "settings", "message"),
     [
-        ({"context": 20}, [], "takes 20 tokens; start it with --max-model-len 33"),
+        ({"context": 20}, [], "accepts at most 20 tokens; start it with --max-model-len 33"),
         ({}, ["recipe.kl_in=loss", "recipe.kl_top_k=21"], "start it with --max-logprobs 21"),
         ({}, ["teacher.model=missing"], "no model missing.* check that vLLM serves teacher.model"),
         ({}, ["rollout.temperature=0.7"], "use rollout.temperature=1"),

@@ -158,7 +158,7 @@ def _parse(file: DataFile, number: int, text: str, start: int) -> tuple[Row, int
         try:
             json.dumps(row, ensure_ascii=False).encode()
         except UnicodeEncodeError:
-            raise UserError(f"{where} has half a character, an escape of \\ud800 to \\udfff alone; remove it") from None
+            raise UserError(f"{where} has an unpaired surrogate (\\ud800 to \\udfff); remove it") from None
     return row, end
 
 

@@ -40,7 +40,9 @@ class Server:
             try:
                 self._settings[part] = {k: Template(v).substitute(os.environ) for k, v in settings[part].items()}
             except (KeyError, ValueError) as error:
-                raise Unusable(f"{self._key}.{part}: no variable {error}; export it, or write $$ for $") from None
+                raise Unusable(
+                    f"{self._key}.{part}: no environment variable {error}; export it, or write $$ for $"
+                ) from None
         self._settings["url"] = url = expanded(f"{self._key}.url", settings["url"]) if settings["url"] else ""
         named = [*self._settings["headers"].items(), *self._settings["env"].items(), *pairwise(settings["args"])]
         self._secrets = Secrets(url, [value for name, value in named if KEY_NAME.search(name)])
@@ -61,7 +63,7 @@ class Server:
         if not names:
             raise Unusable(f"{self._key} has no tools; remove it")
         if missing := [name for name in wanted if name not in names]:
-            raise Unusable(f"{self._key}.tools: the server has no {missing[0]}, but {', '.join(names)}")
+            raise Unusable(f"{self._key}.tools: the server has no tool {missing[0]}; it has {', '.join(names)}")
         return [self._tool(tool) for tool in found if tool.name in wanted]
 
     def _tool(self, tool: Any) -> Tool:

@@ -40,7 +40,10 @@ def signature_of(setting: str, function: Callable[..., Any]) -> Signature:
     except (NameError, TypeError, ValueError, AttributeError, SyntaxError) as error:
         raise Unusable(f"{setting}: {function.__name__} has an unusable type hint: {first_line(error)}") from None
     if odd := [p for p in parameters if p.kind not in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]:
-        raise Unusable(f"{setting}: {function.__name__} is called with named arguments; replace {odd[0].name} by such")
+        raise Unusable(
+            f"{setting}: {function.__name__} is called with keyword arguments; replace {odd[0].name} by named "
+            "parameters"
+        )
     required = {p.name: p.default is p.empty for p in parameters}
     return Signature(setting, function.__name__, inspect.getdoc(function) or "", required, hints)
 

@@ -65,7 +65,7 @@ def _trained_agent(config: Any, chosen: str | None) -> str:
     agents = agent_config_fields(config)
     name = chosen or (next(iter(agents)) if len(agents) == 1 else "")
     if name not in agents:
-        raise Unusable(f"{KEY}.agent={chosen or 'null'}: name the one that is trained, of {', '.join(agents)}")
+        raise Unusable(f"{KEY}.agent={chosen or 'null'}: name the agent to train, one of {', '.join(agents)}")
     if agents[name].client is not None:
         raise Unusable(f"{KEY}: {name} has a client of its own, so the policy would never play; remove it")
     for other, agent in agents.items():

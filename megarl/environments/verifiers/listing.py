@@ -18,7 +18,7 @@ from megarl.plugins.loader import Unusable
 def write_tasks(file: IO[str], settings: dict[str, Any], start: int, stop: int | None) -> None:
     taskset = load(settings).taskset
     if stop is None and not taskset.bounded:
-        raise Unusable(f"{settings['taskset']} has endless tasks; take some, as in verifiers(stop=10000)")
+        raise Unusable(f"{settings['taskset']} is an unbounded task set; set a limit, as in verifiers(stop=10000)")
     for task in itertools.islice(taskset, start, stop):
         row = {"text": task.data.prompt_text, "data": task.data.model_dump(mode="json")}
         file.write(json.dumps(row) + "\n")

@@ -100,7 +100,7 @@ class CheckpointStore:
             if self.mesh.rank == 0:
                 print(f"megarl: {path} is damaged ({damage}): it is skipped", file=sys.stderr)
         if found:
-            raise UserError(f"{found[0]} is damaged, like all before it: restore one, or start another run")
+            raise UserError(f"{found[0]} is damaged, like all earlier checkpoints: restore one, or start another run")
         return None
 
     def write(
@@ -148,7 +148,10 @@ class CheckpointStore:
         if self.format == PER_RANK or not any(self.mesh.gather(memory_left() < self._gathering_bytes)):
             return self.format
         if self.mesh.rank == 0:
-            print(f"megarl: too little host memory is left to gather a checkpoint: it is {PER_RANK}", file=sys.stderr)
+            print(
+                f"megarl: too little host memory is left to gather a checkpoint, so it is saved as {PER_RANK}",
+                file=sys.stderr,
+            )
         return PER_RANK
 
     def _sharded_state(self, model: Trainable | Stage, folder: Path, format: Format) -> dict[str, Any]:

@@ -128,7 +128,9 @@ def _check_rope(parameters: Mapping[str, Any]) -> None:
     """Raise UserError for rotary parameters that vLLM and transformers read differently."""
     kind = parameters.get("rope_type", "default")
     if kind not in ("default", "yarn"):
-        raise UserError(f"config.json: vLLM takes this model's rope_type={kind} for yarn; only default or yarn")
+        raise UserError(
+            f"config.json: vLLM treats this model's rope_type={kind} as yarn; only default or yarn is supported"
+        )
     scales = [parameters.get(key) for key in ("mscale", "mscale_all_dim") if key in parameters]
     both = len(scales) == 2 and all(isinstance(x, int | float) and 0 < x < math.inf for x in scales)
     if (scales and not both) or "attention_factor" in parameters:
@@ -146,7 +148,8 @@ def _expert_groups(hf_config: Any) -> tuple[int, int] | None:
     if count % groups or used > groups or count // groups < GROUP_SCORES or not 1 < chosen <= used * count // groups:
         raise UserError(
             f"config.json: num_experts_per_tok={chosen} of n_routed_experts={count} in topk_group={used} of "
-            f"n_group={groups} is not supported; only two or more experts, of equal groups of two or more"
+            f"n_group={groups} is not supported; each token needs two or more experts, from equal groups of two or "
+            "more"
         )
     if used == groups:
         return None

@@ -58,7 +58,9 @@ class Gemma4(Gemma3):
         if len({(shape.window, shape.num_query_groups, shape.head_dim) for shape in shapes}) > len(
             set(hf_config.layer_types)
         ):
-            raise UserError("config.json: per_layer_config differs between layers of one type; only one shape for each")
+            raise UserError(
+                "config.json: per_layer_config differs between layers of one type; only one shape per type is supported"
+            )
         return layers[0] | {
             "shapes": tuple(shapes),
             "widths": tuple(widths),

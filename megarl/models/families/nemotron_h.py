@@ -208,11 +208,15 @@ def _check(hf_config: Any) -> None:
         raise UserError("config.json: layers_block_type needs both Mamba and attention layers, as vLLM's cache does")
     lowest, highest = hf_config.time_step_limit
     if lowest != 0 or highest < torch.finfo(torch.float32).max:
-        raise UserError(f"config.json: vLLM ignores time_step_limit={[lowest, highest]}; only [0, Infinity]")
+        raise UserError(
+            f"config.json: vLLM ignores time_step_limit={[lowest, highest]}; only [0, Infinity] is supported"
+        )
     if getattr(hf_config, "attention_head_dim", hf_config.head_dim) != hf_config.head_dim:
         raise UserError("config.json: transformers ignores attention_head_dim; name it head_dim")
     if EXPERTS in hf_config.hybrid_override_pattern and hf_config.num_experts_per_tok < 2:
-        raise UserError("config.json: Megatron wouldn't normalise the weight of num_experts_per_tok=1; only 2 or more")
+        raise UserError(
+            "config.json: Megatron wouldn't normalise the weight of num_experts_per_tok=1; only 2 or more is supported"
+        )
 
 
 def experts(hf_config: Any) -> Experts | None:

@@ -143,7 +143,10 @@ class Qwen3_5(Architecture):
                 f"tensor_model_parallel_size={tp} this model's linear attention has {features}; lower that, or use bf16"
             )
         if learner.megatron.get("deterministic_mode"):
-            raise UserError("learner.megatron.deterministic_mode: Megatron's delta net can't pack with it; remove it")
+            raise UserError(
+                "learner.megatron.deterministic_mode: Megatron's delta net doesn't support sequence packing in this "
+                "mode; remove it"
+            )
 
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         if config.model.precision == "fp32":

@@ -151,7 +151,7 @@ def hub_answer(error: BaseException, name: str, kind: Kind) -> str | None:
     cause = f"the hub can't be reached ({_first_line(lost[0])})" if lost else "HF_HUB_OFFLINE is set"
     commit = cached_commit(name, kind) or revision
     is_begun = kind == "model" and commit and (cache_folder(repo, kind) / "snapshots" / commit).is_dir()
-    state = "only in part in the cache" if is_begun else "not in the cache"
+    state = "only partly cached" if is_begun else "not in the cache"
     options = " --repo-type dataset" * (kind == "dataset") + f" --revision {revision}" * bool(revision)
     return f"no such {place}, {state}, and {cause}; run `hf download {repo}{options}` where it can be fetched"
 

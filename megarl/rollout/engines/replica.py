@@ -122,7 +122,7 @@ class EngineReplica:
         if self.state in (State.STARTING, State.DEAD) or not (self.in_flight or self.reply) or silent < limit / 2:
             return
         if silent >= limit:
-            say(f"rollout engine {self.index} has been silent for {silent:.0f} s and is killed")
+            say(f"rollout engine {self.index} has made no progress for {silent:.0f} s and is killed")
             self.kill()
             self.mark_progress()  # if a driver holds the process, each kill blocks the event loop
         elif self.state is State.HEALTHY:

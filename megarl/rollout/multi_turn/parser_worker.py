@@ -35,7 +35,7 @@ def _parser_class(tool: str | None, reasoning: str | None) -> Any:
         (reasoning, ReasoningParserManager.list_registered()),
     ):
         if name and name not in known:
-            raise ValueError(f"vLLM has no {name}, but {', '.join(known)}")
+            raise ValueError(f"vLLM has no parser {name}; it has {', '.join(known)}")
     return ParserManager.get_parser(tool, reasoning, enable_auto_tools=True)
 
 

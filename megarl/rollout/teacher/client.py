@@ -60,7 +60,7 @@ class Client:
                 entries = (await self._listed([*context[: i - count], token], k))[-1]
             values = {int(one): float(entry["logprob"]) for one, entry in entries.items()}
             if not math.fsum(math.exp(min(value, 1)) for value in values.values()) <= 1.01:
-                raise ValueError("these are no log-probs; start the server with --logprobs-mode raw_logprobs")
+                raise ValueError("these values are not log-probs; start the server with --logprobs-mode raw_logprobs")
             likeliest = sorted(values, key=values.__getitem__, reverse=True)[:k]
             ids[i, : len(likeliest)] = likeliest
             logprobs[i, : 1 + len(likeliest)] = [values[one] for one in (token, *likeliest)]

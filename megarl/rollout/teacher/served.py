@@ -118,7 +118,7 @@ def check_teacher(config: Config, tokenizer: Any) -> None:
         except ServiceDown as down:
             raise ServiceDown(f"{down}; {fix}") from None
         if found["context"] < needed:
-            raise UserError(f"{key} takes {found['context']} tokens; start it with --max-model-len {needed}")
+            raise UserError(f"{key} accepts at most {found['context']} tokens; start it with --max-model-len {needed}")
         try:
             teacher.ask(Question(ids[:2], ids[1:2], top_k))
         except NoVerdict as failure:

@@ -76,7 +76,7 @@ def test_a_cpus_kv_cache_holds_all_sequences_but_is_not_much_larger():
         (["rollout.vllm.data_parallel_size=2"], "use rollout.engines"),
         (["rollout.vllm.logprobs_mode=raw_logits"], "another distribution"),
         (["rollout.vllm.mm_processor_kwargs={do_normalize: false}", *IMAGES], "use data.image_processor"),
-        (["rollout.vllm.mm_device_do_normalize=true", *IMAGES], "other pixels than the learner"),
+        (["rollout.vllm.mm_device_do_normalize=true", *IMAGES], "preprocess images differently"),
         (["data.columns=[image]", *IMAGES], "get a row's images as `images`"),
         (["rollout.vllm.enable_eplb=true"], "weight sync relies"),
         (["rollout.vllm.speculative_config={method: eagle}"], "doesn't load a draft model"),

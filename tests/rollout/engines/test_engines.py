@@ -349,7 +349,7 @@ def test_what_a_dead_engine_was_doing_is_done_again_with_the_same_random_numbers
         assert np.allclose(one.logprobs, other.logprobs, atol=1e-5)
     said = capsys.readouterr().out
     assert "unfinished responses are generated again" in said
-    assert ("has been silent for" in said) == (fault == "stopped")
+    assert ("has made no progress for" in said) == (fault == "stopped")
 
 
 @pytest.mark.full

@@ -337,7 +337,7 @@ def test_an_engine_whose_steps_yield_no_token_is_killed_though_it_reports(starte
             assert time.monotonic() < before + 60
             engine.said.put_nowait(Progress(3, 0.0))
             await asyncio.sleep(0.01)
-        assert "has been silent" in "".join(said) and "1 unfinished responses are generated again" in said[-1]
+        assert "has made no progress for" in "".join(said) and "1 unfinished responses are generated again" in said[-1]
 
     asyncio.run(run())
 
