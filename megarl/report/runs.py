@@ -76,7 +76,7 @@ def read_lines(file: Path, needed: set[str], remarks: list[str]) -> Iterator[dic
 def _remark(file: Path, skipped: list[int], remarks: list[str]) -> None:
     if skipped:
         others = f", nor can {len(skipped) - 1} other lines" * (len(skipped) > 1)
-        remarks.append(f"{file}:{skipped[0]} can't be read{others}: left out")
+        remarks.append(f"{file}:{skipped[0]} can't be read{others}; unreadable lines are left out")
 
 
 def _measured(row: dict[str, Any]) -> Metrics:

@@ -161,13 +161,17 @@ def _go_on(command: str, run: Run) -> str:
 
 
 def _sentences(status: Status) -> Iterator[tuple[str, str]]:
-    why = " whether it still runs: it sends no heartbeat, and no lock tells" if status.state == "unknown" else ""
+    why = (
+        " whether it still runs: it sends no heartbeat, and no file lock shows its state"
+        if status.state == "unknown"
+        else ""
+    )
     yield "run", f"{status.folder}: {status.state}{why}"
     yield "step", f"{status.step} of {status.steps}"
     if status.step_seconds is not None and status.seconds_since_step is not None:
         left = "" if status.seconds_left is None else f", about {span(status.seconds_left)} left"
         since = span(status.seconds_since_step)
-        yield "time", f"{status.step_seconds:.1f} s a step{left}; the last one ended {since} ago"
+        yield "time", f"{status.step_seconds:.1f} s per step{left}; the last one ended {since} ago"
     for service in status.waits_for:
         yield "waits for", service
     if status.metrics:

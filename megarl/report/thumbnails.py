@@ -29,7 +29,7 @@ def thumbnails(images: Iterable[Image], remarks: list[str]) -> dict[str, str]:
     if lost:
         remarks.append(f"{len(lost)} images are missing or have changed since the run, such as {lost[0]}")
     if others := len(distinct) - len(found) - len(lost):
-        remarks.append(f"{others} of {len(distinct)} images are only named, to keep the page small")
+        remarks.append(f"{others} of {len(distinct)} images are shown by name only, to keep the page small")
     return found
 
 

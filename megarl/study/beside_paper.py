@@ -53,9 +53,10 @@ def beside_paper(results: Results, numbers: Percentages) -> str:
     lines = [
         "## Beside the paper",
         "",
-        f"Here: `{model_name(results)}` ({model_size(results)} parameters) after {config.run.steps} steps, "
-        f"avg@{results.k} in percent on {problems} problems, at temperature {config.eval.temperature:g} and with at "
-        f"most {limit} tokens. Paper ({SOURCE}): {table.model}, avg@16 at temperature 1 and with at most 4096 tokens.",
+        f"This study reports `{model_name(results)}` ({model_size(results)} parameters) after {config.run.steps} "
+        f"steps, as avg@{results.k} in percent on {problems} problems, at temperature {config.eval.temperature:g} and "
+        f"with at most {limit} tokens. The paper ({SOURCE}) reports {table.model}, as avg@16 at temperature 1 and with "
+        "at most 4096 tokens.",
         "",
         f"The runs trained on `{config.data.train}` with `reward.name={config.reward.name}`"
         + ("" if is_as_theirs else ", **unlike the authors**, who used `numina` and `verl_math_verify`")

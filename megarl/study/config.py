@@ -175,7 +175,7 @@ def _check_settings(where: str, settings: Settings, of: str | None = None) -> No
     for key in settings:
         section, _, name = key.partition(".")
         if section == "study":
-            place = f"name study.{name}" if of else f"give {name} beside set"
+            place = f"name study.{name}" if of else f"put {name} in the scale itself, not under its key `set`"
             raise UserError(f"{where}.{key}: it applies to the study, not to a run; {place}")
         if section == "recipe" and not of:
             place = OF_THE_ROW.get(key, f"study.overrides, as <recipe>: {{{key}: value}}")
@@ -258,7 +258,7 @@ def _check_comparable(rows: list[Row]) -> None:
             if value != expected[key]:
                 raise UserError(
                     f"{key}={value!r} for {row.recipe}, but {expected[key]!r} for {first.recipe}: rows are compared "
-                    "under equal conditions; take it out of study.overrides, and set it beside study for all"
+                    "under equal conditions; take it out of study.overrides, and set it beside study for all recipes"
                 )
         for key, is_set in (
             ("tasks", config.tasks),

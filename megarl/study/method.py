@@ -21,23 +21,28 @@ def method(results: Results) -> str:
     rate = "from the search" if study.trials else f"{usual['optim.lr']:g}"
     wrong = np.mean([run.steps[0]["groups/all_wrong"] for runs in results.runs.values() for run in runs])
     facts = [
-        f"Every run starts from `{model_name(results)}` and makes {first.run.steps} steps. Seeds "
+        f"Every run starts from `{model_name(results)}` and trains for {first.run.steps} steps. The seeds are "
         f"{', '.join(map(str, study.seeds))}; a seed orders the prompts and seeds every response. The `config.yaml` of "
-        f"each run is complete. In the first step, {wrong:.0%} of the prompts were answered all wrong.",
-        f"A step: {usual['schedule.prompts_per_step']} prompts x {usual['schedule.samples_per_prompt']} samples, at "
-        f"temperature {usual['rollout.temperature']:g} and of at most {usual['rollout.max_response_tokens']} tokens; "
-        f"AdamW, learning rate {rate} ({usual['optim.lr_schedule']}); passes over a step's samples: "
-        f"{usual['schedule.epochs']}. " + _exceptions(results, usual),
-        f"Held out: {results.problems} problems, {results.k} samples each, at temperature {first.eval.temperature:g}."
-        + (f" A quarter of the way is step {', '.join(map(str, early))}." if early else ""),
+        f"each run is complete. In the first step, {wrong:.0%} of the prompts had no correct response.",
+        f"Each step has {usual['schedule.prompts_per_step']} prompts x {usual['schedule.samples_per_prompt']} samples, "
+        f"at temperature {usual['rollout.temperature']:g} and of at most {usual['rollout.max_response_tokens']} "
+        f"tokens. AdamW makes {usual['schedule.epochs']} pass(es) over them, with the learning rate {rate} "
+        f"({usual['optim.lr_schedule']}). " + _exceptions(results, usual),
+        f"Evaluation uses {results.problems} held-out problems, with {results.k} samples each, at temperature "
+        f"{first.eval.temperature:g}."
+        + (
+            f" Early results are measured a quarter of the way through training, at step {', '.join(map(str, early))}."
+            if early
+            else ""
+        ),
         *_hub_data(results),
         *_probe(results),
         *_flops(results),
         "Samples learned from are those that entered the loss. Seconds are those spent in steps, evaluations included, "
         "on a machine that may have had other work.",
-        "Intervals: of results on held-out problems, Student's t over runs and the sampling of problems together; of "
-        "entropy, KL and lengths, over runs alone, for these prompts. Differences are paired by problem, and by seed "
-        "if both recipes have finished the same seeds (else Welch's t). "
+        "Confidence intervals use Student's t. For held-out results, they cover the variation of both runs and "
+        "problems. For entropy, KL and lengths, they cover only the variation of runs on these prompts. Differences "
+        "are paired by problem, and by seed if both recipes have finished the same seeds (else Welch's t). "
         f"megarl/study/statistics.py has the formula. {len(study.seeds)} seeds say little about the spread between "
         "seeds, and no interval is narrower than the t interval over seeds alone. Each interval holds by itself; only "
         "the verdicts are corrected for multiple comparisons.",
@@ -74,14 +79,18 @@ def _exceptions(results: Results, usual: Settings) -> str:
         changed |= {f"recipe.{key}": value for key, value in fields.items() if value != shipped[key]}
         if changed:
             exceptions.append(f"`{recipe}`: " + ", ".join(f"{key}={value}" for key, value in changed.items()))
-    return "Other settings of some recipes: " + "; ".join(exceptions) + "." if exceptions else "So for all recipes."
+    return (
+        "Some recipes use other settings: " + "; ".join(exceptions) + "."
+        if exceptions
+        else "All recipes use these settings."
+    )
 
 
 def _hub_data(results: Results) -> list[str]:
     """Name the commits of the hub's data sets, if there are any."""
     commits = (pair for run in results.all_runs for pair in commits_in(run.record.inputs).items())
     names = dict.fromkeys(f"`{name.partition('@')[0]}@{commit}`" for name, commit in commits)
-    return [f"Data from the hub: {', '.join(names)}."] if names else []
+    return [f"The data comes from the hub: {', '.join(names)}."] if names else []
 
 
 def _probe(results: Results) -> list[str]:

@@ -92,8 +92,8 @@ def _head(results: Results) -> str:
     seeds = {recipe: len(runs) for recipe, runs in results.runs.items()}
     lines = [
         f"# {len(results.runs)} recipes, {max(seeds.values())} seeds, {config.run.steps} steps",
-        f"One task (`{config.data.train}`) and one model ({model_size(results)} parameters). What holds here need not "
-        "hold for other models and problems.",
+        f"This study covers one task (`{config.data.train}`) and one model ({model_size(results)} parameters). What "
+        "holds here need not hold for other models and problems.",
     ]
     if results.unfinished:
         names = ", ".join(row.name for row in results.unfinished)
@@ -157,11 +157,11 @@ def _claims(judgements: list[Judgement]) -> str:
         f"{count['contradicts']} contradicted. Undecided: {undecided}; not measured: {count['not measured']}"
         + (f"; untestable on this task: {count['untestable']}." if reasons else "."),
         "",
-        "What this study says about each claim of arXiv 2504.11343. "
-        f"`=`: within ±{TIE_MARGIN:g} of avg@k; `≤`: not more than {TIE_MARGIN:g} above; `≈ ⅓`: the ratio, here of the "
-        f"geometric means over seeds, lies between {A_THIRD[0]:.2f} and {A_THIRD[1]:.2f}. p is the least value at "
-        "which the interval of confidence 1 - p lies wholly inside or outside the claim. A claim is decided if p is "
-        f"below 0.05 after Holm's correction for {tested} comparisons. With few seeds, expect *can't tell*.",
+        f"The table tests each claim of arXiv 2504.11343. `=` means within ±{TIE_MARGIN:g} of avg@k, `≤` means not "
+        f"more than {TIE_MARGIN:g} above, and `≈ ⅓` means that the ratio, here of the geometric means over seeds, lies "
+        f"between {A_THIRD[0]:.2f} and {A_THIRD[1]:.2f}. p is the smallest value at which the interval of confidence 1 "
+        "- p lies wholly inside or outside the claim. A claim is decided if p is below 0.05 after Holm's correction "
+        f"for {tested} comparisons. With few seeds, expect *can't tell*.",
         "",
         "| claim | difference or ratio | observed [95%] | p | p, Holm | this study |",
         "|---|---|---:|---:|---:|---|",
@@ -195,9 +195,9 @@ def _search(results: Results) -> str:
     lines = [
         "## Learning rates",
         "",
-        f"avg@{results.k} on the validation problems (`{trial.config.data.eval}`) after {trial.config.run.steps} steps "
-        f"with seed {trial.seed}. Each recipe trains with its best rate, at a tie the lower one. At an edge of the "
-        "grid, a better rate may lie beyond it.",
+        f"The table shows avg@{results.k} on the validation problems (`{trial.config.data.eval}`) after "
+        f"{trial.config.run.steps} steps with seed {trial.seed}. Each recipe trains with its best rate; a tie goes to "
+        "the lower rate. If the best rate is at an edge of the grid, a better one may lie beyond it.",
         "",
         "| recipe | " + " | ".join(f"{rate:g}" for rate in rates) + " | chosen |",
         "|---|" + "---:|" * len(rates) + "---|",

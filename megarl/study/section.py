@@ -28,9 +28,11 @@ class Search(Section):
     """A search for each recipe's optim.lr, before its seeds are run: one grid and one seed for all."""
 
     lrs: list[Annotated[float, Field(gt=0)]] = Field(min_length=2, description="the learning rates to try")
-    eval: str | list[str] | dict[str, str] = Field(description="the validation problems, in a form of data.eval")
+    eval: str | list[str] | dict[str, str] = Field(
+        description="the validation problems, in any form that data.eval accepts"
+    )
     steps: int | None = Field(None, ge=1, description="steps of a trial; null: run.steps")
-    seed: int = Field(1000, description="run.seed of the trials, which is none of study.seeds")
+    seed: int = Field(1000, description="run.seed of the trials, which must not be in study.seeds")
 
     _lrs_differ = field_validator("lrs")(_each_once)
 
@@ -62,12 +64,16 @@ class StudySection(Section):
     )
     search: Search | None = Field(None, description="learning-rate search; null: optim.lr and the overrides apply")
     results: PathText | None = Field(
-        None, description="folder for a small file of each finished run, which then stands for the run; null: none"
+        None,
+        description="folder for a small record of each finished run, which is then used in place of the run; null: "
+        "none",
     )
     drop_optimizer: bool = Field(
         False, description="delete a finished run's checkpoints, with the optimizer state; its export hf/ stays"
     )
-    published: str | None = Field(None, description="a model of the paper's main table, to report beside; null: none")
+    published: str | None = Field(
+        None, description="a model of the paper's main table, to compare the results with; null: none"
+    )
     untestable: dict[str, Annotated[str, Field(min_length=1)]] = Field(
         {}, description="quantity: why this task can't test the claims about it, which then get no verdict"
     )

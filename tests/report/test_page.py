@@ -164,7 +164,10 @@ def test_what_is_damaged_or_of_another_version_is_said_and_the_rest_is_shown(run
     main(["report", str(folder)])
     said = capsys.readouterr()
     assert (folder / "report.html").is_file() and str(folder / "report.html") in said.out
-    assert "metrics.jsonl:5 can't be read: left out" in said.err and "was written by megarl 0.0.1" in said.err
+    assert (
+        "metrics.jsonl:5 can't be read; unreadable lines are left out" in said.err
+        and "was written by megarl 0.0.1" in said.err
+    )
     assert len(said.err.splitlines()) == 2
 
 

@@ -49,7 +49,7 @@ def test_the_page_has_thumbnails_up_to_its_budget_and_says_what_it_lacks(recorde
     assert run.remarks == [f"1 images are missing or have changed since the run, such as {images[2].path}"]
     monkeypatch.setattr(thumbnails, "BYTES", len(chosen["thumbnails"][images[0].digest]))
     assert [*choose_samples([run := read_run(folder)])["thumbnails"]] == [images[0].digest]
-    assert "2 of 3 images are only named" in run.remarks[0]
+    assert "2 of 3 images are shown by name only" in run.remarks[0]
     saved = eval_store._SavedRow.model_validate_json(json.dumps(eval_store._row(group)))
     assert saved.images == [vars(images[0])]
 

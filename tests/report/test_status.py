@@ -46,7 +46,7 @@ def test_a_run_that_runs_says_how_far_it_is_and_is_left_alone(tmp_path, capsys, 
     assert status.seconds_left == pytest.approx(400, abs=60) and status.go_on is None
     assert status.checkpoint == f"{tmp_path}/checkpoints/step_000001"
     shown = capsys.readouterr().out
-    assert f"{tmp_path}: running\n" in shown and "100.0 s a step, about " in shown and "pass 0.200" in shown
+    assert f"{tmp_path}: running\n" in shown and "100.0 s per step, about " in shown and "pass 0.200" in shown
     assert "avg@8 0.250" in shown
 
 
@@ -65,7 +65,7 @@ def test_a_run_that_was_killed_says_how_to_go_on_whatever_it_was_writing(tmp_pat
     status = read_status(tmp_path)
     assert (status.state, status.step, status.seconds_left) == ("dead", 3, None)
     assert status.go_on == f"megarl train {tmp_path}/config.yaml --resume"
-    assert status.remarks == [f"{tmp_path}/metrics.jsonl:5 can't be read: left out"]
+    assert status.remarks == [f"{tmp_path}/metrics.jsonl:5 can't be read; unreadable lines are left out"]
 
 
 def test_a_run_that_moved_goes_on_where_it_lies(tmp_path):

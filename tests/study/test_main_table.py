@@ -79,7 +79,7 @@ def test_the_report_has_both_graders_beside_both_versions_of_the_table(tmp_path,
         in text
     )
     assert "| (start) | here, the authors' grader | 0.0 | 0.0 | 0.0 | 0.0 |" in text and "| `ppo` | here" not in text
-    assert "`built-in` (0.3M parameters) after 2 steps, avg@4 in percent on 10 / 10 / 10 problems" in text
+    assert "`built-in` (0.3M parameters) after 2 steps, as avg@4 in percent on 10 / 10 / 10 problems" in text
     assert "evaluation code is unpublished" in text and DIFFERENCES.read_text() in text and "unlike" not in text
 
     monkeypatch.setattr("megarl.study.regrading.reward_pool", None)  # nothing is graded twice

@@ -103,11 +103,17 @@ def test_the_report_states_results_claims_and_how_they_were_measured(study, few_
     (claim,) = [line for line in text.splitlines() if line.startswith("| RAFT++ is better than RAFT ")]
     assert "+0.600 [" in claim and claim.endswith("| supports |")
     assert "**Incomplete:** 1 of 9 rows have not finished: grpo seed 2." in text
-    for words in ("One task (`arithmetic`)", "0.3M parameters", "Seeds 0, 1, 2", "40 problems", "Holm"):
+    for words in (
+        "covers one task (`arithmetic`)",
+        "0.3M parameters",
+        "The seeds are 0, 1, 2",
+        "40 held-out problems",
+        "Holm",
+    ):
         assert words in text
     assert "**2 of 17 claims are decided:** 1 supported and 1 contradicted. Undecided: 2; not measured: 13." in text
     assert [text.count(f"| {verdict} |") for verdict in ("supports", "contradicts", "can't tell")] == [1, 1, 2]
-    assert "not measured" in text and "is step 2." in text
+    assert "not measured" in text and "through training, at step 2." in text
 
 
 def test_all_numbers_are_in_the_json_and_writing_again_changes_nothing(study, few_plots):
@@ -152,7 +158,7 @@ def test_the_report_says_what_entropy_was_measured_on(study, few_plots):
 
 def test_the_report_says_what_was_set_otherwise_for_a_recipe(tmp_path, study, few_plots):
     text = write_report(read_results(study)).read_text()
-    assert "4 prompts x 4 samples" in text and "So for all recipes." in text
+    assert "4 prompts x 4 samples" in text and "All recipes use these settings." in text
     changes = [
         "optim.lr=0.5",
         "study.overrides={grpo: {schedule.epochs: 2, recipe.clip_high: 0.3}, raft: {optim.lr: 2.0}}",
@@ -161,5 +167,5 @@ def test_the_report_says_what_was_set_otherwise_for_a_recipe(tmp_path, study, fe
     for row in other.rows:
         finish(row, 0.5)
     text = write_report(read_results(other)).read_text()
-    assert "learning rate 0.5" in text and "So for all recipes." not in text
-    assert "of some recipes: `raft`: optim.lr=2.0; `grpo`: schedule.epochs=2, recipe.clip_high=0.3." in text
+    assert "learning rate 0.5" in text and "All recipes use these settings." not in text
+    assert "use other settings: `raft`: optim.lr=2.0; `grpo`: schedule.epochs=2, recipe.clip_high=0.3." in text

@@ -128,8 +128,8 @@ REFUSED_OF_A_SCALE = {
     "recipe: grpo": "set.recipe: it would apply to every recipe; name it in study.recipes",
     "run.seed: 3": "study.scales.tiny.set.run.seed: a study sets it for each run; name study.seeds",
     "run: {dir: x}": "study.scales.tiny.set.run.dir: a study sets it for each run; name study.dir",
-    "study.seeds: [4]": "study.scales.tiny.set.study.seeds: it applies to the study, not to a run; give seeds "
-    "beside set",
+    "study.seeds: [4]": "study.scales.tiny.set.study.seeds: it applies to the study, not to a run; put seeds "
+    "in the scale itself, not under its key `set`",
 }
 
 

@@ -60,7 +60,7 @@ def test_all_rows_have_the_data_that_the_first_had_and_it_is_fetched_before_the_
         study(file, None, [*settings, f"study.seeds={seeds}"], report_only=False)
     records = [json.loads(one.read_text()) for one in tmp_path.glob("study/*/*/inputs.json")]
     assert len(records) == 6 and {record["data.eval/sums"].partition(",")[0] for record in records} == {"2 problems"}
-    assert f"Data from the hub: `lab/sums@{first}`." in (report := tmp_path / "study/report.md").read_text()
+    assert f"The data comes from the hub: `lab/sums@{first}`." in (report := tmp_path / "study/report.md").read_text()
 
     changed = tmp_path / "study/grpo/seed_1/inputs.json"
     changed.write_text(changed.read_text().replace("2 problems", "3 problems"))

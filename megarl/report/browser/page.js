@@ -49,7 +49,7 @@ function showRuns() {
       make("h3", {}, named(i)),
       factLine([run.recipe, run.model, run.data, steps, ...work]),
       attempts(run),
-      results.length ? results : make("p", { className: "muted" }, "No two evaluations (data.eval) to compare."));
+      results.length ? results : make("p", { className: "muted" }, "A comparison needs two evaluations (data.eval)."));
   }));
 }
 

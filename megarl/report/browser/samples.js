@@ -134,7 +134,7 @@ function plainResponse(row) {
 }
 
 function shadedResponse({ by_token: tokens, tokens: length }) {
-  const part = tokens.text.length < length ? `, its first ${count(tokens.text.length)} tokens` : "";
+  const part = tokens.text.length < length ? ` Only the first ${count(tokens.text.length)} tokens are shown.` : "";
   const text = make("pre", {}), most = make("small", { className: "muted" });
   function show() {
     const values = tokens[shade].map((value) => (value === null ? 0 : SHADES[shade].zero(value)));
@@ -144,7 +144,7 @@ function shadedResponse({ by_token: tokens, tokens: length }) {
     text.replaceChildren(...tokens.text.map((piece, i) => make("span", {
       title: facts(i).join("\n"), style: { background: `${values[i] < 0 ? RED : GREEN}${opacity(values[i])}` },
     }, piece)));
-    most.textContent = ` green above, red below, up to ${largest.toPrecision(2)}${part}`;
+    most.textContent = ` Green is higher and red is lower, by up to ${largest.toPrecision(2)}.${part}`;
   }
   const options = Object.entries(SHADES).map(([value, { title }]) => make("option", { value }, title));
   const choice = make("select", { ariaLabel: "Colour", onchange: () => { shade = choice.value; show(); } }, options);
