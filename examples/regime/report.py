@@ -1,0 +1,187 @@
+"""Analyse the stored runs of the regime study as plan.md says: print its tables, and draw its figure.
+
+    python -m examples.regime.report [FIGURE.png]
+
+A comparison is left out until all of its planned runs are stored.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from examples.regime.train import CHAINS, STORIES, chosen_rates
+from megarl.study.claims import Relation, p_value, verdict
+from megarl.study.config import load_study
+from megarl.study.results import Results, finished_rows, read_results
+from megarl.study.search import with_rates
+from megarl.study.statistics import CONFIDENCE, Interval, difference, holm, interval
+
+REINFORCE, DROPPING = "reinforce", "reinforce_drop_all_wrong"
+LEVELS = {"chains, 0% hard": "chains_0", "chains, 25% hard": "chains_25", "chains, 50% hard": None}  # -> its scale
+EASIEST, HARDEST, PRETRAINED = "chains, 0% hard", "chains, 50% hard", "SmolLM2, 50% hard"
+ACCURACY, KL, ENTROPY, ALL_WRONG = "accuracy", "policy/kl_k3", "policy/entropy", "groups/all_wrong"
+
+Settings = dict[str, Results]  # by the name of a level, or PRETRAINED
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A planned test of left - right. Both are f64[seeds, problems] of the same seeds, or None if runs are missing."""
+
+    claim: str
+    left: np.ndarray | None
+    relation: Relation
+    right: np.ndarray | None
+
+
+def stored_settings() -> Settings:
+    """Return the results of each level, and of the pretrained model, if any of its runs is stored."""
+    studies = {name: load_study(CHAINS, scale, chosen_rates([]) if scale else []) for name, scale in LEVELS.items()}
+    studies[PRETRAINED] = load_study(STORIES, None, [])
+    return {name: read_results(study) for name, study in studies.items() if finished_rows(with_rates(study))}
+
+
+def scores(settings: Settings, setting: str, recipe: str, quantity: str = ACCURACY) -> np.ndarray | None:
+    """Return a recipe's final accuracy by seed and problem, or a training metric's mean by seed.
+
+    KL and entropy are averaged over the last quarter of the steps, and other metrics over all steps. Returns None
+    unless every planned seed has finished.
+    """
+    results = settings.get(setting)
+    if results is None or recipe not in results.runs or any(row.recipe == recipe for row in results.unfinished):
+        return None
+    if quantity == ACCURACY:
+        return results.scores("avg", recipe)
+    by_step = np.array([run.record.steps[quantity] for run in results.runs[recipe]], dtype=float)
+    if quantity in (KL, ENTROPY):
+        by_step = by_step[:, -by_step.shape[1] // 4 :]
+    return np.nanmean(by_step, axis=1, keepdims=True)
+
+
+def gains(settings: Settings, setting: str) -> np.ndarray | None:
+    """Return what dropping all-wrong prompts adds to Reinforce's final accuracy, by seed and problem."""
+    dropping, reinforce = scores(settings, setting, DROPPING), scores(settings, setting, REINFORCE)
+    return None if dropping is None or reinforce is None else dropping - reinforce
+
+
+def planned_comparisons(settings: Settings) -> dict[str, list[Comparison]]:
+    """Return the plan's numbered lists. Holm's correction applies within each."""
+
+    def compare(
+        claim: str, left: str, relation: Relation, right: str, quantity: str = ACCURACY, setting: str = HARDEST
+    ) -> Comparison:
+        of_recipe = partial(scores, settings, setting, quantity=quantity)
+        return Comparison(claim, of_recipe(left), relation, of_recipe(right))
+
+    helps, is_better = "Dropping all-wrong prompts improves Reinforce", "GRPO ends above Reinforce"
+    return {
+        "Chains, primary": [
+            compare(f"{helps} at 50%", DROPPING, "greater", REINFORCE),
+            Comparison(
+                "The gain is larger at 50% than at 0%", gains(settings, HARDEST), "greater", gains(settings, EASIEST)
+            ),
+        ],
+        "Chains at 50%, secondary": [
+            compare(is_better, "grpo", "greater", REINFORCE),
+            compare("Reinforce-Rej ends within 0.02 of GRPO", "reinforce_rej", "tie", "grpo"),
+            compare("RAFT++ ends within 0.02 of GRPO", "raft_pp", "tie", "grpo"),
+            compare("RAFT++ ends at a lower entropy than GRPO", "raft_pp", "less", "grpo", ENTROPY),
+            compare("Dropping all-wrong prompts lowers Reinforce's KL", DROPPING, "less", REINFORCE, KL),
+            compare("Reinforce-Rej ends at a smaller KL than GRPO", "reinforce_rej", "less", "grpo", KL),
+        ],
+        "SmolLM2": [
+            compare(helps, DROPPING, "greater", REINFORCE, setting=PRETRAINED),
+            compare(is_better, "grpo", "greater", REINFORCE, setting=PRETRAINED),
+        ],
+    }
+
+
+def comparison_table(comparisons: Sequence[Comparison]) -> str:
+    """Return a Markdown table of the differences, their corrected p-values and their verdicts."""
+    if any(comparison.left is None or comparison.right is None for comparison in comparisons):
+        return "Planned runs are missing."
+    differences, p_values = [], []
+    for comparison in comparisons:
+        assert comparison.left is not None and comparison.right is not None
+        interval_at = partial(difference, comparison.left, comparison.right, True)
+        differences.append(interval_at(CONFIDENCE))
+        p_values.append(p_value(comparison.relation, interval_at))
+    lines = ["| Claim | Difference [95%] | Corrected p | Verdict |", "|---|--:|--:|---|"]
+    for comparison, observed, p in zip(comparisons, differences, holm(p_values), strict=True):
+        outcome = verdict(comparison.relation, observed) if p < 1 - CONFIDENCE else "can't tell"
+        shown_p = "< 0.001" if p < 0.001 else f"{p:.3f}"
+        lines.append(f"| {comparison.claim} | {observed.shown('{:+.3f}')} | {shown_p} | {outcome} |")
+    return "\n".join(lines)
+
+
+def recipe_table(settings: Settings) -> str:
+    """Return a Markdown table with a row for each recipe in each setting."""
+    lines = [
+        "| Setting | Recipe | Learning rate | Before | After [95%] | All-wrong groups |",
+        "|---|---|--:|--:|--:|--:|",
+    ]
+    for setting, results in settings.items():
+        for recipe, runs in results.runs.items():
+            accuracy, all_wrong = scores(settings, setting, recipe), scores(settings, setting, recipe, ALL_WRONG)
+            if accuracy is None or all_wrong is None:
+                continue
+            before = np.mean([run.start.avg for run in runs])
+            cells = f"{before:.3f} | {interval(accuracy).shown('{:.3f}')} | {all_wrong.mean():.0%}"
+            lines.append(f"| {setting} | `{recipe}` | {runs[0].row.config.optim.lr:g} | {cells} |")
+    return "\n".join(lines)
+
+
+def gain_by_share(settings: Settings) -> dict[str, tuple[float, Interval]]:
+    """Return, for each complete setting, the mean share of all-wrong groups in Reinforce's runs, and the gain."""
+    points = {}
+    for setting in settings:
+        dropping, reinforce = scores(settings, setting, DROPPING), scores(settings, setting, REINFORCE)
+        all_wrong = scores(settings, setting, REINFORCE, ALL_WRONG)
+        if dropping is not None and reinforce is not None and all_wrong is not None:
+            points[setting] = float(all_wrong.mean()), difference(dropping, reinforce, paired=True)
+    return points
+
+
+def draw(points: dict[str, tuple[float, Interval]], file: Path) -> None:
+    """Plot each setting's gain, with its interval, against its share of all-wrong groups."""
+    from matplotlib.figure import Figure
+    from matplotlib.ticker import PercentFormatter
+
+    figure = Figure(figsize=(6.4, 3.2), layout="constrained")
+    axes = figure.subplots()
+    axes.axhline(0, color="grey", linewidth=0.8)
+    for setting, (share, gain) in points.items():
+        assert gain.high is not None
+        style = {"fmt": "s", "color": "tab:orange"} if setting == PRETRAINED else {"fmt": "o", "color": "tab:blue"}
+        axes.errorbar(share, gain.mean, gain.high - gain.mean, capsize=3, **style)
+        axes.annotate(setting, (share, gain.mean), xytext=(8, 3), textcoords="offset points", fontsize=9)
+    axes.set(xlim=(0, 1), xlabel="All-wrong groups during Reinforce's training", ylabel="Gain in held-out accuracy")
+    axes.set_title("What dropping all-wrong prompts adds to Reinforce (95% intervals)", fontsize=10)
+    axes.xaxis.set_major_formatter(PercentFormatter(1))
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(file, dpi=130)
+
+
+def main() -> None:
+    figure = Path(sys.argv[1]).resolve() if sys.argv[1:] else None
+    os.chdir(Path(__file__).resolve().parents[2])
+    settings = stored_settings()
+    points = gain_by_share(settings)
+    print(recipe_table(settings), end="\n\n")
+    for setting, (share, gain) in points.items():
+        print(f"Gain for {setting}, with {share:.0%} of the groups all wrong: {gain.shown('{:+.3f}')}")
+    for title, comparisons in planned_comparisons(settings).items():
+        print(f"\n{title}\n\n{comparison_table(comparisons)}")
+    if figure:
+        draw(points, figure)
+
+
+if __name__ == "__main__":
+    main()
