@@ -28,7 +28,7 @@ from megarl.runtime.distributed.rank import (
     RanksMissing,
     is_loss_of_a_rank,
     leave_launcher,
-    say_last_words,
+    report_error,
 )
 from megarl.runtime.files import is_storage_failure, refusal
 from megarl.types import GuardError, UserError
@@ -121,7 +121,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 def _fail(message: str, status: int, details: str = "", is_final: bool = False) -> None:
     """Print `details`, then one line for each mistake, and end the process with `status`. `is_final`: no restart
     may follow."""
-    say_last_words(message, details, status, is_final)
+    report_error(message, details, status, is_final)
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # the message may be about a full disk
             stream.flush()

@@ -94,8 +94,8 @@ def _validate(job: Job, learner: Learner, held_out: Demonstrations | None) -> Me
     with job.log.phase("validation", count) as advance:
         for first in range(0, count, size):
             batch = _batch(held_out.between(first, first + size)) if held_out else None
-            deal = scatter(learner, batch)
-            logprobs, _ = learner.score(deal.whole())
-            sums.add("loss", -logprobs[deal.batch.mask > 0])
+            rank_batch = scatter(learner, batch)
+            logprobs, _ = learner.score(rank_batch.whole())
+            sums.add("loss", -logprobs[rank_batch.batch.mask > 0])
             advance(min(first + size, count))
     return {"validation/loss": sums.reduce().mean("loss"), "validation/tokens": sums.count("loss")}

@@ -7,19 +7,19 @@ import time
 from functools import partial
 from typing import Self
 
-from megarl.algorithms.custom import own_function, own_functions
-from megarl.batch import Kept
+from megarl.algorithms.custom import custom_function, custom_functions
 from megarl.config import Config
 from megarl.data.batches.batching import Plan, Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.prompts import Splits
 from megarl.data.tokenizer import load_tokenizer
-from megarl.learner.agreement import Probe, probe_policy, probed_evaluation, step_agreement
+from megarl.learner.agreement import Probe, evaluation_groups_to_score, probe_policy, step_mismatch_metrics
 from megarl.learner.function_inputs import objective_arguments, scoring_arguments
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.loop.callbacks import CallbackRunner
 from megarl.loop.evidence import Evidence, unusual
-from megarl.loop.guard import EngineGuard, Suspicion
+from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.loop.job import Job, checked, resolved
 from megarl.loop.state import TrainState
 from megarl.models.family import architecture, read_hf_config
@@ -35,7 +35,7 @@ from megarl.monitoring.objective import objective_metrics
 from megarl.monitoring.token_trace import record_tokens
 from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import policy_manifest
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import Journal
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.selection import credit_step
 from megarl.rollout.source import RolloutSource
@@ -78,7 +78,9 @@ def run_steps(job: Job, trainer: Trainer, resume: bool) -> None:
         batch = trainer.advantages(rollout)
         try:
             metrics, updates = trainer.update(step, rollout, batch)
-        except Suspicion as suspicion:  # an engine may be wrong: the step begins again, without that engine's samples
+        except (
+            SuspectedMismatch
+        ) as suspicion:  # an engine may be wrong: the step begins again, without that engine's samples
             trainer.guard.resolve(suspicion, trainer.learner, rollout)
             continue
         job.done = step + 1
@@ -109,10 +111,10 @@ class Trainer:
         self._tokenizer = load_tokenizer(self.config.model.path)
         manifest = policy_manifest(self.config, architecture(self._hf_config))
         if job.mesh.rank == 0:  # import the custom functions before two threads can import them at once
-            own_functions(self.config.recipe)
+            custom_functions(self.config.recipe)
         elif self.config.recipe.token_objective and job.mesh.is_last_stage:
             # Import the objective now, because its file may have been edited by the time of the first update.
-            own_function(self.config.recipe, "token_objective")
+            custom_function(self.config.recipe, "token_objective")
         self.callbacks = CallbackRunner(job, state, problems)
         self.source = RolloutSource(self.config, job.mesh, problems, self._tokenizer, manifest, self.log, sampler)
         if controller := self.source.controller:
@@ -139,9 +141,9 @@ class Trainer:
         job.mesh.wait_for_rank_0()
         self.source.placement.claim_memory()
         self.learner = Learner(config, config.recipe, self._hf_config, job.mesh, temperature=config.rollout.temperature)
-        if self.learner.why_unshared:
-            self.log.say(f"prefixes are not shared: {self.learner.why_unshared}")
-        self.source.give_up = job.stop.now
+        if self.learner.no_sharing_reason:
+            self.log.say(f"prefixes are not shared: {self.learner.no_sharing_reason}")
+        self.source.should_stop = job.stop.now
         self.source.on_outage = job.stop.for_outage
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
@@ -165,7 +167,7 @@ class Trainer:
         """Wait for a step's graded samples. Return them on rank 0, and None on other ranks or after a stop."""
         return self.source.rollout(self.learner, step)
 
-    def advantages(self, rollout: Rollout | None) -> Kept | None:
+    def advantages(self, rollout: Rollout | None) -> SelectedSamples | None:
         """Filter a rollout's samples and compute their advantages. Return the selected samples on rank 0, else None.
 
         If a custom advantage function asks for the learner's log-probs or the like, all ranks compute those first.
@@ -173,18 +175,18 @@ class Trainer:
         learner_arguments = scoring_arguments(self.learner, rollout, self.log.phase("scoring"))
         if not rollout:
             return None
-        return Kept(rollout.groups, credit_step(self.config, rollout, self.job.done, learner_arguments))
+        return SelectedSamples(rollout.groups, credit_step(self.config, rollout, self.job.done, learner_arguments))
 
-    def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
+    def update(self, step: int, rollout: Rollout | None, batch: SelectedSamples | None) -> tuple[Metrics, list[Update]]:
         """Scatter the batch, compute the log-probs and values that the recipe needs, and take the optimizer steps.
 
         Return the step's metrics and the result of each mini-batch's update. A step with a spike or a NaN gradient is
-        kept for `megarl replay`. Raises Suspicion, before any weight changes, if an engine's log-probs differ from the
-        learner's.
+        kept for `megarl replay`. Raises SuspectedMismatch, before any weight changes, if an engine's log-probs differ
+        from the learner's.
         """
         config, learner, mesh, alarms = self.config, self.learner, self.job.mesh, self.job.alarms
         metrics = Metrics()  # updated in place, so that the evidence of an error has the metrics so far
-        with self.evidence.of_errors(rollout, metrics):
+        with self.evidence.kept_on_error(rollout, metrics):
             with self.log.phase("scatter"):
                 scattered = scatter(learner, batch, to_learn=True)
             self.plan = scattered.plan
@@ -201,7 +203,7 @@ class Trainer:
             if step == self.job.start and scattered.plan.tokens:
                 self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")
             metrics |= probe.metrics | update_metrics(learner.recipe, updates, mesh, alarms.max_norm)
-            metrics |= step_agreement(config, mesh, step, scattered, annotated, updates)
+            metrics |= step_mismatch_metrics(config, mesh, step, scattered, annotated, updates)
             metrics |= objective_metrics(learner.recipe, updates, mesh)
             if rollout and batch is not None:
                 metrics |= batch.metrics
@@ -228,7 +230,7 @@ class Trainer:
     def _check_before_optimizer_step(self, probe: Probe, update: Update) -> None:
         """Compare the engines' log-probs with the learner's, and report a custom objective's NaN or Inf loss.
 
-        The comparison is made only in a step's first update, and raises Suspicion if the log-probs differ.
+        The comparison is made only in a step's first update, and raises SuspectedMismatch if the log-probs differ.
         """
         probe.complete(update)
         objective_name = self.config.recipe.token_objective
@@ -298,11 +300,11 @@ class Trainer:
             groups = self.source.evaluation(self.learner, self.job.done)
             if self.job.stop.reason:
                 break
-            probed_rollout = None if groups is None else Rollout([], probe=probed_evaluation(groups))
+            probed_rollout = None if groups is None else Rollout([], probe=evaluation_groups_to_score(groups))
             try:
-                with self.evidence.of_errors(probed_rollout):
+                with self.evidence.kept_on_error(probed_rollout):
                     policy_metrics = probe_policy(self.config, self.learner, groups, self.guard.judge)
-            except Suspicion as suspicion:
+            except SuspectedMismatch as suspicion:
                 self.guard.resolve(suspicion, self.learner, probed_rollout)
                 continue
             score_evaluation(groups or [], self.config.truncated_scores)
@@ -326,7 +328,7 @@ def _export_again(job: Job, state: TrainState) -> None:
         else:
             log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
         if job.mesh.rank == 0:
-            KeptResponses(log.folder, log.say).close()  # deletes saved steps that a killed run left in the journal
+            Journal(log.folder, log.say).close()  # deletes saved steps that a killed run left in the journal
         if config.run.export or job.lacks_export():
             learner = Learner(config, config.recipe, read_hf_config(config.model.path), job.mesh)
             job.restore(learner)

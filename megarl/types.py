@@ -40,7 +40,7 @@ class GuardError(RuntimeError):
     is_final = True  # no automatic restart follows: it would meet the same fault, or hide it
 
 
-class Untrustworthy(GuardError):
+class UntrustedSamplesError(GuardError):
     """Samples may be wrong. A run that ends with this error learns from none of them when it is resumed."""
 
 
@@ -204,7 +204,7 @@ class Sample:
         return len(self.response_ids) - int((self.episode or {}).get("copied", 0))
 
     @property
-    def own_tokens(self) -> int:
+    def sampled_tokens(self) -> int:
         """The number of response tokens that the policy sampled. These are in the loss; an environment's are not."""
         return len(self.response_ids) if self.sampled is None else int(self.sampled.sum())
 

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from megarl.batch import OF_SEQUENCE, Batch, Credit, Kept, build_demonstration_batch
+from megarl.batch import PER_SEQUENCE_FIELDS, Batch, Credit, build_demonstration_batch
+from megarl.data.batches.samples import SelectedSamples
 from megarl.types import Prompt, Sample, SampleGroup
 
 ANNOTATIONS = ("old_logprobs", "ref_logprobs", "values", "returns", "correction", "held", "inputs", "routes")
@@ -37,7 +38,7 @@ def credit_of(keep):
 
 def build_batch(groups, credit):
     """All kept samples, in the order of their groups."""
-    kept = Kept(groups, credit)
+    kept = SelectedSamples(groups, credit)
     return kept.select(torch.arange(len(kept.lengths))).batch()
 
 
@@ -124,7 +125,13 @@ def test_selected_sequences_keep_all_that_belongs_to_them(chosen, names):
 
 
 def test_every_field_of_a_batch_is_selected():
-    assert {f.name for f in fields(Batch)} == {*PER_TOKEN, *ANNOTATIONS, *OF_SEQUENCE, "cu_seqlens", *NOT_PER_TOKEN}
+    assert {f.name for f in fields(Batch)} == {
+        *PER_TOKEN,
+        *ANNOTATIONS,
+        *PER_SEQUENCE_FIELDS,
+        "cu_seqlens",
+        *NOT_PER_TOKEN,
+    }
 
 
 def are_equal(one, other):
@@ -150,7 +157,7 @@ def test_neighbours_are_a_view_of_the_batch(first, last):
 
 
 def test_kept_samples_are_told_by_their_lengths_and_become_a_batch_in_any_order():
-    kept = Kept(GROUPS, credit_of([True, False, True, True, False, True]))
+    kept = SelectedSamples(GROUPS, credit_of([True, False, True, True, False, True]))
     batch = build_batch(GROUPS, credit_of([True, False, True, True, False, True]))
     for name in ("lengths", "prompt_lengths", "prompt_index", "response_tokens"):
         assert torch.equal(getattr(kept, name), getattr(batch, name))

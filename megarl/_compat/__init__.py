@@ -2,6 +2,7 @@
 
 paths.py      the tables of moved modules and restored names, which the import hook here serves
 adapters.py   removed functions, written over today's (logprob.py has the larger ones)
+aliases.py    old names of renamed properties
 arguments.py  old arguments of classes and functions that still exist
 custom.py     calls of a custom advantage or objective by its name
 ops.py        old arguments of the functions in megarl/ops

@@ -23,6 +23,7 @@ from megarl.config.attention import has_fused_layers
 from megarl.config.load import validated
 from megarl.config.overrides import apply_overrides
 from megarl.config.sharing import layout_obstacle
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.conversations import BadMessage, Turn, messages_of
 from megarl.data.prompts import PromptSet, load_problems
 from megarl.models.family import layers_of_stages, rotary
@@ -97,7 +98,7 @@ class Batch(batches.Batch):
 
 def build_batch(groups: list[SampleGroup], credit: Credit) -> batches.Batch:
     """Return the kept samples of a step, in the order of their groups."""
-    kept = batches.Kept(groups, credit)
+    kept = SelectedSamples(groups, credit)
     return kept.select(torch.arange(len(kept.lengths))).batch()
 
 
@@ -162,10 +163,12 @@ def probe_agreement(config: Config, learner: Any, rollout: Any) -> Metrics:
 
 
 def check_agreement(config: Config, metrics: Metrics, sampling: Any = None) -> Metrics:
-    agreement = importlib.import_module("megarl.learner.agreement")
-    limit = agreement.mismatch_limit(config, sampling or config.rollout)
+    mismatch_limits = importlib.import_module("megarl.learner.mismatch_limits")
+    limit = mismatch_limits.mismatch_limit(config, sampling or config.rollout)
     if metrics and not metrics["mismatch/mean"] <= limit:
-        raise agreement.MismatchError(f"mismatch/mean is {metrics['mismatch/mean']:.2g}, over the limit of {limit:g}")
+        raise mismatch_limits.MismatchError(
+            f"mismatch/mean is {metrics['mismatch/mean']:.2g}, over the limit of {limit:g}"
+        )
     return metrics
 
 

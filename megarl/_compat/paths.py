@@ -78,20 +78,39 @@ MOVED |= {
 }
 
 ADAPTERS = "megarl._compat.adapters"
+ALIASES = "megarl._compat.aliases"
 # Module -> names, or "Class.member", that it no longer defines -> the module that does, or "module:other_name".
 RESTORED = {
     "megarl.algorithms.custom": dict.fromkeys(("TOKENS", "own_advantages", "own_objective"), "megarl._compat.custom")
-    | dict.fromkeys(("TRIED_LENGTHS", "check_own"), "megarl.algorithms.trial"),
-    "megarl.algorithms.loss": {"count_present": ADAPTERS, "token_weights": ADAPTERS},
+    | dict.fromkeys(("TRIED_LENGTHS", "check_own"), "megarl.algorithms.trial")
+    | {f"own_{name}": f"megarl.algorithms.custom:custom_{name}" for name in ("function", "functions")},
+    "megarl.algorithms.fields": {"RecipeFields.samples_on": ALIASES},
+    "megarl.algorithms.loss": {
+        "count_present": ADAPTERS,
+        "token_weights": ADAPTERS,
+        "needs_advantage": "megarl.algorithms.loss:skips_zero_advantage",
+        "ratio_of": "megarl.algorithms.loss:log_ratio_of",
+    },
     "megarl.algorithms.mismatch": {"REJECTS_SEQUENCES": ADAPTERS},
     "megarl.algorithms.validation": {"CLIP_BOUNDS": "megarl.algorithms.clips"},
+    "megarl.batch": {
+        "Batch.teaches": ALIASES,
+        "Kept": "megarl.data.batches.samples:SelectedSamples",
+        "Samples": "megarl.data.batches.samples:PackedSamples",
+        "Sequences": "megarl.data.batches.samples",
+    },
     "megarl.cli": dict.fromkeys(("EXAMPLES", "ON_RANKS", "TOOLS"), ADAPTERS),
     "megarl.config.load": {"apply_override": ADAPTERS},
+    "megarl.config.rollout": {"RolloutConfig.truncates_alone": ALIASES},
     "megarl.config.sections": dict.fromkeys(("EvalSet", "eval_sets"), "megarl.config.evaluation_sets"),
     "megarl.data.batch": {
         "build_batch": ADAPTERS,
         "build_demonstration_batch": "megarl.batch",
         "minibatches": ADAPTERS,
+    },
+    "megarl.data.batches.batching": {
+        "Deal": "megarl.data.batches.batching:RankBatch",
+        "Share": "megarl.data.batches.batching:RankMinibatch",
     },
     "megarl.data.columns": {"turns_of": ADAPTERS},
     "megarl.data.templates": dict.fromkeys(
@@ -99,7 +118,8 @@ RESTORED = {
         + ("probe_call", "ends_of_turn", "messages_behind", "check_opens_turn", "special_ids"),
         "megarl.data.turn_frame",
     ),
-    "megarl.learner.agreement": dict.fromkeys(("probe_agreement", "check_agreement"), ADAPTERS),
+    "megarl.learner.agreement": dict.fromkeys(("probe_agreement", "check_agreement"), ADAPTERS)
+    | dict.fromkeys(("LIMITS", "LIMIT_KEY"), "megarl.learner.mismatch_limits"),
     "megarl.learner.checkpoints.checkpoint": dict.fromkeys(
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"
     ),
@@ -135,17 +155,23 @@ RESTORED = {
     "megarl.rollout.engines.nodes": {"Host": f"{ADAPTERS}:node_agent"},
     "megarl.rollout.engines.pool": {"RolloutPool.members": ADAPTERS},
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
+    "megarl.rollout.journal": {"KeptResponses": "megarl.rollout.journal:Journal"},
     "megarl.rollout.source": dict.fromkeys(("StalenessError", "check_staleness"), "megarl.rollout.controller")
     | {f"RolloutSource.{name}": ADAPTERS for name in ("update_weights", "next_rollout", "evaluate", "wait_ready")}
     | {f"RolloutSource.{name}": ADAPTERS for name in ("claim_memory", "sampler", "sync")}
     | {f"RolloutSource.{name}": ADAPTERS for name in ("train_prompts", "eval_prompts")},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
+    "megarl.runtime.phases": {"get_on": "megarl.runtime.phases:report_progress"},
     "megarl.runtime.processes": dict.fromkeys(("cores", "memory_left"), "megarl.runtime.cgroups"),
     "megarl.sft": {"load_demonstrations": ADAPTERS},
     "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
-    "megarl.types": {"Batch": ADAPTERS},
+    "megarl.types": {
+        "Batch": ADAPTERS,
+        "Sample.own_tokens": ALIASES,
+        "Untrustworthy": "megarl.types:UntrustedSamplesError",
+    },
     "megarl.workers.connection": {"Door": "megarl.workers.connection:Listener"},
     "megarl.workers.process": {"ProcessLost": "megarl.workers.failures:WorkerDied"}
     | dict.fromkeys(("join_parent", "waited_for_core"), "megarl.workers.user_code"),

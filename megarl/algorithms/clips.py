@@ -73,7 +73,7 @@ CLIP_RULES = {
     "none": ClipRule(unclipped, None),
     "ppo": ClipRule(ppo, None, (*CLIP_BOUNDS, "dual_clip"), sequence_bounds=(3e-4, 4e-4), below_one=("clip_low",)),
     "cispo": ClipRule(cispo, "token", CLIP_BOUNDS, (1.0, 0.2)),
-    "token_log": ClipRule(unclipped, "sequence", CLIP_BOUNDS, (0.4, 0.4)),  # clipped before the mean, in `ratio_of`
+    "token_log": ClipRule(unclipped, "sequence", CLIP_BOUNDS, (0.4, 0.4)),  # clipped before the mean, in `log_ratio_of`
     "sapo": ClipRule(sapo, "token", ("sapo_tau_positive", "sapo_tau_negative")),
     "dppo_tv": ClipRule(dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.15, 0.15), below_one=CLIP_BOUNDS),
     "dppo_kl": ClipRule(dppo, "token", (*CLIP_BOUNDS, "ratio_cap"), (0.05, 0.05)),

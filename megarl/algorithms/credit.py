@@ -281,7 +281,7 @@ def credit_groups(
             dtype=torch.bool,
         ),
         masked=torch.tensor([is_masked(recipe, sample) for sample in samples], dtype=torch.bool),
-        lengths=torch.tensor([sample.own_tokens for sample in samples], dtype=torch.int64),
+        lengths=torch.tensor([sample.sampled_tokens for sample in samples], dtype=torch.int64),
         used=torch.tensor([sample.charged_tokens for sample in samples], dtype=torch.int64),
         pool_rewards=per_sample([_mean_drawn_reward(group) for group in groups]),
         greedy_rewards=greedy_rewards,

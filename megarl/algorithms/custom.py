@@ -20,7 +20,7 @@ from megarl.plugins.state import ReadOnly, States
 from megarl.types import Metrics, UserError
 
 
-def own_function(recipe: Recipe, field: str) -> UserFunction:
+def custom_function(recipe: Recipe, field: str) -> UserFunction:
     known, ordered = ARGUMENTS[field]
     name, convention = getattr(recipe, field), recipe.call_convention
     return UserFunction(f"recipe.{field}", name, known, recipe.arguments, ordered, convention)
@@ -31,13 +31,13 @@ def step_arguments(step: int, states: States) -> Offered:
     return {"step": lambda: step + 1, "state": partial(ReadOnly, states)}
 
 
-def own_functions(recipe: Recipe) -> list[UserFunction]:
-    return [own_function(recipe, field) for field in recipe.functions]
+def custom_functions(recipe: Recipe) -> list[UserFunction]:
+    return [custom_function(recipe, field) for field in recipe.functions]
 
 
 def own_filter(recipe: Recipe, offered: Offered, count: int) -> tuple[list[bool], Metrics]:
     """Return which of a group's `count` samples with a verdict the user's function keeps, and its metrics."""
-    function = own_function(recipe, "filter")
+    function = custom_function(recipe, "filter")
     result, metrics = with_metrics(function(offered))
     found = _as_tensor(result)
     if found is None or found.dtype != torch.bool or found.shape not in ((), (count,)):
@@ -51,7 +51,7 @@ def step_advantages(recipe: Recipe, offered: Offered) -> tuple[Tensor | list[Ten
 
     The advantages are f64[S], or for each sample f64[length], those of the tokens that the policy sampled.
     """
-    function, count = own_function(recipe, "advantage"), len(offered["rewards"]())
+    function, count = custom_function(recipe, "advantage"), len(offered["rewards"]())
     result, metrics = with_metrics(function(offered))
 
     def checked(values: Any, size: int, where: str = "") -> Tensor:
@@ -96,7 +96,7 @@ def objective_values(recipe: Recipe, tokens: Tokens, log_ratio: Tensor, advantag
     columns["old_logprobs"] = tokens.logprobs.detach() if tokens.old_logprobs is None else tokens.old_logprobs
     columns |= {"ref_logprobs": tokens.ref_logprobs, "rollout_logprobs": tokens.behavior_logprobs}
     columns |= {"added": tokens.added, "off_policy": tokens.off_policy}
-    results = by_response(own_function(recipe, "token_objective"), columns, responses, tokens.of_step)
+    results = by_response(custom_function(recipe, "token_objective"), columns, responses, tokens.of_step)
     values = torch.cat([value for value, _ in results]).to(log_ratio.dtype)
     return torch.zeros_like(log_ratio).index_copy(0, upload(torch.cat(responses), values.device), values)
 
@@ -129,7 +129,7 @@ def reads_rollout(recipe: Recipe) -> bool:
     """Whether the recipe has a filter, a hook, or an advantage that asks for more than the tensors of OF_CREDIT."""
     if recipe.filter or recipe.group_hook or not recipe.advantage:
         return bool(recipe.filter or recipe.group_hook)
-    function = own_function(recipe, "advantage")
+    function = custom_function(recipe, "advantage")
     return any(function.takes(name) for name in function.known if name not in OF_CREDIT)
 
 

@@ -258,7 +258,7 @@ class RecipeFields(BaseModel):
         """The fields that compare the samples of one prompt with each other."""
         compares = {
             "group_filter": self.group_filter != "none",
-            "backfill": self.samples_on,
+            "backfill": self.samples_adaptively,
             "baseline": self.baseline in _GROUP_BASELINES,
             "scale": self.scale in _GROUP_SCALES,
             "objective": self.objective == "dpo",
@@ -280,7 +280,7 @@ class RecipeFields(BaseModel):
         return [f"{field}={getattr(self, field)}" for field, does in counts.items() if does]
 
     @property
-    def samples_on(self) -> bool:
+    def samples_adaptively(self) -> bool:
         """Whether a prompt may be sampled again in the same step, depending on its results so far."""
         return self.backfill.startswith("adaptive")
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.clips import CLIP_RULES, Surrogate
-from megarl.algorithms.custom import objective_values, own_function
+from megarl.algorithms.custom import custom_function, objective_values
 from megarl.algorithms.mismatch import accepted, mismatch_weights, sequence_mean, sequence_sum
 from megarl.algorithms.pairwise import dpo_loss
 from megarl.algorithms.recipe import Recipe
@@ -114,7 +114,7 @@ def loss(
 
 def _required_arguments(recipe: Recipe) -> list[str]:
     """Return the names of the optional arguments of `loss` that the recipe or its custom token objective needs."""
-    objective_arguments = own_function(recipe, "token_objective").required if recipe.token_objective else []
+    objective_arguments = custom_function(recipe, "token_objective").required if recipe.token_objective else []
     is_required = {
         "entropy": recipe.entropy_coef != 0 or recipe.entropy_share < 1 or "entropy" in objective_arguments,
         "ref_logprobs": recipe.needs_reference,
@@ -162,7 +162,7 @@ def sequence_weights(recipe: Recipe, tokens: Tensor, prompts: Tensor, max_respon
     return weights * nonempty
 
 
-def needs_advantage(recipe: Recipe) -> bool:
+def skips_zero_advantage(recipe: Recipe) -> bool:
     """Return whether the recipe learns only from sequences with a nonzero advantage.
 
     If so, a sequence with advantage 0 has no gradient, whatever the policy is, and its log-probs don't affect the
@@ -214,7 +214,7 @@ def policy_loss(recipe: Recipe, tokens: Tokens) -> Tensor:
     weights = tokens.on_mask(tokens.weights)
     correction = None if tokens.correction is None else tokens.on_mask(tokens.correction)
     unfused_sum = None
-    objective_log_ratio = ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence)
+    objective_log_ratio = log_ratio_of(recipe, log_ratio, advantages, tokens.mask, tokens.sequence)
     if recipe.token_objective or recipe.clip not in rules.FUSED_CLIPS:
         # The fused epilogue lacks this objective, so autograd computes it. With advantages of 0, the epilogue then adds
         # only the KL and entropy terms. A log-prob of -1 keeps the objective finite off the mask, where it is unused.
@@ -261,7 +261,7 @@ def token_rule(recipe: Recipe) -> Rule:
     return rule if is_kl_fused else rule._replace(kl_coef=0.0)
 
 
-def ratio_of(recipe: Recipe, log_ratio: Tensor, advantages: Tensor, mask: Tensor, sequence: Tensor) -> Tensor:
+def log_ratio_of(recipe: Recipe, log_ratio: Tensor, advantages: Tensor, mask: Tensor, sequence: Tensor) -> Tensor:
     """Return f[T]: the log of the importance ratio that the objective uses for each token, by `recipe.ratio`.
 
     It is the token's log-ratio, or its sequence's mean log-ratio (GSPO, arXiv 2507.18071, equation 5), or this mean
@@ -299,7 +299,9 @@ def clipped_tokens(
     advantages = torch.where(mask > 0, advantages, 0.0)
     if recipe.clip == "token_log":
         return (advantages < 0) & (log_ratio < -recipe.clip_low), (advantages > 0) & (log_ratio > recipe.clip_high)
-    _, below, above = surrogate(recipe, logprobs, ratio_of(recipe, log_ratio, advantages, mask, sequence), advantages)
+    _, below, above = surrogate(
+        recipe, logprobs, log_ratio_of(recipe, log_ratio, advantages, mask, sequence), advantages
+    )
     all_false = torch.zeros_like(mask, dtype=torch.bool)
     below = all_false if below is None else below
     above = all_false if above is None else above

@@ -7,8 +7,8 @@ from torch import Tensor
 
 from megarl.algorithms.custom import (
     by_response,
-    own_function,
-    own_functions,
+    custom_function,
+    custom_functions,
     reads_rollout,
     response_places,
     step_advantages,
@@ -27,7 +27,7 @@ def check_own(recipe: Recipe, tracks_kl: bool = False) -> None:
 
     `tracks_kl`: whether the run has a reference even if the recipe has no KL term.
     """
-    check_settings(functions := own_functions(recipe), recipe.arguments)
+    check_settings(functions := custom_functions(recipe), recipe.arguments)
     has_reference = tracks_kl or recipe.needs_reference
     for function in functions:
         if "ref_logprobs" in function.required and not has_reference:
@@ -49,7 +49,7 @@ def check_own(recipe: Recipe, tracks_kl: bool = False) -> None:
 
 def try_objective(recipe: Recipe, has_reference: bool, of_step: Offered | None = None) -> None:
     """Raise UserError unless the objective has a finite gradient. Without `of_step`, it must be nonzero too."""
-    function = own_function(recipe, "token_objective")
+    function = custom_function(recipe, "token_objective")
     sequence = torch.repeat_interleave(torch.tensor(TRIED_LENGTHS))
     columns = _made_up_columns(recipe, sequence)
     if not has_reference:

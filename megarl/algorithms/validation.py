@@ -39,7 +39,7 @@ ACTS: dict[str, tuple[str, Callable[[RecipeFields], bool]]] = {
     ),
     "overlong_cache_tokens": ("overlong=soft", lambda r: r.overlong == "soft"),
     "backfill_rounds": ("a backfill", lambda r: r.backfill != "none"),
-    "samples_per_round": ("backfill=adaptive or budget", lambda r: r.samples_on or r.backfill == "budget"),
+    "samples_per_round": ("backfill=adaptive or budget", lambda r: r.samples_adaptively or r.backfill == "budget"),
     "std_ddof": (
         "a standard deviation in scale, or baseline=critic",
         lambda r: r.scale.endswith("std") or r.baseline == "critic",
@@ -98,11 +98,11 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
                 f"recipe.{field}={value} compares advantages, which recipe.sample_filter=positive with baseline=none "
                 "makes all equal; use another baseline"
             )
-    among_kept = ("batch_token_mean", "critic", *(CENTRED if r.samples_on else ()))
+    among_kept = ("batch_token_mean", "critic", *(CENTRED if r.samples_adaptively else ()))
     if r.sample_filter == "positive" and r.baseline in among_kept:
         yield (
             f"recipe.baseline={r.baseline} compares only correct samples, as recipe.sample_filter=positive keeps no "
-            f"others; use {'pool_mean' if r.samples_on else 'none, or mean'}"
+            f"others; use {'pool_mean' if r.samples_adaptively else 'none, or mean'}"
         )
     if r.objective == "dpo" and r.overlong == "soft":
         yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo ignores; use overlong=mask"
@@ -164,7 +164,7 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
         yield f"recipe.{r.token_fields[0]} gives dropped samples advantages, too; use dropped=remove with its filter"
     if r.kl_estimator == "k3_ratio" and r.ratio == "none" and r.kl_coef and r.token_objective is None:
         yield "recipe.kl_estimator=k3_ratio is weighted by the ratio, but recipe.ratio=none; use ratio=token, or k3"
-    if r.baseline == "pool_mean" and not r.samples_on:
+    if r.baseline == "pool_mean" and not r.samples_adaptively:
         yield "recipe.baseline=pool_mean is the mean over adaptive rounds; use backfill=adaptive, or baseline=mean"
     if r.backfill == "resample" and r.group_filter == "none" and not r.filter:
         yield (

@@ -123,9 +123,9 @@ def _keeping_named_logs(scratch: Path) -> Iterator[None]:
 
 
 def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:
-    from megarl.learner.agreement import LIMITS
     from megarl.learner.conversion.compare import ROUNDINGS, first_parted, read_by_megarl, read_by_transformers
     from megarl.learner.mesh import Mesh
+    from megarl.learner.mismatch_limits import LIMITS
     from megarl.learner.model import build_model, params_dtype, transformer_config
     from megarl.learner.weights import load_hf_weights
 

@@ -72,7 +72,7 @@ def _fork_engines(config: Config) -> None:
 def _prepare_engine() -> None:
     from huggingface_hub import constants
 
-    from megarl.rollout.engines.vllm_engine import import_vllm
+    from megarl.rollout.engines.vllm_process import import_vllm
 
     set_title(ENGINE)  # by which memory/engines finds it
     constants.HF_HUB_OFFLINE = True  # the variable was read before the fork

@@ -25,7 +25,7 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"recipe.samples_per_round={recipe.samples_per_round} in recipe.backfill_rounds={recipe.backfill_rounds} "
             f"rounds cannot reach schedule.samples_per_prompt={n}; raise one of them, or lower samples_per_prompt"
         )
-    truncated = config.rollout.truncates_alone
+    truncated = config.rollout.truncates_without_mask
     masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
     if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
         yield (

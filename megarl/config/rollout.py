@@ -170,7 +170,7 @@ class RolloutConfig(Section):
         return self
 
     @property
-    def truncates_alone(self) -> bool:
+    def truncates_without_mask(self) -> bool:
         """Whether engines renormalise over the likeliest tokens, and the learner doesn't."""
         return (self.top_p < 1 or self.top_k > 0) and not self.sampling_mask
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Set
+from collections.abc import Set
 from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
@@ -16,90 +16,30 @@ from torch import Tensor
 from megarl.algorithms.loss import kl_estimate
 from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.reductions import Ranks, Sums
-from megarl.batch import Batch, Credit, Kept
+from megarl.batch import Batch, Credit
 from megarl.config import Config
-from megarl.config.rollout import EvalConfig, RolloutConfig, used_temperature
-from megarl.data.batches.batching import Deal, Plan, Update
+from megarl.config.rollout import used_temperature
+from megarl.data.batches.batching import Plan, RankBatch, Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
+from megarl.learner.mismatch_limits import (
+    Mismatch,
+    MismatchCheck,
+    MismatchError,
+    is_truncated,
+    mismatch_limit,
+    raise_on_mismatch,
+)
 from megarl.learner.scatter import scatter
-from megarl.types import Metrics, Rollout, Sample, SampleGroup, Untrustworthy
+from megarl.types import Metrics, Rollout, Sample, SampleGroup
 
 PROBE_GROUPS = 64  # groups of an evaluation that the learner scores
 PROBE_TOKENS = 256  # each engine is judged on at least this many tokens, if it generated so many in the step
-# Limits of the mean |log-prob difference|, by precision. Rounding exceeds them only in a few responses, such as those
-# where it changes the experts of a prompt's token.
-LIMITS = {"fp32": 1e-3, "bf16": 0.1, "fp8": 0.2}
-LIMIT_KEY = "rollout.max_logprob_difference"
 
 
-class MismatchError(Untrustworthy):
-    """Engine and learner disagree: the engine serves other weights, or computes another function."""
-
-
-class Mismatch(NamedTuple):
-    """How far an engine's log-probs are from the learner's."""
-
-    mean: float  # |difference| per token; infinite if one of the engine's log-probs isn't finite
-    tokens: int  # how many tokens were compared
-    prompts: int  # how many distinct prompts those tokens answer
-
-    def exceeds(self, limit: float) -> bool:
-        """Return whether the mean log-prob difference is above `limit`, or is NaN or Inf."""
-        return not (math.isfinite(self.mean) and self.mean <= limit)
-
-    def __str__(self) -> str:
-        """Describe the mismatch in words that complete the sentence "The engine's log-probs ..."."""
-        if not math.isfinite(self.mean):
-            return "are NaN or Inf"
-        return f"differ from the learner's by {self.mean:.2g} on average in {self.tokens:,} tokens"
-
-
-# Takes each engine's mismatch and the limit, and raises to refuse the samples. All ranks call it with equal arguments.
-Judge = Callable[[dict[int, Mismatch], float], None]
-
-
-def refuse(of_engines: dict[int, Mismatch], limit: float) -> None:
-    """Raise MismatchError if any engine's mismatch exceeds the limit. This default Judge never samples again."""
-    for engine, mismatch in of_engines.items():
-        if mismatch.exceeds(limit):
-            raise MismatchError(f"the log-probs of rollout engine {engine} {mismatch}; {LIMIT_KEY} is {limit:g}")
-
-
-def is_truncated(sampling: RolloutConfig | EvalConfig) -> bool:
-    """Return whether top-p or top-k sampling makes the engine's log-probs differ from the learner's.
-
-    The engine renormalises over the likeliest tokens. The learner does so too only with rollout.sampling_mask.
-    """
-    if isinstance(sampling, RolloutConfig):
-        return sampling.truncates_alone
-    return sampling.top_p < 1 or sampling.top_k > 0
-
-
-def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None = None) -> float:
-    """Return the largest mean |log-prob difference| that is tolerated between an engine and the learner.
-
-    The limit is rollout.max_logprob_difference, or else a default for the precision and the temperature. It is
-    infinite if `sampling`, the config section by which the responses were sampled, passes `is_truncated`.
-    """
-    precision = "fp8" if config.rollout.fp8_setting else config.model.precision
-    temperature = min(used_temperature(config.rollout.temperature), 1)
-    limit = config.rollout.max_logprob_difference or _limit_at_temperature(LIMITS[precision], temperature)
-    return math.inf if sampling and is_truncated(sampling) else limit
-
-
-def _limit_at_temperature(limit: float, temperature: float) -> float:
-    """Widen a mismatch limit for a temperature T <= 1: divide it by sqrt(T), or by T if T is below twice the limit.
-
-    The logits' errors are divided by T, and matter only where the likeliest tokens are close. While errors are well
-    below T, that is a fraction T of the tokens, so a mean varies by 1 / sqrt(T) times as much. Larger errors reorder
-    the likeliest tokens however low T is, so the mean itself grows as 1 / T.
-    """
-    return limit / (temperature if temperature < 2 * limit else math.sqrt(temperature))
-
-
-def step_agreement(
-    config: Config, ranks: Ranks, step: int, sampled: Deal, learned: Deal, updates: list[Update]
+def step_mismatch_metrics(
+    config: Config, ranks: Ranks, step: int, sampled: RankBatch, learned: RankBatch, updates: list[Update]
 ) -> Metrics:
     """Return a step's mismatch/* metrics, which compare the engines' log-probs with the learner's. Collective.
 
@@ -112,7 +52,7 @@ def step_agreement(
     if not _learner_computes_old_logprobs(config):
         if not updates:
             return {}
-        batch, logprobs = updates[0].share.batch, updates[0].logprobs
+        batch, logprobs = updates[0].minibatch.batch, updates[0].logprobs
     assert logprobs is not None and batch.rollout_logprobs is not None and batch.weight_versions is not None
     sums = Sums(ranks)
     add_mismatch(sums, logprobs, batch.rollout_logprobs, batch.drawn_mask)
@@ -155,7 +95,13 @@ class Differences:
         self._has_diverged = False  # whether some log-prob of the learner was NaN or Inf
 
     def add(
-        self, kept: Kept | None, count: int, numbers: Tensor, batch: Batch, logprobs: Tensor, version: int | None
+        self,
+        kept: SelectedSamples | None,
+        count: int,
+        numbers: Tensor,
+        batch: Batch,
+        logprobs: Tensor,
+        version: int | None,
     ) -> None:
         """Record on rank 0 how far each sample's rollout log-probs are from the learner's `logprobs`. Collective.
 
@@ -183,13 +129,13 @@ class Differences:
                 prompt_id = id(kept.prompt(number))
                 self._by_sample[id(sample)] = _SampleDifference(sample.engine, prompt_id, total, int(tokens))
 
-    def score(self, learner: Learner, kept: Kept | None) -> None:
+    def score(self, learner: Learner, kept: SelectedSamples | None) -> None:
         """Scatter rank 0's samples, run the policy on them, and record their log-prob differences. Collective."""
-        deal = scatter(learner, kept)
-        if len(deal.plan):
-            numbers = deal.plan.numbers(deal.rank)
-            logprobs, _ = learner.score(deal.whole())
-            self.add(kept, len(deal.plan), numbers, deal.batch, logprobs, None)
+        rank_batch = scatter(learner, kept)
+        if len(rank_batch.plan):
+            numbers = rank_batch.plan.numbers(rank_batch.rank)
+            logprobs, _ = learner.score(rank_batch.whole())
+            self.add(kept, len(rank_batch.plan), numbers, rank_batch.batch, logprobs, None)
 
     def of_engines(self) -> dict[int, Mismatch]:
         """Return on all ranks each engine's mismatch, averaged over the tokens of its recorded samples. Collective.
@@ -224,9 +170,9 @@ class Probe:
         config: Config,
         learner: Learner,
         rollout: Rollout | None,
-        batch: Kept | None = None,
+        batch: SelectedSamples | None = None,
         plan: Plan | None = None,
-        judge: Judge = refuse,
+        judge: MismatchCheck = raise_on_mismatch,
         step: int = -1,
     ) -> None:
         """Score the rollout's probe and each engine's first samples, except those that the first update will run.
@@ -241,9 +187,11 @@ class Probe:
         self._version = step if config.schedule.max_staleness else None  # None: all samples are by the current weights
         self._sample_differences = Differences(learner.mesh)
         self._probe_differences = Differences(learner.mesh)
-        self._scored_batches: tuple[Deal, Deal] | None = None  # the rank's batch before and after `Learner.annotate`
+        self._scored_batches: tuple[RankBatch, RankBatch] | None = (
+            None  # the rank's batch before and after `Learner.annotate`
+        )
         self.metrics: Metrics = {}
-        to_score_now: Kept | None = None
+        to_score_now: SelectedSamples | None = None
         deferred_ids: set[int] = set()  # id() of the samples whose log-probs the first update will compute
         if rollout:
             # An update doesn't run the responses that it rejects for their mismatch.
@@ -255,10 +203,10 @@ class Probe:
         has_probe, has_deferred = learner.mesh.broadcast((bool(rollout and rollout.probe), bool(deferred_ids)))
         if has_probe:
             self._probe_differences.score(learner, _samples_to_score(rollout.probe) if rollout else None)
-        if plan is None or (judge is refuse and not has_deferred):
+        if plan is None or (judge is raise_on_mismatch and not has_deferred):
             self._judge_engines()
 
-    def add_scored(self, sampled: Deal, learned: Deal) -> None:
+    def add_scored(self, sampled: RankBatch, learned: RankBatch) -> None:
         """Remember the rank's batch before and after `Learner.annotate`, if the learner computes old log-probs.
 
         `complete` compares those log-probs with the engines', because the first update may still have to fill some in.
@@ -282,9 +230,9 @@ class Probe:
             assert logprobs is not None
             differences.add(self._batch, len(plan), plan.numbers(sampled.rank), sampled.batch, logprobs, self._version)
         elif update:
-            share = update.share
-            assert share.numbers is not None
-            differences.add(self._batch, len(plan), share.numbers, share.batch, update.logprobs, self._version)
+            minibatch = update.minibatch
+            assert minibatch.numbers is not None
+            differences.add(self._batch, len(plan), minibatch.numbers, minibatch.batch, update.logprobs, self._version)
         self._judge_engines()
         return update
 
@@ -337,7 +285,7 @@ def _first_samples_of_engines(rollout: Rollout, version: int | None) -> list[Sam
             or not np.isfinite(sample.rollout_logprobs).all()
         ]
         for sample in chosen_samples:
-            tokens_by_engine[sample.engine] += sample.own_tokens
+            tokens_by_engine[sample.engine] += sample.sampled_tokens
         if chosen_samples:
             chosen_groups.append(SampleGroup(group.prompt, chosen_samples))
     return chosen_groups
@@ -351,7 +299,9 @@ def _first_update_sequences(plan: Plan) -> list[int]:
     return [i for micro_batch in micro_batches for i in micro_batch if response_tokens[i]]
 
 
-def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | None, judge: Judge = refuse) -> Metrics:
+def probe_policy(
+    config: Config, learner: Learner, groups: list[SampleGroup] | None, judge: MismatchCheck = raise_on_mismatch
+) -> Metrics:
     """Score some evaluation samples with the learner, call `judge` on the engines' mismatch, and return eval/* metrics.
 
     The metrics are the policy's entropy, its mismatch with the engines unless the evaluation uses top-p or top-k, and
@@ -361,22 +311,26 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
     """
     if used_temperature(config.eval.temperature) != used_temperature(config.rollout.temperature):
         return {}
-    kept = None if groups is None else _samples_to_score(probed_evaluation(groups))
-    deal = scatter(learner, kept)
+    kept = None if groups is None else _samples_to_score(evaluation_groups_to_score(groups))
+    rank_batch = scatter(learner, kept)
     differences = Differences(learner.mesh)
-    logprobs, entropy = learner.score(deal.whole())
-    differences.add(kept, len(deal.plan), deal.plan.numbers(deal.rank), deal.batch, logprobs, None)
+    logprobs, entropy = learner.score(rank_batch.whole())
+    differences.add(
+        kept, len(rank_batch.plan), rank_batch.plan.numbers(rank_batch.rank), rank_batch.batch, logprobs, None
+    )
     judge(differences.of_engines(), mismatch_limit(config, config.eval))
     sums = Sums(learner.mesh)
-    is_sampled = deal.batch.mask > 0
-    assert deal.batch.rollout_logprobs is not None
-    add_mismatch(sums, logprobs, deal.batch.rollout_logprobs, deal.batch.mask)
+    is_sampled = rank_batch.batch.mask > 0
+    assert rank_batch.batch.rollout_logprobs is not None
+    add_mismatch(sums, logprobs, rank_batch.batch.rollout_logprobs, rank_batch.batch.mask)
     sums.add("entropy", entropy[is_sampled])
     if learner.reference is not None:
-        ref_logprobs, _ = learner.score(deal.whole(), reference=True)
+        ref_logprobs, _ = learner.score(rank_batch.whole(), reference=True)
         for estimator in ("k1", "k3"):
             sums.add(f"kl_{estimator}", kl_estimate(estimator, logprobs, ref_logprobs)[is_sampled])
-        sums.add("kl_sequence", deal.batch.of_sequences((logprobs - ref_logprobs).double() * deal.batch.mask))
+        sums.add(
+            "kl_sequence", rank_batch.batch.of_sequences((logprobs - ref_logprobs).double() * rank_batch.batch.mask)
+        )
     mismatch = mismatch_metrics(sums.reduce())
     metrics: Metrics = {}
     if not is_truncated(config.eval):
@@ -387,7 +341,7 @@ def probe_policy(config: Config, learner: Learner, groups: list[SampleGroup] | N
     return metrics
 
 
-def probed_evaluation(groups: list[SampleGroup]) -> list[SampleGroup]:
+def evaluation_groups_to_score(groups: list[SampleGroup]) -> list[SampleGroup]:
     """Return the evaluation's groups that the learner scores: the first PROBE_GROUPS, and each engine's first group."""
     chosen_groups = []
     seen_engines: set[int] = set()
@@ -399,7 +353,7 @@ def probed_evaluation(groups: list[SampleGroup]) -> list[SampleGroup]:
     return chosen_groups
 
 
-def _samples_to_score(groups: list[SampleGroup], without: Set[int] = frozenset()) -> Kept:
+def _samples_to_score(groups: list[SampleGroup], without: Set[int] = frozenset()) -> SelectedSamples:
     """Select all samples of these groups for scoring, with advantage 0, except those whose id() is in `without`."""
     keep = [id(sample) not in without for group in groups for sample in group.samples]
-    return Kept(groups, Credit(torch.tensor(keep, dtype=torch.bool), torch.zeros(len(keep))))
+    return SelectedSamples(groups, Credit(torch.tensor(keep, dtype=torch.bool), torch.zeros(len(keep))))

@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.credit import valid_groups
-from megarl.algorithms.custom import own_function, step_arguments
-from megarl.batch import Credit, Kept
+from megarl.algorithms.custom import custom_function, step_arguments
+from megarl.batch import Credit
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.plugins.arguments import OF_SCORING
@@ -22,7 +23,7 @@ def objective_arguments(learner: Learner, rollout: Rollout | None, step: int) ->
     """Return the step and the callbacks' state for recipe.token_objective. Collective; only rank 0 has the rollout."""
     if not learner.recipe.token_objective:
         return None
-    states = rollout.states if rollout and own_function(learner.recipe, "token_objective").takes("state") else {}
+    states = rollout.states if rollout and custom_function(learner.recipe, "token_objective").takes("state") else {}
     return step_arguments(step, learner.mesh.broadcast(states))
 
 
@@ -37,8 +38,8 @@ def scoring_arguments(
     recipe, mesh = learner.recipe, learner.mesh
     if not recipe.advantage:
         return {}
-    asked = own_function(recipe, "advantage").asks if rollout else ()
-    has_reference = learner.reference is not None or learner.is_taught
+    asked = custom_function(recipe, "advantage").asks if rollout else ()
+    has_reference = learner.reference is not None or learner.has_served_teacher
     names = mesh.broadcast([name for name in OF_SCORING if name in asked and (name != "ref_logprobs" or has_reference)])
     if not names:
         return {}
@@ -49,14 +50,18 @@ def scoring_arguments(
 def _scored(learner: Learner, groups: list[SampleGroup], names: list[str]) -> Offered:
     mesh = learner.mesh
     count = sum(len(group.samples) for group in groups)
-    deal = scatter(learner, Kept(groups, Credit(torch.ones(count, dtype=torch.bool), torch.zeros(count))))
+    rank_batch = scatter(
+        learner, SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.zeros(count)))
+    )
     columns: dict[str, Tensor] = {}
     if {"logprobs", "entropy"} & {*names}:
-        columns["logprobs"], columns["entropy"] = learner.score(deal.whole())
+        columns["logprobs"], columns["entropy"] = learner.score(rank_batch.whole())
     if "ref_logprobs" in names:
-        columns["ref_logprobs"] = learner.reference_logprobs(deal)
-    table = torch.stack([columns[name] for name in names])[:, deal.batch.mask > 0]
-    of_rank = [(deal.plan.numbers(deal.rank), deal.batch.response_tokens, table)] if mesh.reports else []
+        columns["ref_logprobs"] = learner.reference_logprobs(rank_batch)
+    table = torch.stack([columns[name] for name in names])[:, rank_batch.batch.mask > 0]
+    of_rank = (
+        [(rank_batch.plan.numbers(rank_batch.rank), rank_batch.batch.response_tokens, table)] if mesh.reports else []
+    )
     rows: dict[int, Tensor] = {}  # sample -> f32[names, own tokens]
     for numbers, lengths, values in (part for parts in mesh.collect(of_rank) or () for part in parts):
         rows |= zip(numbers.tolist(), values.split(lengths.tolist(), dim=1), strict=True)

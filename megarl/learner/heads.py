@@ -14,7 +14,7 @@ from megarl.algorithms.gae import value_loss
 from megarl.algorithms.loss import Tokens, policy_loss
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Batch
-from megarl.data.batches.batching import Share
+from megarl.data.batches.batching import RankMinibatch
 from megarl.data.batches.packing import MicroBatch
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
@@ -55,7 +55,7 @@ def policy_head(
         if allowed and teacher_ids is not None and teacher_logprobs is not None:
             teacher_logprobs = within_grammar(teacher_ids, teacher_logprobs, *allowed)
         keep = (micro.of_token(batch.mask) > 0).flatten()
-        given = hidden.flatten(0, 1), output_weight(module), upload(micro.targets, hidden.device).flatten()
+        linear_inputs = hidden.flatten(0, 1), output_weight(module), upload(micro.targets, hidden.device).flatten()
         options: dict[str, Any] = {
             "keep": keep,
             "tp_group": mesh.tp_group,
@@ -67,10 +67,10 @@ def policy_head(
             "soft_cap": module.config.logit_soft_cap,
         }
         if loss:
-            of_tile = loss(micro.token.flatten()[keep], hidden.device)
-            logprobs, entropy, total_loss = linear_loss(*given, of_tile, scale=scale, **options)
+            tile_loss = loss(micro.token.flatten()[keep], hidden.device)
+            logprobs, entropy, total_loss = linear_loss(*linear_inputs, tile_loss, scale=scale, **options)
             return logprobs.view(micro.targets.shape), entropy.view(micro.targets.shape), total_loss
-        logprobs, entropy, top_k_logprobs = listed_logprobs(*given, listed=teacher_ids, **options)
+        logprobs, entropy, top_k_logprobs = listed_logprobs(*linear_inputs, listed=teacher_ids, **options)
         outputs = [logprobs, entropy]
         if teacher_logprobs is not None:
             outputs.append(top_k_kl(top_k_logprobs, upload(teacher_logprobs, hidden.device)))
@@ -84,11 +84,11 @@ def value_head(output: Tensor, micro: MicroBatch) -> Outputs:
     return (output.squeeze(-1),)
 
 
-def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
-    """Return a function that computes the recipe's loss on one micro-batch of `share` from `policy_head`'s outputs."""
-    inputs = _loss_inputs(recipe, share)
-    sequence = share.batch.sequence_of_token
-    prompt = share.batch.prompt_of_token
+def make_policy_loss(recipe: Recipe, minibatch: RankMinibatch) -> Loss:
+    """Return the recipe's loss on one micro-batch of `minibatch`, as a function of `policy_head`'s outputs."""
+    inputs = _loss_inputs(recipe, minibatch)
+    sequence = minibatch.batch.sequence_of_token
+    prompt = minibatch.batch.prompt_of_token
 
     def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
         """Return the policy loss of a micro-batch from the head's log-probs, entropies and, if present, top-k KL."""
@@ -107,7 +107,7 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
 
         responses = None
         if recipe.token_objective:
-            responses = response_places(micro.of_token(share.batch.mask), micro.of_token(sequence), micro.token)
+            responses = response_places(micro.of_token(minibatch.batch.mask), micro.of_token(sequence), micro.token)
         tokens = Tokens(
             logprobs=logprobs.flatten(),
             entropy=entropy.flatten(),
@@ -115,7 +115,7 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
             prompt=renumbered(prompt),
             top_k_kl=divergence[0].flatten() if divergence else None,
             responses=responses,
-            of_step=share.of_step,
+            of_step=minibatch.of_step,
             **{name: to_device(values) for name, values in inputs.items()},
         )
         return policy_loss(recipe, tokens)
@@ -123,12 +123,12 @@ def policy_loss_of(recipe: Recipe, share: Share) -> Loss:
     return loss
 
 
-def token_loss_of(recipe: Recipe, share: Share) -> TokenLoss:
-    """Return the recipe's loss on `share` in the form that `policy_head` computes inside the output layer, by tiles.
+def make_token_loss(recipe: Recipe, minibatch: RankMinibatch) -> TokenLoss:
+    """Return the recipe's loss on `minibatch` in the form that `policy_head` computes by tiles in the output layer.
 
     The recipe must pass `is_per_token`.
     """
-    inputs = _loss_inputs(recipe, share)
+    inputs = _loss_inputs(recipe, minibatch)
 
     def make_tile_loss(tokens: Tensor, device: torch.device) -> TileLoss:
         """Upload the loss's inputs for these tokens of the batch; return the loss function of a tile of them."""
@@ -156,18 +156,18 @@ class _TileTokens(Tokens):
         return values
 
 
-def _loss_inputs(recipe: Recipe, share: Share) -> dict[str, Tensor]:
+def _loss_inputs(recipe: Recipe, minibatch: RankMinibatch) -> dict[str, Tensor]:
     """Return by name the fields of `Tokens` that are known before an update's forward pass, f[T] each.
 
     Fields that the batch lacks are left out. So are the old log-probs if the update's own log-probs equal them.
     """
-    assert share.weights is not None, "weights are those of an update"
-    batch = share.batch
+    assert minibatch.weights is not None, "weights are those of an update"
+    batch = minibatch.batch
     inputs = {
         "advantages": batch.advantages,
-        "weights": share.weights.float()[batch.sequence_of_token] * batch.mask,
+        "weights": minibatch.weights.float()[batch.sequence_of_token] * batch.mask,
         "mask": batch.mask,
-        "old_logprobs": None if share.scores or share.is_old_policy else batch.old_logprobs,
+        "old_logprobs": None if minibatch.fills_old_logprobs or minibatch.is_old_policy else batch.old_logprobs,
         "ref_logprobs": batch.ref_logprobs,
         "correction": batch.correction,
         "held": batch.held,
@@ -185,11 +185,11 @@ def _loss_scale(module: Stage, device: torch.device) -> Tensor:
     return scale_loss(unit_loss).reshape(()) if scale_loss else unit_loss
 
 
-def value_loss_of(recipe: Recipe, share: Share) -> Loss:
-    """Return a function that computes the critic's loss on one micro-batch of `share` from `value_head`'s outputs."""
-    old_values, returns = share.batch.values, share.batch.returns
+def make_value_loss(recipe: Recipe, minibatch: RankMinibatch) -> Loss:
+    """Return the critic's loss on one micro-batch of `minibatch`, as a function of `value_head`'s outputs."""
+    old_values, returns = minibatch.batch.values, minibatch.batch.returns
     assert old_values is not None and returns is not None
-    weights = share.batch.mask / share.tokens  # the loss is the mean over the update's response tokens
+    weights = minibatch.batch.mask / minibatch.tokens  # the loss is the mean over the update's response tokens
 
     def loss(outputs: Outputs, micro: MicroBatch) -> Tensor:
         """Return a micro-batch's part of the update's mean value loss, from the critic's values."""

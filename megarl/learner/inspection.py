@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from megarl.batch import Batch
-from megarl.data.batches.batching import Share
+from megarl.data.batches.batching import RankMinibatch
 from megarl.data.batches.packing import MicroBatch
 from megarl.learner.heads import TokenLoss
 from megarl.learner.learner import Learner
@@ -37,9 +37,9 @@ class InspectedLearner(Learner):
     # last stage have it, each for its context-parallel part.
     token_gradients = torch.zeros(0)
 
-    def backward(self, share: Share, routes: Routes | None = None) -> tuple[Tensor, Tensor, float]:
-        self.token_gradients = torch.zeros(len(share.batch.tokens))
-        return super().backward(share, routes)
+    def backward(self, minibatch: RankMinibatch, routes: Routes | None = None) -> tuple[Tensor, Tensor, float]:
+        self.token_gradients = torch.zeros(len(minibatch.batch.tokens))
+        return super().backward(minibatch, routes)
 
     def _policy_head(
         self, module: Stage, batch: Batch, arch: Architecture, top_k: int = 0, loss: TokenLoss | None = None

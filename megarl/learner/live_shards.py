@@ -10,7 +10,7 @@ from torch import Tensor
 
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage
-from megarl.learner.weights import own_weights
+from megarl.learner.weights import unique_weights
 from megarl.models.adapters import manifest_of
 from megarl.models.family import Architecture
 from megarl.models.weights import Weight
@@ -56,7 +56,7 @@ class LiveShards:
         self.boxes: Shards = {}
         self._origins: dict[str, dict[int, _Origin]] = defaultdict(dict)  # by stacked tensor, then by expert
         self._last_read: _Unpacked | None = None
-        for weight, param in (*own_weights(model, arch, mesh), *factors):
+        for weight, param in (*unique_weights(model, arch, mesh), *factors):
             for position, hf_name in enumerate(weight.hf):
                 name, expert = stacked(hf_name)
                 self._origins[name][expert] = _Origin(weight, param, position)

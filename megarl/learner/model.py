@@ -197,7 +197,7 @@ def transformer_config(hf_config: Any, learner: LearnerConfig, precision: Precis
 
 
 def _mixture(experts: Experts | None, learner: LearnerConfig) -> dict[str, Any]:
-    """Return the mixture-of-experts settings: float32 routing; `weigh_balance` sets the auxiliary loss's weight."""
+    """Return the MoE settings: float32 routing; `set_aux_loss_coeff` sets the auxiliary loss's weight."""
     if experts is None:
         return {}
     return {

@@ -16,9 +16,9 @@ from megarl.data.batches.packing import MicroBatch, context_parts
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.images import PassImages
 from megarl.learner.modules.packed import PackedSequences
-from megarl.learner.modules.routing import Routes, of_micro_batch, padding_mask, weigh_balance
+from megarl.learner.modules.routing import Routes, of_micro_batch, padding_mask, set_aux_loss_coeff
 from megarl.ops.transfer import upload
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 
 Outputs = tuple[Tensor, ...]  # per-token results of a forward pass, laid out as the micro-batch
 Head = Callable[[Tensor, MicroBatch], Outputs]  # the model's output of a micro-batch -> Outputs
@@ -52,7 +52,7 @@ def run_pass(
     def forward_step(iterator: Iterator[MicroBatch], model: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
         """Run one model chunk on the next micro-batch; return (its output, the loss function for Megatron to call)."""
         micro = next(iterator)
-        get_on()
+        report_progress()
         cp_part, gather_parts = _context_parallel_part(mesh, micro)
         packed = _packed_sequences(micro, mesh.device)
         if packed and batch.routes is not None:
@@ -86,7 +86,7 @@ def run_pass(
         return output, loss_function
 
     if has_aux_loss:
-        weigh_balance(chunks[0].config, mesh, sum(int((micro.computed >= 0).sum()) for micro in micros))
+        set_aux_loss_coeff(chunks[0].config, mesh, sum(int((micro.computed >= 0).sum()) for micro in micros))
     with torch.set_grad_enabled(loss is not None):
         get_forward_backward_func()(
             forward_step_func=forward_step,

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from megarl.algorithms.loss import needs_advantage
-from megarl.batch import Samples, Sequences
-from megarl.data.batches.batching import WORTH_EXCHANGING, WORTH_SHARING, Deal, Rules, make_plan
+from megarl.algorithms.loss import skips_zero_advantage
+from megarl.data.batches.batching import WORTH_EXCHANGING, WORTH_SHARING, RankBatch, Rules, make_plan
+from megarl.data.batches.samples import PackedSamples, Sequences
 from megarl.learner.learner import Learner
 from megarl.learner.modules.routing import engine_routes
 
 
-def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = False) -> Deal:
+def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = False) -> RankBatch:
     """Plan a step's updates and micro-batches on rank 0, send each rank its sequences, and return this rank's batch.
 
     Collective; only rank 0's `sequences` are read. With `to_learn`, sequences that would have no gradient count in the
@@ -24,9 +24,9 @@ def scatter(learner: Learner, sequences: Sequences | None, *, to_learn: bool = F
     plan = mesh.broadcast(plan)
     part = mesh.scatter(parts)
     batch = part.batch()
-    if isinstance(part, Samples) and part.routes is not None:
+    if isinstance(part, PackedSamples) and part.routes is not None:
         batch.routes = engine_routes(learner.policy.module, part.routes, batch.cu_seqlens, batch.parents)
-    return Deal(plan, mesh.dp_rank, batch)
+    return RankBatch(plan, mesh.dp_rank, batch)
 
 
 def _planning_rules(learner: Learner, to_learn: bool) -> Rules:
@@ -37,11 +37,11 @@ def _planning_rules(learner: Learner, to_learn: bool) -> Rules:
     config = learner.config.learner
     mesh = learner.mesh
     is_sharing_costly = mesh.cp_size > 1 and mesh.device.type == "cuda"
-    skips_zero_advantage = (
+    may_skip = (
         to_learn
-        and needs_advantage(learner.recipe)
+        and skips_zero_advantage(learner.recipe)
         and learner.reference is None
-        and not learner.is_taught
+        and not learner.has_served_teacher
         and not config.router_aux_loss
     )
     return Rules(
@@ -53,6 +53,6 @@ def _planning_rules(learner: Learner, to_learn: bool) -> Rules:
         multiple=learner.token_multiple,
         pad_each=mesh.cp_size > 1,
         minibatch_prompts=learner.config.schedule.minibatch_prompts,
-        needs_advantage=skips_zero_advantage,
+        skips_zero_advantage=may_skip,
         worth_sharing=WORTH_EXCHANGING if is_sharing_costly else WORTH_SHARING,
     )

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import torch
 
 from megarl.learner.mesh import Mesh
-from megarl.runtime.phases import LOOK_SECONDS, get_on, silence
+from megarl.runtime.phases import LOOK_SECONDS, report_progress, silence
 
 
 @contextmanager
@@ -37,7 +37,7 @@ def shared_progress(mesh: Mesh, patience: float = math.inf) -> Iterator[None]:
             )
             any_is_busy, any_has_moved, any_has_failed, any_is_overdue = mesh.max(own).tolist()
             if any_has_moved:
-                get_on()
+                report_progress()
                 heard = time.monotonic()  # after it, or the ranks would echo each other's progress forever
             if any_has_failed or not any_is_busy:
                 return

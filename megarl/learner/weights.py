@@ -21,7 +21,7 @@ from megarl.learner.shared_progress import shared_progress
 from megarl.models.family import Architecture
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import Weight, join, split, weight_table
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import UserError
 
 BUCKET_BYTES = 256 * 2**20
@@ -48,7 +48,7 @@ def load_hf_weights(
                     f"config.json implies {list(param.shape)}"
                 )
             param.copy_(shard)
-            get_on()
+            report_progress()
 
 
 def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor]]:
@@ -69,7 +69,7 @@ def named_weights(model: Stage, arch: Architecture) -> list[tuple[Weight, Tensor
     ]
 
 
-def own_weights(model: Stage, arch: Architecture, mesh: Mesh) -> list[tuple[Weight, Tensor]]:
+def unique_weights(model: Stage, arch: Architecture, mesh: Mesh) -> list[tuple[Weight, Tensor]]:
     """Like `named_weights`, without the last stage's copy of a tied embedding."""
     repeats = arch.tied_embeddings and not mesh.is_first_stage
     return [row for row in named_weights(model, arch) if not (repeats and row[0].megatron == "output_layer.weight")]
@@ -110,7 +110,7 @@ class WeightStream:
     ) -> None:
         self.arch, self.mesh = arch, mesh
         self._value = value
-        self._mine = own_weights(model, arch, mesh)
+        self._mine = unique_weights(model, arch, mesh)
         rows = [(weight, param.shape, value(param).dtype) for weight, param in self._mine]
         self._groups = {False: mesh.tp_group, True: mesh.etp_group}  # by whether they shard experts
         self._rows: dict[int, list[Row]] = {}  # of a stage's first rank

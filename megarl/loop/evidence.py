@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from megarl.data.batches.batching import Update
-from megarl.learner.agreement import MismatchError
+from megarl.learner.mismatch_limits import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.loop.job import QUICK_WRITE_SECONDS, Job
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
@@ -23,7 +23,7 @@ from megarl.rollout.graded import files_of, write_graded
 from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.source import RolloutSource
 from megarl.run.incidents import Incident, incidents_of
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import Metrics, Rollout
 
 
@@ -56,7 +56,7 @@ class Evidence:
         job.mesh.barrier()  # another rank's end would end this one
 
     @contextmanager
-    def of_errors(self, rollout: Rollout | None, metrics: Metrics | None = None) -> Iterator[None]:
+    def kept_on_error(self, rollout: Rollout | None, metrics: Metrics | None = None) -> Iterator[None]:
         """Keep the step if the block ends the run for NaN, a spike or a mismatch, as it does on all ranks or none."""
         try:
             yield
@@ -91,7 +91,7 @@ class Evidence:
         try:
             for file in files:
                 _link(file, incident.folder(run) / file.name)
-                get_on()
+                report_progress()
             write_graded(incident.folder(run), step, rollout, journaled_arguments(job.config.recipe))
             incident.write(run)
         except OSError:

@@ -17,15 +17,16 @@ from __future__ import annotations
 import math
 
 from megarl.config import Config
-from megarl.learner.agreement import LIMIT_KEY, Mismatch, MismatchError, Probe, mismatch_limit
+from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
+from megarl.learner.mismatch_limits import LIMIT_KEY, Mismatch, MismatchError, mismatch_limit
 from megarl.learner.modules.routing import other_ties
 from megarl.loop.evidence import Evidence
 from megarl.loop.job import Job
 from megarl.rollout.engines.adapters import serves_adapters
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import listed
-from megarl.types import Rollout, Untrustworthy
+from megarl.types import Rollout, UntrustedSamplesError
 
 # The significance threshold for an engine that a larger probe has cleared. Mean mismatch times prompts is summed over
 # consecutive checks above the limit. If that sum divided by this many prompts still exceeds the limit, it is no chance.
@@ -33,7 +34,7 @@ ENOUGH_PROMPTS = 16
 TIE_BREAKS = 16  # how many ways of breaking the routers' near-ties are tried
 
 
-class Suspicion(Untrustworthy):
+class SuspectedMismatch(UntrustedSamplesError):
     """The log-probs of some engines differ from the learner's, so their samples must not be used.
 
     No weight has changed yet.
@@ -58,7 +59,7 @@ class EngineGuard:
         self._restarted: set[int] = set()  # engines that the guard has restarted, and that have passed no check since
 
     def judge(self, of_engines: dict[int, Mismatch], limit: float) -> None:
-        """Accept a step's or an evaluation's samples, or raise Suspicion if an engine's mismatch exceeds the limit.
+        """Raise SuspectedMismatch if an engine's mismatch on a step's or an evaluation's samples exceeds the limit.
 
         An excess is accepted if the routers' near-ties explain it, or if a larger probe has cleared the engine and the
         excess may be chance. Accepting the samples ends both allowances.
@@ -69,14 +70,14 @@ class EngineGuard:
             if mismatch.exceeds(limit + self._explained_by_ties.get(engine, 0))
         ]
         if suspects := [engine for engine in over_limit if not self._may_be_chance(engine, of_engines[engine], limit)]:
-            raise Suspicion(of_engines, suspects)
+            raise SuspectedMismatch(of_engines, suspects)
         self._cleared = set()
         self._explained_by_ties = {}
         self._restarted -= of_engines.keys() - over_limit
         for engine, mismatch in of_engines.items():
             self._tolerated[engine] = self._accumulated_mismatch(engine, mismatch) if engine in over_limit else 0
 
-    def resolve(self, suspicion: Suspicion, learner: Learner, rollout: Rollout | None) -> None:
+    def resolve(self, suspicion: SuspectedMismatch, learner: Learner, rollout: Rollout | None) -> None:
         """Discard the suspect engines' samples, find out which engines are wrong, and prepare to sample again.
 
         The rollout, which only rank 0 has, is kept for `megarl replay`. A single wrong engine is restarted. Raises
@@ -116,7 +117,7 @@ class EngineGuard:
             self._restart_or_end_run(wrong, finding, replay_hint)
         else:
             job.log.say(f"{finding}, which is within the limit; the samples are generated again")
-        self._source.go_on(job.done)
+        self._source.prefetch(job.done)
 
     def _restart_or_end_run(self, wrong: list[int], finding: str, replay_hint: str) -> None:
         """Log an alarm and restart the one wrong engine, or end the run by raising MismatchError.
@@ -152,7 +153,7 @@ class EngineGuard:
         return self._tolerated.get(engine, 0) + mismatch.mean * mismatch.prompts
 
     def _rescore_with_other_ties(
-        self, suspicion: Suspicion, learner: Learner, rollout: Rollout | None, limit: float
+        self, suspicion: SuspectedMismatch, learner: Learner, rollout: Rollout | None, limit: float
     ) -> dict[int, Mismatch]:
         """Score the rollout again with the MoE routers' near-ties broken in up to TIE_BREAKS other ways.
 

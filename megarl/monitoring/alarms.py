@@ -163,7 +163,7 @@ def _report(replica: int, updates: list[Update]) -> Report:
         replica,
         socket.gethostname(),
         seconds=sum(update.seconds for update in updates),
-        tokens=sum(len(update.share.batch.tokens) for update in updates),
+        tokens=sum(len(update.minibatch.batch.tokens) for update in updates),
         held=held,
         left=left,
     )

@@ -26,7 +26,7 @@ from megarl.runtime.distributed.watchdog import Watchdog
 from megarl.runtime.files import write_whole
 from megarl.runtime.lease import fence
 from megarl.runtime.memory import SPARE_BYTES, give_back, gpu_used
-from megarl.runtime.phases import Watch, get_on, phase
+from megarl.runtime.phases import Watch, phase, report_progress
 from megarl.runtime.records import config_name
 from megarl.runtime.storage import append, with_retries
 from megarl.runtime.versions import package_versions
@@ -195,7 +195,7 @@ class RunLog:
                         **({"by_token": sample.by_token} if sample.by_token else {}),
                     }
                     file.write(json.dumps(row, default=str) + "\n")
-                get_on()
+                report_progress()
 
     def say(self, text: str) -> None:
         self.console.print(text)

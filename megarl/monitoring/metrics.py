@@ -10,13 +10,13 @@ import numpy as np
 import torch
 
 from megarl.algorithms.clips import CLIP_BOUNDS, CLIP_RULES
-from megarl.algorithms.loss import clipped_tokens, kl_estimate, needs_advantage
+from megarl.algorithms.loss import clipped_tokens, kl_estimate, skips_zero_advantage
 from megarl.algorithms.mismatch import sequence_mean
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.reductions import Ranks, Sums
-from megarl.batch import Kept
 from megarl.config.evaluation_sets import set_name
 from megarl.data.batches.batching import Plan, Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.monitoring.pass_at_k import pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import pass_rates, score_metrics, split_metrics
@@ -35,7 +35,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
     versions = [sample.weight_versions for sample in rollout.samples]  # not concatenated: the GPUs wait for this
     tokens = sum(map(len, versions))
     logprob = sum(float(sample.rollout_logprobs.sum()) for sample in samples)
-    own_tokens = sum(sample.own_tokens for sample in samples)
+    sampled_tokens = sum(sample.sampled_tokens for sample in samples)
     sources = sorted({group.prompt.source for group in groups if group.has_correctness})
     names = [set_name(source) for source in sources]
     names = names if len(set(names)) == len(names) else sources
@@ -60,7 +60,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
             np.mean([len({s.reward for s in g.drawn if s.status.is_verdict}) < 2 for g in groups])
         ),
         "samples/generated": len(samples) + len(others),
-        "tokens/generated": own_tokens + sum(sample.own_tokens for sample in others),
+        "tokens/generated": sampled_tokens + sum(sample.sampled_tokens for sample in others),
         "samples/kept": int((plan.responses > 0).sum()),
         "samples/rejected": int((plan.responses == 0).sum()),  # because of the mismatch of their log-probs
         "tokens/kept": int(plan.responses.sum()),
@@ -69,7 +69,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "response/turns": float(np.mean([sample.turns for sample in samples])),
         **episode_metrics(samples),
         # Estimated from the sampling policy's own log-probs; those of an environment's tokens are 0.
-        "response/entropy": -logprob / max(own_tokens, 1),
+        "response/entropy": -logprob / max(sampled_tokens, 1),
         "response/truncated": float(np.mean([sample.truncated for sample in samples])),
         **{f"reward/{status}": statuses[status] / len(samples) for status in RewardStatus},
         "reward/alarm": float(is_alarming(statuses)),
@@ -128,10 +128,10 @@ def _correctness(right: np.ndarray) -> Metrics:
     }
 
 
-def gradient_metrics(recipe: Recipe, kept: Kept) -> Metrics:
+def gradient_metrics(recipe: Recipe, kept: SelectedSamples) -> Metrics:
     """Return the tokens of the samples that have a gradient, each with its prompt. Unlike tokens/pass, they depend on
     neither shared prompts nor samples that are computed only for a metric."""
-    lengths = kept.lengths[kept.teaches] if needs_advantage(recipe) else kept.lengths
+    lengths = kept.lengths[kept.has_advantage] if skips_zero_advantage(recipe) else kept.lengths
     return {"tokens/gradient": int((lengths - 1).sum())}
 
 
@@ -187,7 +187,7 @@ def update_metrics(
 
 
 def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
-    batch = update.share.batch
+    batch = update.minibatch.batch
     response = (batch.mask > 0).nonzero().flatten()
     old = update.logprobs if batch.old_logprobs is None else batch.old_logprobs
     drawn = (batch.drawn_mask > 0).nonzero().flatten()

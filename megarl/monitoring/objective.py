@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from megarl.algorithms.custom import by_response, own_function, response_places
+from megarl.algorithms.custom import by_response, custom_function, response_places
 from megarl.algorithms.recipe import Recipe
 from megarl.data.batches.batching import Update
 from megarl.learner.mesh import Mesh
@@ -21,10 +21,10 @@ def objective_metrics(recipe: Recipe, updates: list[Update], mesh: Mesh) -> Metr
 
 
 def _of_responses(recipe: Recipe, updates: list[Update]) -> Iterator[Metrics]:
-    objective = own_function(recipe, "token_objective")
+    objective = custom_function(recipe, "token_objective")
     for update in updates:
-        batch = update.share.batch
-        old = update.logprobs if batch.old_logprobs is None or update.share.is_old_policy else batch.old_logprobs
+        batch = update.minibatch.batch
+        old = update.logprobs if batch.old_logprobs is None or update.minibatch.is_old_policy else batch.old_logprobs
         columns = {
             "logprobs": update.logprobs,
             "old_logprobs": old,
@@ -37,6 +37,6 @@ def _of_responses(recipe: Recipe, updates: list[Update]) -> Iterator[Metrics]:
             "ref_logprobs": batch.ref_logprobs,
         }
         responses = response_places(batch.mask, batch.sequence_of_token)
-        for _, metrics in by_response(objective, columns, responses, update.share.of_step):
+        for _, metrics in by_response(objective, columns, responses, update.minibatch.of_step):
             if metrics:
                 yield objective.metrics(metrics)

@@ -8,15 +8,15 @@ from typing import Any
 
 import numpy as np
 
-from megarl.batch import Kept
 from megarl.data.batches.batching import Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 
 MOST_TOKENS = 4096  # recorded per step
 PARTS = 4  # tokens that may form one character
 
 
-def record_tokens(learner: Learner, tokenizer: Any, kept: Kept | None, updates: list[Update]) -> None:
+def record_tokens(learner: Learner, tokenizer: Any, kept: SelectedSamples | None, updates: list[Update]) -> None:
     """Set `by_token` on samples that were learned from, as far as the model's first replica had them.
 
     Collective; rank 0 holds the samples.
@@ -42,8 +42,8 @@ def _values(updates: list[Update], old_policy: str) -> dict[int, dict[str, list[
     found: dict[int, dict[str, list[float | None]]] = {}
     room = MOST_TOKENS
     for update in updates:
-        share, batch = update.share, update.share.batch
-        assert share.numbers is not None and batch.rollout_logprobs is not None
+        minibatch, batch = update.minibatch, update.minibatch.batch
+        assert minibatch.numbers is not None and batch.rollout_logprobs is not None
         old = update.logprobs if batch.old_logprobs is None else batch.old_logprobs
         scored = update.logprobs if old_policy == "rollout" else old
         tensors = {
@@ -54,7 +54,7 @@ def _values(updates: list[Update], old_policy: str) -> dict[int, dict[str, list[
         columns = {name: tensor.nan_to_num().numpy() for name, tensor in tensors.items()}  # JSON has no infinities
         sampled = (batch.drawn_mask > 0).numpy()
         starts = (batch.cu_seqlens[:-1] + batch.prompt_lengths).tolist()
-        for number, start, end in zip(share.numbers.tolist(), starts, batch.cu_seqlens[1:].tolist(), strict=True):
+        for number, start, end in zip(minibatch.numbers.tolist(), starts, batch.cu_seqlens[1:].tolist(), strict=True):
             end = min(end, start + (len(found[number]["ratio"]) if number in found else room))
             own = sampled[start:end].tolist()
             if not any(own):  # the sequence was rejected or added, or there is no room left

@@ -173,7 +173,7 @@ class _LinearLogprob(torch.autograd.Function):
         stats = torch.empty(len(column_slices), len(kept_hidden), 4, dtype=accumulation_dtype, device=hidden.device)
         buffer = _tile_buffer(height, min(width, shard.valid), logits_dtype, hidden.device)
         apply_mask = masking(masks[0], masks[1], height, width, hidden.device)
-        find_listed = listed.of_tiles(height, width, hidden.device) if listed else None
+        find_listed = listed.tile_lookup(height, width, hidden.device) if listed else None
         listed_values = stats.new_zeros(len(hidden), listed_count)  # first soft-capped logits, then the third result
         for tile_rows in cuts(len(kept_hidden), height):
             tile_hidden = _pad_rows(kept_hidden[tile_rows], height)
@@ -230,7 +230,7 @@ class _LinearLogprob(torch.autograd.Function):
         apply_mask = masking(ctx.masks[0], ctx.masks[1], height, width, hidden.device)
         find_listed = None
         if grad_listed is not None and ctx.listed:
-            find_listed = ctx.listed.of_tiles(height, width, hidden.device)
+            find_listed = ctx.listed.tile_lookup(height, width, hidden.device)
             # These are the third result's gradients with respect to the soft-capped logits.
             grad_capped_listed = (grad_listed * ctx.inv_temperature).flatten()
             grad_capped_target = -_select_rows(grad_listed, rows).sum(1) * ctx.inv_temperature

@@ -24,7 +24,7 @@ class Entries:
         self._keep = np.ones(self._rows.max(initial=0) + 1, bool) if keep is None else keep.numpy()
         self._start, self._columns = start, columns
 
-    def of_tiles(self, height: int, width: int, device: torch.device) -> Find:
+    def tile_lookup(self, height: int, width: int, device: torch.device) -> Find:
         # There can be millions of entries. So the arithmetic is done once per row and id, and the tiles' numbers get
         # the narrowest type, which numpy sorts in linear time. Entries of no tile get a number from `count` on.
         across = max(-(-self._columns // width), 1)
@@ -68,7 +68,7 @@ class Bitmasks:
 
 
 def masking(support: Entries | None, allowed: Bitmasks | None, height: int, width: int, device: torch.device) -> Mask:
-    find = support.of_tiles(height, width, device) if support else None
+    find = support.tile_lookup(height, width, device) if support else None
 
     def mask(logits: Tensor, row: int, column: int) -> Tensor:
         if find:  # top-k and top-p chose among what a grammar had left

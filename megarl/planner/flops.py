@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from megarl.data.batches.batching import Share, Update
+from megarl.data.batches.batching import RankMinibatch, Update
 from megarl.data.batches.packing import segments_of
 from megarl.data.batches.prefix_tree import before
 from megarl.models.family import Architecture
@@ -56,34 +56,36 @@ def speed_metrics(learner: Learner, updates: list[Update], seconds: float) -> Me
     if not updates:
         return {}
     mesh, frozen, critic = learner.mesh, bool(learner.config.learner.lora), bool(learner.critic)
-    own = sum(update_flop(learner.arch, update.share, frozen, critic) for update in updates) if mesh.reports else 0.0
+    own = (
+        sum(update_flop(learner.arch, update.minibatch, frozen, critic) for update in updates) if mesh.reports else 0.0
+    )
     flops = float(mesh.sum(torch.tensor([own], dtype=torch.float64))) / mesh.world_size / seconds
     gpu = gpu_named(torch.cuda.get_device_name(mesh.device)) if mesh.device.type == "cuda" else None
     return {"speed/tflops": flops / 1e12} | ({"speed/mfu": flops / gpu.flops} if gpu else {})
 
 
-def update_flop(arch: Architecture, share: Share, frozen: bool = False, critic: bool = False) -> float:
+def update_flop(arch: Architecture, minibatch: RankMinibatch, frozen: bool = False, critic: bool = False) -> float:
     """Return the operations that learning from a share needs, forward and backward.
 
     Counts products with weights, causal attention, and the output layer for response tokens; a shared prefix counts
     once. Padding, recomputation and adapters don't count. `frozen`: the weights need no gradient, as under LoRA.
     """
-    lengths, repeated = _segments(share)
+    lengths, repeated = _segments(minibatch)
     head = arch.vocab_size * arch.hidden_size
     layers = (parameters(arch).active - head) * float((lengths - repeated).sum())
     attention = arch.all_pair_products(windowed=False) * (_pairs(lengths) - _pairs(repeated))
     attention += arch.all_pair_products(windowed=True) * (_pairs(lengths, arch.window) - _pairs(repeated, arch.window))
     passes, models = 2 if frozen else 3, 2 if critic else 1
-    return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(share.batch.mask.sum()))
+    return 2 * (models * (passes * layers + 3 * attention) + passes * head * float(minibatch.batch.mask.sum()))
 
 
-def _segments(share: Share) -> tuple[Tensor, Tensor]:
+def _segments(minibatch: RankMinibatch) -> tuple[Tensor, Tensor]:
     """Return i64[K] twice: where in its context each computed run of tokens ends, and where it begins."""
     ends, starts = [torch.zeros(0, dtype=torch.int64)], [torch.zeros(0, dtype=torch.int64)]
-    for sequences in filter(None, share.micro_batches):  # rejected sequences are in none
-        tree = segments_of(share.batch, sequences, share.share_prompts)
-        lengths = tree.cu_seqlens.diff() if share.share_prompts else tree.rows
-        starts.append(before(lengths, tree.prefix) if share.share_prompts else torch.zeros_like(lengths))
+    for sequences in filter(None, minibatch.micro_batches):  # rejected sequences are in none
+        tree = segments_of(minibatch.batch, sequences, minibatch.share_prompts)
+        lengths = tree.cu_seqlens.diff() if minibatch.share_prompts else tree.rows
+        starts.append(before(lengths, tree.prefix) if minibatch.share_prompts else torch.zeros_like(lengths))
         ends.append(starts[-1] + lengths)
     return torch.cat(ends), torch.cat(starts)
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from megarl.algorithms.credit import valid_groups
-from megarl.algorithms.custom import own_function, step_arguments
+from megarl.algorithms.custom import custom_function, step_arguments
 from megarl.algorithms.trial import try_objective
 from megarl.config import Config
 from megarl.data.prompts import Splits, checked_prompts
@@ -20,7 +20,7 @@ from megarl.plugins.loader import terms
 from megarl.rewards.references import CHECKED
 from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.group_hook import GroupHook
-from megarl.rollout.selection import credit_step, make_up_terms, sample_arguments
+from megarl.rollout.selection import credit_step, fill_reward_terms, sample_arguments
 from megarl.runtime.terminal import warn
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
@@ -40,7 +40,7 @@ def check_functions(config: Config, command: str, problems: Splits) -> None:
 
 def check_turn_rewards(config: Config) -> None:
     recipe, rewarded = config.recipe, any(task.environment.turn_rewards for task in config.trained_tasks.values())
-    if rewarded and recipe.advantage and not (function := own_function(recipe, "advantage")).takes("turn_rewards"):
+    if rewarded and recipe.advantage and not (function := custom_function(recipe, "advantage")).takes("turn_rewards"):
         raise UserError(
             f"environment.turn_rewards=true, but {function} would ignore them; give it the parameter turn_rewards"
         )
@@ -62,12 +62,12 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
             for step in (0, 1):
                 groups = [_group(config, prompt, place + step) for place, prompt in enumerate(prompts)]
                 rollout = Rollout(groups, requested_states=dict(states), states=dict(states))
-                make_up_terms(config, groups)
+                fill_reward_terms(config, groups)
                 for addition in (each for group in groups if hook for each in hook.additions(group, step, states)):
                     sample = addition.group.samples[0]
                     sample = addition.response.as_sample(0) if addition.response else sample
                     addition.group.samples.append(addition.as_added(replace(sample, status=RewardStatus.CORRECT)))
-                make_up_terms(config, groups)
+                fill_reward_terms(config, groups)
                 credit_step(config, rollout, step, _made_up_scores(config, rollout, has_reference))
                 if config.recipe.token_objective and config.run.callbacks:
                     try_objective(config.recipe, has_reference, step_arguments(step, states))
@@ -80,7 +80,7 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
 
 def _made_up_scores(config: Config, rollout: Rollout, has_reference: bool) -> Offered:
     """Return stand-ins for the arguments that the learner computes for an advantage."""
-    asked = own_function(config.recipe, "advantage").asks if config.recipe.advantage else ()
+    asked = custom_function(config.recipe, "advantage").asks if config.recipe.advantage else ()
     logprobs = sample_arguments(config, valid_groups(config.recipe, rollout.groups), 0)["rollout_logprobs"]
     scores = {"logprobs": logprobs, "entropy": lambda: [0.1 - values for values in logprobs()]}
     scores |= {"ref_logprobs": lambda: [0.9 * values for values in logprobs()]} if has_reference else {}
@@ -91,7 +91,7 @@ def _warn_of_blind_filter(config: Config, prompts: list[Prompt]) -> None:
     """Built-in filters are refused in these cases; the user's may not depend on all that it takes."""
     if not config.recipe.filter:
         return
-    function = own_function(config.recipe, "filter")
+    function = custom_function(config.recipe, "filter")
     if "correct" in function.asks and any(task.reward.correct_at is None for task in config.trained_tasks.values()):
         why = "reward.correct_at=null makes no response correct"
         warn(f"{function} takes correct, but {why}; set a threshold, or filter by rewards", function.key)

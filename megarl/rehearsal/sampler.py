@@ -13,11 +13,11 @@ import numpy as np
 from megarl.config.sharing import assumed_branches
 from megarl.data.prompts import stable_hash
 from megarl.plugins.state import States
-from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling
 from megarl.rollout.group_hook import Addition, GroupHook
 from megarl.rollout.journal import record_of
 from megarl.rollout.sampler import Sampler
-from megarl.rollout.selection import make_up_terms
+from megarl.rollout.selection import fill_reward_terms
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup
 
 
@@ -47,16 +47,19 @@ class WorstCaseSampler(Sampler):
         seed: tuple[Any, ...],
         *,
         first: int = 0,
-        due: int = FIRST,
+        step: int = NO_STEP,
         on_response: Callable[[], object] = lambda: None,
         seconds: dict[str, float] | None = None,
-        given: Sequence[Response] = (),
+        supplied: Sequence[Response] = (),
     ) -> list[SampleGroup]:
         longest = self.config.data.max_prompt_tokens
         groups = [SampleGroup(_lengthened(one, longest), []) for one in prompts]
         requests = [
             Request(
-                token_ids, stable_hash(self.config.run.seed, *seed, group.prompt.id, i), due, images=group.prompt.images
+                token_ids,
+                stable_hash(self.config.run.seed, *seed, group.prompt.id, i),
+                step,
+                images=group.prompt.images,
             )
             for group in groups
             for token_ids in [group.prompt.token_ids.tolist()]
@@ -64,16 +67,16 @@ class WorstCaseSampler(Sampler):
         ]
         endless = replace(sampling, stop=(), ignore_eos=True)
         responses = await self.pool.generate(requests, endless, n, lambda *_: on_response())
-        if due != FIRST:
-            self.journal_bytes[due] += len(requests) * len(record_of(requests[0].seed, responses[0]))
+        if step != NO_STEP:
+            self.journal_bytes[step] += len(requests) * len(record_of(requests[0].seed, responses[0]))
         texts = await asyncio.to_thread(self._reader.read, [response.token_ids for response in responses])
         for place, (one, text) in enumerate(zip(responses, texts, strict=True)):
             index = first + place % n
             status = RewardStatus.WRONG if index % 2 else RewardStatus.CORRECT
             groups[place // n].samples.append(replace(one, finish_reason="stop").as_sample(index, text, status=status))
-        make_up_terms(self.config, groups)
+        fill_reward_terms(self.config, groups)
         of_tasks = {name: assumed_branches(task) for name, task in self.config.of_tasks.items()}
-        for group in groups if due != FIRST else ():
+        for group in groups if step != NO_STEP else ():
             if branches := of_tasks[group.prompt.task]:
                 group.samples[:] = [with_branches(one, longest, branches) for one in group.samples]
         for sample in (one for group in groups for one in group.samples) if self.config.recipe.kl_top_k else ():

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import torch
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import Config
 from megarl.config.sharing import uncounted_branches
 from megarl.data.batches.batching import Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.prompts import Splits
 from megarl.loop.job import Job
 from megarl.loop.state import TrainState
@@ -105,14 +106,14 @@ class RehearsalTrainer(Trainer):
         with self._phase("rollout"):
             return super().rollout(step)
 
-    def advantages(self, rollout: Rollout | None) -> Kept | None:
+    def advantages(self, rollout: Rollout | None) -> SelectedSamples | None:
         kept = super().advantages(rollout)  # with the user's filter and advantage
         if rollout is None or self.config.recipe.objective == "dpo":  # which takes a pair of every group
             return kept
         signs = torch.tensor([2.0 * sample.correct - 1 for group in rollout.groups for sample in group.samples])
-        return Kept(rollout.groups, Credit(keep=signs != 0, advantages=signs.double()))
+        return SelectedSamples(rollout.groups, Credit(keep=signs != 0, advantages=signs.double()))
 
-    def update(self, step: int, rollout: Rollout | None, batch: Kept | None) -> tuple[Metrics, list[Update]]:
+    def update(self, step: int, rollout: Rollout | None, batch: SelectedSamples | None) -> tuple[Metrics, list[Update]]:
         with self._phase("update"):
             return super().update(step, rollout, batch)
 

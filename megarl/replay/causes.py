@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from megarl.config import Config
-from megarl.learner.agreement import Mismatch, mismatch_limit
+from megarl.learner.mismatch_limits import Mismatch, mismatch_limit
 from megarl.loop.guard import ENOUGH_PROMPTS, diff_command
 from megarl.monitoring.alarm_rules import GRAD_NORM
 from megarl.replay.results import Gradient, Replayed, Traced

@@ -13,9 +13,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megarl.batch import Batch, Credit, Kept
+from megarl.batch import Batch, Credit
 from megarl.config import Config
 from megarl.data.batches.batching import Update
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.checkpoints.checkpoint import CheckpointStore, open_verified
 from megarl.learner.function_inputs import objective_arguments, scoring_arguments
 from megarl.learner.inspection import InspectedLearner, first_non_finite, gradient_norms, non_finite_weights
@@ -83,7 +84,7 @@ class StepReplay:
         self._spike = spiking_norm(past.recent, past.peers({"step": result.step}))
         self._norms = [row[GRAD_NORM] for row in past.recent if row.get(GRAD_NORM)]
         self._traced: dict[int, Traced] = {}  # by the id of its sample
-        self._batch: Kept | None = None
+        self._batch: SelectedSamples | None = None
 
     def run(self, rollout: Rollout | None, skips_spikes: bool) -> None:
         learner, config, result = self._learner, self._learner.config, self._result
@@ -95,14 +96,14 @@ class StepReplay:
         scored = scoring_arguments(learner, rollout)
         if rollout:
             credit = credit_step(config, rollout, result.step - 1, scored)
-            self._batch = Kept(rollout.groups, credit)
+            self._batch = SelectedSamples(rollout.groups, credit)
         annotated = learner.annotate(scatter(learner, self._batch, to_learn=True), defer_first=True)
         shares = learner.updates(annotated, objective_arguments(learner, rollout, result.step - 1))
         max_norm, updates = self._spike if skips_spikes else math.inf, []
-        for share in shares:
-            updates.append(learner.update(share, result.step - 1, max_norm, self._inspect))
+        for minibatch in shares:
+            updates.append(learner.update(minibatch, result.step - 1, max_norm, self._inspect))
             if not math.isfinite(updates[-1].value_grad_norm or 0) and not result.first_non_finite:
-                result.first_non_finite = first_non_finite(learner, lambda: learner.backward_critic(share))  # noqa: B023
+                result.first_non_finite = first_non_finite(learner, lambda: learner.backward_critic(minibatch))  # noqa: B023
         result.metrics = update_metrics(learner.recipe, updates, self._mesh, max_norm)
 
     def _score(self, groups: list[SampleGroup] | None, is_probe: bool) -> None:
@@ -113,16 +114,16 @@ class StepReplay:
                 [SampleGroup(one.prompt, one.drawn) for one in groups],
                 sum(len(one.drawn) for one in groups),
             )
-            kept = Kept(groups, Credit(torch.ones(count, dtype=torch.bool), torch.zeros(count)))
-        deal = scatter(learner, kept)
-        if not len(deal.plan):
+            kept = SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.zeros(count)))
+        rank_batch = scatter(learner, kept)
+        if not len(rank_batch.plan):
             return
-        logprobs, batch = learner.score(deal.whole())[0], deal.batch
+        logprobs, batch = learner.score(rank_batch.whole())[0], rank_batch.batch
         if any(self._mesh.gather(not logprobs[batch.mask > 0].isfinite().all())):
-            self._result.first_non_finite = first_non_finite(learner, lambda: learner.score(deal.whole()))
+            self._result.first_non_finite = first_non_finite(learner, lambda: learner.score(rank_batch.whole()))
         assert batch.rollout_logprobs is not None
         columns = torch.stack([logprobs - batch.rollout_logprobs, logprobs])
-        collected = self._collect(batch, deal.plan.numbers(deal.rank), columns, self._mesh.reports)
+        collected = self._collect(batch, rank_batch.plan.numbers(rank_batch.rank), columns, self._mesh.reports)
         for number, values in sorted(collected, key=itemgetter(0)):
             assert kept
             sample = kept.sample(number)
@@ -131,27 +132,27 @@ class StepReplay:
 
     def _inspect(self, update: Update) -> None:
         """Measure an update whose gradient is about to be applied. The gradient is the same afterwards."""
-        learner, share, result = self._learner, update.share, self._result
+        learner, minibatch, result = self._learner, update.minibatch, self._result
         of_parameters = gradient_norms(learner)
         gradient = Gradient(math.hypot(*of_parameters.values()), of_parameters, self._trace(update))
         gradient.is_spike, gradient.usual = gradient.norm >= self._spike, median(self._norms) if self._norms else None
         result.gradients.append(gradient)
         gradient.suspects, numbers = self._mesh.broadcast(self._suspects(gradient) if self._batch else None)
         if gradient.suspects:
-            assert share.numbers is not None
-            stays = (~torch.isin(share.numbers, torch.tensor(numbers))).tolist()
+            assert minibatch.numbers is not None
+            stays = (~torch.isin(minibatch.numbers, torch.tensor(numbers))).tolist()
             learner.backward(
-                replace(share, micro_batches=[[i for i in cut if stays[i]] for cut in share.micro_batches])
+                replace(minibatch, micro_batches=[[i for i in cut if stays[i]] for cut in minibatch.micro_batches])
             )
             gradient.without_suspects = math.hypot(*gradient_norms(learner).values())
         if not math.isfinite(gradient.norm) and not result.first_non_finite:
-            result.first_non_finite = first_non_finite(learner, lambda: learner.backward(share))
+            result.first_non_finite = first_non_finite(learner, lambda: learner.backward(minibatch))
         elif gradient.suspects:
-            learner.backward(share)
+            learner.backward(minibatch)
 
     def _trace(self, update: Update) -> dict[Traced, float]:
         """Add the update's values to its samples; return the share of each in the gradient."""
-        mesh, batch, numbers = self._mesh, update.share.batch, update.share.numbers
+        mesh, batch, numbers = self._mesh, update.minibatch.batch, update.minibatch.numbers
         assert numbers is not None
         old = update.logprobs if batch.old_logprobs is None else batch.old_logprobs
         for number, (advantages, log_ratio) in self._collect(
@@ -175,9 +176,9 @@ class StepReplay:
     def _suspects(self, gradient: Gradient) -> tuple[list[str], list[int]]:
         """Return the few prompts that dominate the gradient, if that is unusual, and the numbers of their sequences."""
         shares = Counter[str]()
-        for traced, share in gradient.shares.items():
-            shares[traced.prompt.id] += share  # type: ignore[assignment]
-        learned = [prompt for prompt, share in shares.items() if share]
+        for traced, minibatch in gradient.shares.items():
+            shares[traced.prompt.id] += minibatch  # type: ignore[assignment]
+        learned = [prompt for prompt, minibatch in shares.items() if minibatch]
         chosen = [prompt for prompt in learned if not math.isfinite(shares[prompt])]
         if not chosen and math.isfinite(gradient.norm):
             for prompt, _ in shares.most_common():

@@ -18,7 +18,7 @@ class Slice(NamedTuple):
 
 
 @dataclass
-class Step:
+class EndpointRound:
     """An endpoint's part in a round. The outbox is ordered by receiver and the inbox by sender, as an all-to-all needs
     them; what a rank packs for its own workers follows in the inbox."""
 
@@ -26,18 +26,18 @@ class Step:
     sends: dict[int, int] = field(default_factory=dict)  # endpoint -> bytes
     receives: dict[int, int] = field(default_factory=dict)  # rank -> bytes
     outbox: list[Slice] = field(default_factory=list)
-    own: list[Slice] = field(default_factory=list)
+    local_slices: list[Slice] = field(default_factory=list)
     arrivals: dict[int, list[Slice]] = field(default_factory=dict)  # worker -> its slices, in the order of the layers
     inbox_size: int = 0
 
-    def of_worker(self, worker: int) -> Step:
+    def of_worker(self, worker: int) -> EndpointRound:
         """Return what one of the endpoint's workers needs to know."""
         arrivals = {worker: self.arrivals[worker]} if worker in self.arrivals else {}
-        return Step(self.exchanges, receives=self.receives, arrivals=arrivals, inbox_size=self.inbox_size)
+        return EndpointRound(self.exchanges, receives=self.receives, arrivals=arrivals, inbox_size=self.inbox_size)
 
 
-def steps_of(plan: ReshardPlan, endpoints: Collection[int]) -> dict[int, list[Step]]:
-    steps: dict[int, list[Step]] = {endpoint: [] for endpoint in endpoints}
+def steps_of(plan: ReshardPlan, endpoints: Collection[int]) -> dict[int, list[EndpointRound]]:
+    steps: dict[int, list[EndpointRound]] = {endpoint: [] for endpoint in endpoints}
     for transfers in plan.rounds:
         sent, received = defaultdict(list), defaultdict(list)
         for transfer in transfers:
@@ -50,8 +50,8 @@ def steps_of(plan: ReshardPlan, endpoints: Collection[int]) -> dict[int, list[St
     return steps
 
 
-def _step(exchanges: bool, sent: list[Transfer], received: list[Transfer]) -> Step:
-    step, end = Step(exchanges), 0
+def _step(exchanges: bool, sent: list[Transfer], received: list[Transfer]) -> EndpointRound:
+    step, end = EndpointRound(exchanges), 0
     for tensor, box, size, _, _, endpoint in sorted(sent, key=lambda transfer: transfer.endpoint):
         step.outbox.append(Slice(tensor, box, end))
         step.sends[endpoint] = step.sends.get(endpoint, 0) + size
@@ -61,7 +61,7 @@ def _step(exchanges: bool, sent: list[Transfer], received: list[Transfer]) -> St
         slices[id(transfer)] = one = Slice(transfer.tensor, transfer.box, step.inbox_size)
         step.inbox_size += transfer.size
         if transfer.rank == transfer.endpoint:
-            step.own.append(one)
+            step.local_slices.append(one)
         else:
             step.receives[transfer.rank] = step.receives.get(transfer.rank, 0) + transfer.size
     for transfer in received:

@@ -18,7 +18,7 @@ from typing import Any
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Waiting
 from megarl.rewards.scoring import Limits, Score
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.services.waits import note_wait
 from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
@@ -48,7 +48,7 @@ class _Call:
     cpu_seconds: float
     wall_seconds: float
     result: asyncio.Future[list[Score]]
-    crowd: int  # most calls that its worker may have at once
+    concurrency_limit: int  # most calls that its worker may have at once
     losses: int = 0
     seconds: float = 0.0  # that count against `wall_seconds`
     cancelled: bool = False
@@ -61,7 +61,7 @@ class _Worker:
     calls: dict[int, _Call] = field(default_factory=dict)
     computes: int | None = None  # its latest call, until that ends or waits
     served: int = 0
-    crowd: int = 1 << 30
+    concurrency_limit: int = 1 << 30
     retired: bool = False  # it finishes its calls, and another has its place
     stuck: str = ""  # why it was killed
     waited: float = 0.0  # for a core, when its clocks last moved
@@ -69,7 +69,7 @@ class _Worker:
 
     def takes(self, call: _Call) -> bool:
         is_free = self.process is not None and self.computes is None and not self.retired
-        return is_free and len(self.calls) < min(self.crowd, call.crowd)
+        return is_free and len(self.calls) < min(self.concurrency_limit, call.concurrency_limit)
 
 
 class Workers:
@@ -144,7 +144,9 @@ class Workers:
     def _begin(self, worker: _Worker, call: _Call) -> None:
         assert worker.process
         number = worker.computes = next(self._numbers)
-        worker.crowd = min(worker.crowd, call.crowd) if worker.calls else call.crowd
+        worker.concurrency_limit = (
+            min(worker.concurrency_limit, call.concurrency_limit) if worker.calls else call.concurrency_limit
+        )
         worker.calls[number], call.seconds, call.cancelled = call, 0.0, False
         worker.served += 1
         self._running += 1
@@ -201,7 +203,7 @@ class Workers:
             worker.calls[message.number].seconds = 0.0
             note_wait(message.wait)
         elif not isinstance(message, Awaits):
-            get_on()
+            report_progress()
             call = worker.calls.pop(message.number)
             self._running -= 1
             if isinstance(message, Cancelled):
@@ -220,11 +222,11 @@ class Workers:
         """Repeat the calls of a lost worker. Only a call that was alone in it is blamed."""
         for call in worker.calls.values():
             if len(worker.calls) > 1:
-                call.crowd = max(len(worker.calls) // SPLIT, 1)
+                call.concurrency_limit = max(len(worker.calls) // SPLIT, 1)
             elif died.cause is FailureCause.CPU_LIMIT:
                 _settle(call.result, NoVerdict(RewardStatus.TIMEOUT, f"more than {call.cpu_seconds:g} s of CPU time"))
             else:
-                call.losses, call.crowd = call.losses + 1, 1
+                call.losses, call.concurrency_limit = call.losses + 1, 1
                 if call.losses == ATTEMPTS:
                     _settle(call.result, NoVerdict(RewardStatus.ERROR, f"the worker {worker.stuck or died}"))
             if not call.result.done():

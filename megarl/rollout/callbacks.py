@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from megarl.algorithms.custom import own_functions
+from megarl.algorithms.custom import custom_functions
 from megarl.config import Config
 from megarl.plugins.arguments import OF_CALLBACKS
 from megarl.plugins.calls import Offered, UserFunction, check_settings, warn_once
@@ -54,7 +54,7 @@ class Callbacks:
         self._config, self._states, settings = config, states, config.run.callback_arguments
         self._functions = [UserFunction("run.callbacks", name, ARGUMENTS, settings) for name in config.run.callbacks]
         self.failure = ""  # of the first call that failed, whose state and requests are discarded
-        self._others = own_functions(config.recipe) if self._functions else []
+        self._others = custom_functions(config.recipe) if self._functions else []
         for function in self._functions:
             if "evaluation" in function.asks and not config.eval_sets:
                 raise UserError(f"{function} takes evaluation, but the run has no evaluation set; set data.eval")

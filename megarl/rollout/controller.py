@@ -4,32 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from concurrent.futures import Future, wait
-from dataclasses import dataclass, field, replace
-from itertools import cycle, islice
+from dataclasses import dataclass, field
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.prompts import PromptSet, Splits, checked_prompts, stable_hash
+from megarl.data.prompts import PromptSet, Splits, checked_prompts
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.plugins.state import States
-from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.nodes import Nodes
-from megarl.rollout.engines.router import OnResponse
+from megarl.rollout.probes import choose_probe_prompts, generate_probe, sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler, training_sampling
 from megarl.run.data_order import in_order
-from megarl.types import Prompt, Rollout, SampleGroup, ServiceDown, Untrustworthy
+from megarl.types import Rollout, ServiceDown, UntrustedSamplesError
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
-PROBE_PROMPTS = 8  # the number of prompts in a probe
-PROBE_TOKENS = 32  # the length limit of a probe's responses
-LARGER_PROBE = 64  # the number of prompts in the larger probe that decides about a suspect engine
+LARGER_PROBE_PROMPTS = 64  # the number of prompts in the larger probe that decides about a suspect engine
 
 
-class StalenessError(Untrustworthy):
+class StalenessError(UntrustedSamplesError):
     """A sample is older than schedule.max_staleness allows."""
 
 
@@ -126,14 +122,14 @@ class RolloutController:
         return task
 
     def request_larger_probe(self, engines: Sequence[int], version: int) -> SamplingTask:
-        """Start generating an ungraded response of each of these engines to each of LARGER_PROBE training prompts.
+        """Start generating an ungraded response of each of these engines to LARGER_PROBE_PROMPTS training prompts.
 
         Unlike those of an ordinary probe, the responses may be as long as a training step's.
         """
-        task = SamplingTask(LARGER_PROBE * len(engines))
+        task = SamplingTask(LARGER_PROBE_PROMPTS * len(engines))
         sampling = training_sampling(self.config)
-        prompts = _probe_prompts(self.config, self.train_prompts, LARGER_PROBE, version)
-        task.future = self.pool.start(_generate_probe(self.sampler, prompts, sampling, engines, version, task.arrive))
+        prompts = choose_probe_prompts(self.config, self.train_prompts, LARGER_PROBE_PROMPTS, version)
+        task.future = self.pool.start(generate_probe(self.sampler, prompts, sampling, engines, version, task.arrive))
         return task
 
     def discard(self, engines: Set[int], step: int) -> None:
@@ -194,9 +190,9 @@ class RolloutController:
                 task.future = self.pool.start(self._sample_rollout(step, task, self._probe))
                 self._requested_steps[step] = task
 
-    def _callback_states_for(self, due: int) -> States:
-        """Return the callbacks' states from when step `due` was requested, or their current ones for an evaluation."""
-        return self.requested_states.get(str(due), self.callback_states)
+    def _callback_states_for(self, step: int) -> States:
+        """Return the callbacks' states from when step `step` was requested, or their current ones for an evaluation."""
+        return self.requested_states.get(str(step), self.callback_states)
 
     async def _sample_rollout(self, step: int, task: SamplingTask, probe: Future[Any] | None) -> Rollout:
         """Wait for the probe if there is one, then sample all rounds of a step, and show the step's reward alarms.
@@ -221,50 +217,6 @@ class RolloutController:
         )
         self.sampler.review(step)
         return rollout
-
-
-async def sample_probe(sampler: Sampler, prompts: PromptSet, version: int = 0) -> list[SampleGroup]:
-    """Return a group for each of a few random prompts, with one short, ungraded response of every engine."""
-    config = sampler.config
-    sampling = training_sampling(config)
-    sampling = replace(sampling, max_tokens=min(PROBE_TOKENS, sampling.max_tokens))
-    probe_prompts = _probe_prompts(config, prompts, PROBE_PROMPTS, version)
-    return await _generate_probe(sampler, probe_prompts, sampling, range(config.rollout.engines), version)
-
-
-def _probe_prompts(config: Config, prompts: PromptSet, count: int, version: int) -> list[Prompt]:
-    """Return `count` random prompts for a probe, none of schedule.skip_prompts. If there are too few, they repeat.
-
-    Each weight version gets other prompts, because a large rounding error on one prompt lasts for more than a step.
-    """
-    chosen = prompts.drawn(count, stable_hash(config.run.seed, "probe", version), {*config.schedule.skip_prompts})
-    return list(islice(cycle(chosen), count))
-
-
-async def _generate_probe(
-    sampler: Sampler,
-    prompts: list[Prompt],
-    sampling: Sampling,
-    engines: Iterable[int],
-    version: int,
-    on_response: OnResponse = lambda place, response: None,
-) -> list[SampleGroup]:
-    """Return a group for each prompt, with one ungraded response of each of these engines.
-
-    Top-p and top-k are switched off, because any two policies agree where these leave only one token.
-    """
-    sampling = replace(sampling, top_p=1.0, top_k=0, keeps_support=False)
-    requests = []
-    for place, prompt in enumerate(prompts):
-        seed = stable_hash(sampler.config.run.seed, "probe", version, len(prompts), place)
-        requests.append(Request(prompt.token_ids.tolist(), seed, images=prompt.images))
-    generating = (sampler.pool.generate(requests, sampling, on_response=on_response, on=engine) for engine in engines)
-    responses_by_engine = await asyncio.gather(*generating)
-    responses_by_prompt = zip(*responses_by_engine, strict=True)
-    return [
-        SampleGroup(prompt, [response.as_sample(index) for index, response in enumerate(responses)])
-        for prompt, responses in zip(prompts, responses_by_prompt, strict=True)
-    ]
 
 
 async def _with_probe(rollout_future: Future[Rollout], probe_future: Future[Any]) -> Rollout:

@@ -18,7 +18,7 @@ from megarl.data.prompts import stable_hash
 from megarl.rewards.pool import Verdict
 from megarl.rewards.process import NoVerdict
 from megarl.rewards.unscored import score_unscored
-from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.grading import Grading
 from megarl.rollout.task import Task
@@ -43,7 +43,7 @@ class TaskDraw:
     sampling: Sampling
     seed: tuple[Any, ...]  # goes into the seed of every request; its first element says what the samples are for
     first_index: int  # the index of each prompt's first sample
-    due: int  # the training step that the samples are for, or FIRST
+    step: int  # the training step that the samples are for, or NO_STEP
     supplied_responses: Sequence[Response]  # by place; unless this is empty, they are graded and nothing is generated
 
     def build_requests(self, run_seed: int) -> list[Request]:
@@ -53,7 +53,7 @@ class TaskDraw:
             token_ids = prompt.token_ids.tolist()
             for index in range(self.first_index, self.first_index + self.n):
                 request_seed = stable_hash(run_seed, *self.seed, prompt.id, index)
-                requests.append(Request(token_ids, request_seed, self.due, images=prompt.images))
+                requests.append(Request(token_ids, request_seed, self.step, images=prompt.images))
         if self.seed[0] == ADDED:  # in a resumed run, the hook may ask for other samples with the same indices
             for place, request in enumerate(requests):
                 supplied_response = self.supplied_responses[place] if self.supplied_responses else None
@@ -86,7 +86,7 @@ class TaskDraw:
             SampleGroup(prompt, samples[i * n : (i + 1) * n], has_correctness=reward.correct_at is not None)
             for i, prompt in enumerate(self.prompts)
         ]
-        score_unscored(groups, reward.truncated_score, across_prompts=self.due != FIRST)
+        score_unscored(groups, reward.truncated_score, across_prompts=self.step != NO_STEP)
         return groups
 
 
@@ -125,7 +125,7 @@ class ResponseCollector:
         self._journal_writes = journal_writes
         self._on_response = on_response
         # The teacher sees only training samples, and no greedy baseline.
-        self._teacher = draw.task.teacher if draw.due != FIRST and draw.sampling.temperature else None
+        self._teacher = draw.task.teacher if draw.step != NO_STEP and draw.sampling.temperature else None
         self._teacher_calls: dict[int, asyncio.Task[Response]] = {}  # by place
 
     async def collect(self, pool: RolloutPool, journaled: dict[int, Response]) -> list[tuple[str, Verdict]]:
@@ -218,17 +218,17 @@ def is_bitwise(config: Config) -> bool:
     return config.is_reproducible and not torch.cuda.is_available()
 
 
-async def all_of(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_draws(config: Config, draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws of samples concurrently, and return their results in order.
 
     A bitwise reproducible run awaits them one after another, because timing would otherwise decide the batches.
     """
     if is_bitwise(config):
         return [await draw for draw in draws]
-    return await at_once(draws)
+    return await gather_or_cancel(draws)
 
 
-async def at_once(draws: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_or_cancel(draws: Iterable[Awaitable[T]]) -> list[T]:
     """Await draws concurrently, and return their results in order. If one fails, the others are cancelled."""
     tasks = [asyncio.ensure_future(draw) for draw in draws]
     try:

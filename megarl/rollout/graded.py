@@ -77,7 +77,7 @@ def recorded_verdicts(
     verifier was down, and everything is graded again.
     """
     try:
-        status = (file := files_of(folder, requests[0].due)[0]).stat()
+        status = (file := files_of(folder, requests[0].step)[0]).stat()
         known = _verdicts_in(file, (status.st_ino, status.st_size, status.st_mtime_ns))
     except (OSError, ValueError, LookupError, TypeError):
         return {}

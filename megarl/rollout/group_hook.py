@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from megarl.algorithms.additions import Given, Resample
-from megarl.algorithms.custom import own_function
+from megarl.algorithms.custom import custom_function
 from megarl.config import Config
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts
@@ -20,7 +20,7 @@ from megarl.plugins.calls import warn_once, with_metrics
 from megarl.plugins.loader import number_of
 from megarl.plugins.state import States
 from megarl.rollout.engines.messages import Response
-from megarl.rollout.selection import graded_alone, sample_arguments
+from megarl.rollout.selection import graded_copy, sample_arguments
 from megarl.types import Prompt, Sample, SampleGroup, UserError
 
 NO_ENGINE = -1
@@ -52,7 +52,7 @@ class GroupHook:
     def __init__(self, config: Config, tokenizer: Any) -> None:
         self._config, self._tokenizer, self._tasks = config, tokenizer, config.of_tasks
         self.max_added = config.max_added
-        self._function = own_function(config.recipe, "group_hook")
+        self._function = custom_function(config.recipe, "group_hook")
         self._ends = {name: response_end(task.data, tokenizer) for name, task in self._tasks.items()}
         self._openings = {name: frame(task.data, tokenizer).opened for name, task in self._tasks.items()}
         self._vocabulary = read_hf_config(config.model.path).vocab_size  # a policy may sample padding
@@ -70,7 +70,7 @@ class GroupHook:
 
     def additions(self, group: SampleGroup, step: int, states: States) -> list[Addition]:
         """Return what the hook adds to a group, within the limits. The group gets the hook's metrics."""
-        alone, prompt = graded_alone(self._config, group), group.prompt
+        alone, prompt = graded_copy(self._config, group), group.prompt
         if not alone.samples:
             return []
         offered = sample_arguments(self._config, [alone], step, states)

@@ -29,10 +29,10 @@ import xxhash
 
 from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.models.storage.restricted_pickle import NUMPY_ARRAYS, RefusedPickle, restricted_loads
-from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.rollout.engines.messages import NO_STEP, Request, Response
 from megarl.runtime.lease import BEAT_SECONDS, fence
 from megarl.runtime.outputs import remove_own
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import Image
 
 FOLDER = "rollouts"
@@ -46,7 +46,7 @@ PICKLED = b"\x80"  # the first byte of the records of earlier versions
 RESPONSE = {"megarl.rollout.messages.Response"}  # the class that they name, by its path in those versions
 
 
-class KeptResponses:
+class Journal:
     """The kept responses of one run, by the seeds of their requests, which are unique. Only responses that a training
     step learns from are kept: a resumed run requests the same ones, as its config and inputs are the same."""
 
@@ -71,14 +71,14 @@ class KeptResponses:
 
     def is_open(self, step: int) -> bool:
         """Whether `of` would answer for this step from memory; else it first reads and tidies the folder."""
-        return step == FIRST or step in self._files
+        return step == NO_STEP or step in self._files
 
     def of(self, requests: Sequence[Request], group: int, by_prompt: bool = False) -> dict[int, Response]:
         """Return place -> response, for each `group` of requests that was finished. `by_prompt`: the step asks for its
         groups one by one."""
-        if not requests or requests[0].due == FIRST:
+        if not requests or requests[0].step == NO_STEP:
             return {}
-        found = self._open(requests[0].due)
+        found = self._open(requests[0].step)
         groups = [range(i, i + group) for i in range(0, len(requests), group)]
         whole = [places for places in groups if all(requests[place].seed in found for place in places)]
         failed = [places for places in whole if all(found[requests[place].seed].failure for place in places)]
@@ -87,25 +87,25 @@ class KeptResponses:
             is_most = sum(bool(one.failure) for one in found.values()) > len(found) / 2
         if is_most:  # something that the environment needs was missing, and may be back
             whole = [places for places in whole if places not in failed]
-            self._forget_beyond(requests[0].due)
+            self._forget_beyond(requests[0].step)
         if lost := [places for places in whole if any(_lacks_image(found[requests[place].seed]) for place in places)]:
             whole = [places for places in whole if places not in lost]
-            self._forget_beyond(requests[0].due)
-        if len(whole) < len(groups) and requests[0].due in self._were_complete:  # damaged: new responses may differ
-            self._forget_beyond(requests[0].due)
+            self._forget_beyond(requests[0].step)
+        if len(whole) < len(groups) and requests[0].step in self._were_complete:  # damaged: new responses may differ
+            self._forget_beyond(requests[0].step)
         return {place: found[requests[place].seed] for places in whole for place in places}
 
     def keep(self, request: Request, response: Response) -> None:
-        if (file := self._files.get(request.due)) is None:
+        if (file := self._files.get(request.step)) is None:
             return
         fence(unless_within=BEAT_SECONDS)  # no successor reaches its journal sooner
         try:
             file.write(record_of(request.seed, response))
-            get_on()
+            report_progress()
         except OSError as error:
-            del self._files[request.due]
-            self._unwritable.add(request.due)
-            self._found[request.due] = {}
+            del self._files[request.step]
+            self._unwritable.add(request.step)
+            self._found[request.step] = {}
             self._say(f"{file.name}: {error.strerror}; the step's responses aren't kept")
 
     def complete(self, step: int, verdicts: Sequence[Any] = ()) -> None:
@@ -198,7 +198,7 @@ class KeptResponses:
                     self._found[step].clear()
                 else:
                     file.unlink()
-                    get_on()
+                    report_progress()
 
     def _own(self, pattern: str) -> list[Path]:
         return [file for file in self._folder.glob(pattern) if re.fullmatch(NAMES, file.name) and file.is_file()]
@@ -219,7 +219,7 @@ class KeptResponses:
         for file in (behind := [file for file in files if _step_of(file) < done]):
             fence()
             file.unlink()
-            get_on()
+            report_progress()
         if files and len(behind) == len(files):
             with suppress(OSError):  # it holds other files
                 self._folder.rmdir()
@@ -254,7 +254,7 @@ def _remove_responses(path: Path, is_chosen: Callable[[Response], bool]) -> None
         with suppress(OSError), path.open("wb") as file:
             for seed, response in kept.items():
                 file.write(record_of(seed, response))
-                get_on()
+                report_progress()
 
 
 def _read(file: IO[bytes]) -> dict[int, Response]:
@@ -282,7 +282,7 @@ def _records(file: IO[bytes]) -> Iterator[tuple[int, Response]]:
         if record is None:
             file.seek(end)
             return
-        get_on()
+        report_progress()
         yield record
 
 

@@ -229,16 +229,16 @@ class WakeCheck:
         if self._awake is not None and self._needed is None:
             self._needed = torch.cuda.mem_get_info()[0] - self._awake
 
-    def before_wake(self, weights_leave: bool = False) -> None:
+    def before_wake(self, will_offload_weights: bool = False) -> None:
         """Print a warning if the GPU has less free memory than the engines need to wake. Call this before the sync.
 
-        With `weights_leave`, the learner will offload the memory that it still holds, so that memory counts as free.
+        With `will_offload_weights`, the memory that the learner still holds counts as free.
         """
         if not self._needed:
             return
         learner_bytes = torch.cuda.memory_reserved()
         free_bytes = torch.cuda.mem_get_info()[0]
-        if weights_leave:
+        if will_offload_weights:
             free_bytes += learner_bytes
             learner_bytes = 0
         if free_bytes < self._needed:

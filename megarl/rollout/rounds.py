@@ -17,7 +17,7 @@ from megarl.config import Config
 from megarl.data.prompts import PromptSet, shared_out
 from megarl.plugins.state import States
 from megarl.rewards.unscored import score_unscored
-from megarl.rollout.draw import ADDED, all_of, at_once
+from megarl.rollout.draw import ADDED, gather_draws, gather_or_cancel
 from megarl.rollout.group_hook import GroupHook
 from megarl.rollout.replacements import Draw, Replacements
 from megarl.rollout.sampler import draws_by_prompt, training_sampling
@@ -49,7 +49,7 @@ async def sample_step(
     sampling = training_sampling(config)
     retired = {*retired, *schedule.skip_prompts}
     n = schedule.samples_per_prompt
-    timed_draws = TimedDraws(partial(sample, due=step, on_response=on_response))
+    timed_draws = TimedDraws(partial(sample, step=step, on_response=on_response))
     draw = partial(timed_draws.draw, n=recipe.samples_per_round or n, sampling=sampling, seed=("step", step))
     step_prompts = _choose_prompts(config, prompts, step, retired)
     replacements = Replacements(config, prompts, step, step_prompts, retired, states)
@@ -74,11 +74,11 @@ async def sample_step(
                 n=batch[0].count,
                 seed=(ADDED, step),
                 first=first_index,
-                given=[addition.response for addition in batch if addition.response],
+                supplied=[addition.response for addition in batch if addition.response],
             )
             for first_index, batch in batches
         )
-        groups_by_batch = await all_of(config, draws)
+        groups_by_batch = await gather_draws(config, draws)
         for (_, batch), new_groups in zip(batches, groups_by_batch, strict=True):
             for addition, new_group in zip(batch, new_groups, strict=True):
                 for new_sample in new_group.samples:
@@ -102,10 +102,10 @@ async def sample_step(
             if not barriers:
                 await draw_greedy([groups[slot].prompt for slot in slots if replacements.is_final(groups[slot])])
             return
-        if recipe.samples_on:
-            await sample_on(recipe, part, draw, n)
+        if recipe.samples_adaptively:
+            await sample_adaptively(recipe, part, draw, n)
         elif recipe.backfill == "budget":
-            await spend(recipe, part, draw, partial(all_of, config))
+            await sample_within_budget(recipe, part, draw, partial(gather_draws, config))
         await add_hook_samples(part.groups)
 
     all_slots = range(len(step_prompts))
@@ -115,7 +115,7 @@ async def sample_step(
         coroutines = [fill_slots(all_slots)]
     if not barriers and recipe.backfill != "resample":  # no prompt will be replaced, so the baselines can start now
         coroutines.append(draw_greedy(step_prompts))
-    await at_once(coroutines)
+    await gather_or_cancel(coroutines)
     if recipe.backfill == "resample":
         await replacements.draw_rest(groups, draw_with_hook)
     rollout = Rollout([groups[slot] for slot in all_slots], replacements.replaced, requested_states=states or {})
@@ -185,7 +185,7 @@ def _union_length(spans: Iterable[tuple[float, float]]) -> float:
     return total
 
 
-async def spend(
+async def sample_within_budget(
     recipe: Recipe, rollout: Rollout, draw: Draw, wait: Callable[..., Any] = lambda draws: asyncio.gather(*draws)
 ) -> None:
     """Divide a budget of further samples among the prompts, and append them to the groups (GVM-RAFT, arXiv 2505.02391).
@@ -213,7 +213,7 @@ async def spend(
             group.samples += new_group.samples
 
 
-async def sample_on(recipe: Recipe, rollout: Rollout, draw: Draw, n: int) -> None:
+async def sample_adaptively(recipe: Recipe, rollout: Rollout, draw: Draw, n: int) -> None:
     """Draw further rounds for each group until it has enough correct and wrong samples, and then select n of them.
 
     Enough is n / 2 of each kind, or n correct ones with backfill=adaptive_positive (Reinforce-Ada, 2510.04996, section

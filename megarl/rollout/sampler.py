@@ -24,16 +24,16 @@ from megarl.rewards.scoring import TrainerState
 from megarl.rollout.decoding import Reader
 from megarl.rollout.draw import ADDED as ADDED
 from megarl.rollout.draw import GradedDraw, ResponseCollector, TaskDraw, is_bitwise
-from megarl.rollout.draw import all_of as all_of
-from megarl.rollout.draw import at_once as at_once
-from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.draw import gather_draws as gather_draws
+from megarl.rollout.draw import gather_or_cancel as gather_or_cancel
+from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import depends_on_timing
 from megarl.rollout.graded import recorded_verdicts, write_graded
 from megarl.rollout.grading import Grading
 from megarl.rollout.group_hook import GroupHook
-from megarl.rollout.journal import FOLDER, KeptResponses
+from megarl.rollout.journal import FOLDER, Journal
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.selection import journaled_arguments
 from megarl.rollout.task import Task
@@ -74,7 +74,7 @@ class Sampler:
         self.hook = GroupHook(config, tokenizer) if config.recipe.group_hook else None
         # Rewards are told the epoch, which follows from these two. The owner of the training prompts sets them.
         self.epochs_per_step, self.first_step = 0.0, 0
-        self.kept = KeptResponses(
+        self.journal = Journal(
             log.folder,
             log.say,
             learns_from_spikes=config.run.on_spike == "warn",
@@ -118,16 +118,16 @@ class Sampler:
         seed: tuple[Any, ...],
         *,
         first: int = 0,
-        due: int = FIRST,
+        step: int = NO_STEP,
         on_response: Callable[[], object] = lambda: None,
         seconds: defaultdict[str, float] | None = None,
-        given: Sequence[Response] = (),
+        supplied: Sequence[Response] = (),
     ) -> list[SampleGroup]:
         """Return a group of n graded samples for each prompt, in the prompts' order. Sample indices begin at `first`.
 
-        The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. `due` is the
+        The random numbers of a sample depend only on the run's seed, `seed`, the prompt and the index. `step` is the
         training step that the samples are for, and the priority of their requests. The duration of generation, and of
-        grading after it, are added to `seconds`. If a response to each prompt is `given`, these responses are graded
+        grading after it, are added to `seconds`. If a response to each prompt is `supplied`, these responses are graded
         and nothing is generated.
         """
         places_by_task = defaultdict[str, list[int]](list)
@@ -139,16 +139,16 @@ class Sampler:
             """Return the coroutine that samples this task's prompts, with the task's own limit on response tokens."""
             task, places = self.tasks[task_name], places_by_task[task_name]
             task_sampling = sampling
-            has_evaluation_limit = due == FIRST and self.config.eval.max_response_tokens
+            has_evaluation_limit = step == NO_STEP and self.config.eval.max_response_tokens
             if task_name and not has_evaluation_limit:
                 task_sampling = replace(sampling, max_tokens=task.config.rollout.max_response_tokens)
             task_prompts = [prompts[place] for place in places]
-            supplied_responses = [given[place] for place in places] if given else []
-            draw = TaskDraw(task, task_prompts, n, task_sampling, seed, first, due, supplied_responses)
+            supplied_responses = [supplied[place] for place in places] if supplied else []
+            draw = TaskDraw(task, task_prompts, n, task_sampling, seed, first, step, supplied_responses)
             return self._run_draw(draw, on_response, end_times)
 
         start_time = time.monotonic()
-        groups_by_task = await all_of(self.config, map(sample_task, places_by_task))
+        groups_by_task = await gather_draws(self.config, map(sample_task, places_by_task))
         if seconds is not None and end_times:
             generation_end = max(end_time for end_time, _ in end_times)
             grading_end = max(end_time for _, end_time in end_times)
@@ -168,9 +168,9 @@ class Sampler:
         shown at once, or left to `review` if the step draws its groups one by one.
         """
         task, n = draw.task, draw.n
-        state = self._trainer_state(draw.due)
+        state = self._trainer_state(draw.step)
         requests = draw.build_requests(self.config.run.seed)
-        journaled, recorded = await self._read_journal(requests, n, draw.due)
+        journaled, recorded = await self._read_journal(requests, n, draw.step)
         prompts = [prompt for prompt in draw.prompts for _ in range(n)]  # of each request
         grading = Grading(
             task.reader, task.rewards, self._grader_thread, prompts, n, state, task.only_answered, recorded
@@ -184,30 +184,31 @@ class Sampler:
         graded_draw = GradedDraw(
             task, training_groups, [verdict for _, verdict in graded], [text for text, _ in graded]
         )
-        if self._draws_by_prompt and draw.due != FIRST:  # the first groups to end are few and short, and would mislead
-            self._unreviewed_draws[draw.due].append(graded_draw)
+        if (
+            self._draws_by_prompt and draw.step != NO_STEP
+        ):  # the first groups to end are few and short, and would mislead
+            self._unreviewed_draws[draw.step].append(graded_draw)
         else:
-            self._show_alarms(draw.due, [graded_draw])
+            self._show_alarms(draw.step, [graded_draw])
         return groups
 
-    def _trainer_state(self, due: int) -> TrainerState:
-        """Return the training progress that rewards are told: at step `due`, or for FIRST at the engines' version."""
-        step = due
-        if due == FIRST:
+    def _trainer_state(self, step: int) -> TrainerState:
+        """Return the training progress that rewards are told: at this step, or for NO_STEP at the engines' version."""
+        if step == NO_STEP:
             step = self.pool.version or 0
         return TrainerState(step, self.config.run.steps, (step - self.first_step) * self.epochs_per_step)
 
     async def _read_journal(
-        self, requests: list[Request], n: int, due: int
+        self, requests: list[Request], n: int, step: int
     ) -> tuple[dict[int, Response], dict[int, Verdict]]:
         """Return the responses and the verdicts that the journal has for these requests, both by the request's place.
 
         Only complete groups of n count. A bitwise reproducible run gets all of the responses or none.
         """
-        if self.kept.is_open(due):
-            responses = self.kept.of(requests, n, self._draws_by_prompt)
+        if self.journal.is_open(step):
+            responses = self.journal.of(requests, n, self._draws_by_prompt)
         else:
-            reading_responses = self._journal_thread.submit(self.kept.of, requests, n, self._draws_by_prompt)
+            reading_responses = self._journal_thread.submit(self.journal.of, requests, n, self._draws_by_prompt)
             responses = await asyncio.wrap_future(reading_responses)
         if len(responses) < len(requests) and is_bitwise(self.config):
             responses = {}  # the missing requests alone would form another batch, with other rounding
@@ -221,16 +222,16 @@ class Sampler:
         """Write responses to the journal, unless `discard` has been called since their draw noted `discard_count`."""
         if discard_count == self._discard_count:
             for request, response in batch:
-                self.kept.keep(request, response)
+                self.journal.keep(request, response)
 
     def review(self, step: int) -> None:
         """Show the reward alarms that were put off until the end of a step that drew its groups one by one."""
         self._show_alarms(step, self._unreviewed_draws.pop(step, []))
 
-    def _show_alarms(self, due: int, draws: list[GradedDraw]) -> None:
+    def _show_alarms(self, step: int, draws: list[GradedDraw]) -> None:
         """Warn if too many of the draws' verdicts have failed, or if a task's rewards don't let the recipe learn."""
         verdicts = [verdict for draw in draws for verdict in draw.verdicts]
-        alarm_key = self.pool.version if due == FIRST else ("step", due)
+        alarm_key = self.pool.version if step == NO_STEP else ("step", step)
         if message := self.alarm.message(alarm_key, verdicts):
             self.log.say(message)
         for task in self.tasks.values():
@@ -250,8 +251,8 @@ class Sampler:
                 write_graded(self.log.folder / FOLDER, step, rollout, journaled_arguments(self.config.recipe))
 
         added_samples = [sample for group in (*rollout.groups, *rollout.replaced) for sample in group.added]
-        self.kept.complete(step, [(sample.status, sample.score) for sample in (*rollout.samples, *added_samples)])
-        if self.kept.is_open(step):
+        self.journal.complete(step, [(sample.status, sample.score) for sample in (*rollout.samples, *added_samples)])
+        if self.journal.is_open(step):
             self._journal_thread.submit(write_verdicts)
 
     def flush(self) -> None:
@@ -265,7 +266,7 @@ class Sampler:
         """
         self._discard_count += 1
         self._unreviewed_draws.clear()
-        self._journal_thread.submit(self.kept.forget_engines, engines, step).result()
+        self._journal_thread.submit(self.journal.forget_engines, engines, step).result()
 
     async def evaluate(self, prompts: Sequence[Prompt], advance: Callable[[int], object]) -> list[SampleGroup]:
         """Return eval.samples_per_prompt graded samples of each held-out prompt, always with the same random numbers.
@@ -284,7 +285,7 @@ class Sampler:
         for task in self.tasks.values():
             task.close()
         self._journal_thread.shutdown()
-        self.kept.close()
+        self.journal.close()
 
     def __enter__(self) -> Sampler:
         return self
@@ -295,7 +296,11 @@ class Sampler:
 
 def draws_by_prompt(recipe: Recipe) -> bool:
     """Return whether each group's own verdicts decide its further rounds, so that it can be drawn by itself."""
-    return recipe.backfill == "resample" or recipe.samples_on or bool(recipe.group_hook and recipe.backfill == "none")
+    return (
+        recipe.backfill == "resample"
+        or recipe.samples_adaptively
+        or bool(recipe.group_hook and recipe.backfill == "none")
+    )
 
 
 def training_sampling(config: Config) -> Sampling:

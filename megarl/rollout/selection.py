@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from megarl.algorithms.credit import credit_groups, valid_groups
-from megarl.algorithms.custom import own_filter, own_function, step_arguments
+from megarl.algorithms.custom import custom_function, own_filter, step_arguments
 from megarl.algorithms.recipe import Recipe
 from megarl.batch import Credit
 from megarl.config import Config
@@ -53,7 +53,7 @@ def passes_filter(config: Config, group: SampleGroup, step: int, states: States 
     if not config.recipe.filter:
         return True
     if group.passed is None:
-        graded_group = graded_alone(config, group)
+        graded_group = graded_copy(config, group)
         decisions: list[bool] = []  # one for each sample that has a verdict
         if graded_group.samples:
             arguments = sample_arguments(config, [graded_group], step, states)
@@ -63,7 +63,7 @@ def passes_filter(config: Config, group: SampleGroup, step: int, states: States 
     return any(group.passed)
 
 
-def graded_alone(config: Config, group: SampleGroup) -> SampleGroup:
+def graded_copy(config: Config, group: SampleGroup) -> SampleGroup:
     """Return a copy of the group whose `samples` are copies of those that have a verdict.
 
     The scores of its truncated and empty responses follow from this group alone, because timing decides which other
@@ -80,7 +80,7 @@ def pass_rate(group: SampleGroup) -> float:
     return sum(is_correct) / len(is_correct) if is_correct else 0.0
 
 
-def make_up_terms(config: Config, groups: Sequence[SampleGroup]) -> None:
+def fill_reward_terms(config: Config, groups: Sequence[SampleGroup]) -> None:
     """Give the made-up samples of a trial or a rehearsal a score for each term of their reward, as grading would.
 
     If the reward has several terms, each term in a finished sample's `parts` is set to the sample's whole reward.
@@ -123,7 +123,7 @@ def sample_arguments(
         "rewards": per_sample("reward", torch.float64),
         "prompts": lambda: torch.tensor([i for i, group in enumerate(groups) for _ in group.samples]).long(),
         "correct": per_sample("correct", torch.bool),
-        "lengths": per_sample("own_tokens", torch.int64),
+        "lengths": per_sample("sampled_tokens", torch.int64),
         "truncated": per_sample("truncated", torch.bool),
         "added": per_sample("added", torch.bool),
         "off_policy": per_sample("off_policy", torch.bool),
@@ -172,12 +172,12 @@ def journaled_arguments(recipe: Recipe) -> set[str]:
 
     The journal must store these, so that a replay can call the functions. The group hook doesn't count.
     """
-    functions = [own_function(recipe, field) for field in recipe.functions if field != "group_hook"]
+    functions = [custom_function(recipe, field) for field in recipe.functions if field != "group_hook"]
     return {name for name in ("rows", "responses", "state") if any(function.takes(name) for function in functions)}
 
 
 def _at_sampled_tokens(sample: Sample, values: np.ndarray | None) -> np.ndarray:
     """Return a response's per-token values at the tokens that the policy sampled, or zeros if `values` is None."""
     if values is None:
-        return np.zeros(sample.own_tokens)
+        return np.zeros(sample.sampled_tokens)
     return values if sample.sampled is None else values[sample.sampled]

@@ -49,7 +49,7 @@ class Stopwatch:
         return self._seconds
 
 
-class Board:
+class ControlStore:
     """The first node's store, with JSON values. Every method raises Unreachable instead of blocking for ever."""
 
     def __init__(self, host: str, port: int, node: int = 0) -> None:
@@ -117,10 +117,10 @@ class Place(NamedTuple):
 class Round:
     """The rendezvous of one attempt, as node number `node` sees it. `look` brings its attributes up to date."""
 
-    def __init__(self, board: Board, attempt: int, nodes: int, node: int) -> None:
+    def __init__(self, control_store: ControlStore, attempt: int, nodes: int, node: int) -> None:
         self.members: list[int] = []  # the nodes that have joined, up to `nodes` of them
-        self._board, self._name, self._nodes, self._node = board, f"attempt_{attempt}", nodes, node
-        self._backend = board.ask(lambda: C10dRendezvousBackend(board.connect(), self._name))
+        self._control_store, self._name, self._nodes, self._node = control_store, f"attempt_{attempt}", nodes, node
+        self._backend = control_store.ask(lambda: C10dRendezvousBackend(control_store.connect(), self._name))
         self._joining: Future[RendezvousInfo] | None = None
         self._heard: dict[int, tuple[object, Stopwatch]] = {}  # each member's last heartbeat, and the time since
 
@@ -131,7 +131,7 @@ class Round:
     def join(self) -> None:
         """Ask for a place. A node that comes too late waits as a spare."""
         os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # the attempt's own agent serves the ranks' store
-        store = self._board.ask(self._board.connect)
+        store = self._control_store.ask(self._control_store.connect)
         self._handler = DynamicRendezvousHandler.from_backend(
             self._name,
             store,
@@ -154,12 +154,12 @@ class Round:
         return Place(joined.rank, joined.bootstrap_store_info.master_port)
 
     def look(self) -> Round:
-        if stored := self._board.ask(self._backend.get_state):
+        if stored := self._control_store.ask(self._backend.get_state):
             state = pickle.loads(stored[0])  # as torch's own handler does
             self.members = sorted(int(member.addr) for member in state.participants)
             for member in state.participants:
                 number = int(member.addr)
-                heartbeat = state.last_heartbeats.get(member), self._board.add(f"pulse/{number}", 0)
+                heartbeat = state.last_heartbeats.get(member), self._control_store.add(f"pulse/{number}", 0)
                 if number not in self._heard or self._heard[number][0] != heartbeat:
                     self._heard[number] = heartbeat, Stopwatch()
         return self

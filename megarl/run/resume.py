@@ -32,7 +32,7 @@ from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.runtime.files import locked, write_whole
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import check_file_system
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
 from megarl.runtime.shared import refresh
 from megarl.services.secrets import public
@@ -174,7 +174,7 @@ def set_aside(folder: Path, start: int, records: Mapping[str, str] | None = None
         target = aside / path.relative_to(folder)
         target.parent.mkdir(exist_ok=True)
         shutil.move(path, target)
-        get_on()
+        report_progress()
     write_whole(metrics, kept)
     return aside
 

@@ -22,7 +22,16 @@ from typing import NamedTuple
 from torch.distributed import DistError, TCPStore
 
 from megarl.run.health import fault_of_node
-from megarl.run.membership import FOR_EVER, Board, Place, Round, Stopwatch, Unreachable, is_listening, own_address
+from megarl.run.membership import (
+    FOR_EVER,
+    ControlStore,
+    Place,
+    Round,
+    Stopwatch,
+    Unreachable,
+    is_listening,
+    own_address,
+)
 from megarl.run.node_ranks import NodeRanks, first_cause
 from megarl.run.restarts import UNAVAILABLE, Restarts
 from megarl.run.stopping import TERMINATED
@@ -54,7 +63,7 @@ class Order(NamedTuple):
 class Supervisor:
     """What every node does."""
 
-    board: Board
+    store: ControlStore
     order: Order
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -102,9 +111,9 @@ class Supervisor:
         ranks = self.ranks = NodeRanks(arguments, self._variables | told)
         if self.is_stopping:
             ranks.send(signal.SIGTERM)
-        self.wait_until(lambda: ranks.outcome() or self.board.get(self.key("failed")) or is_over())
+        self.wait_until(lambda: ranks.outcome() or self.store.get(self.key("failed")) or is_over())
         if (outcome := ranks.outcome()) and outcome.status:
-            self.board.set(self.key("failed"), True)
+            self.store.set(self.key("failed"), True)
         self.wait_until(lambda: ranks.has_ended, SETTLE_SECONDS)
         self.report(ranks.outcome())
 
@@ -113,8 +122,8 @@ class Supervisor:
             outcome = outcome._replace(is_final=True) if outcome else Outcome(TERMINATED, "", is_final=True)
         if outcome and outcome.status:
             outcome = outcome._replace(cause=f"{self.name}: {outcome.cause}")
-            self.board.set(self.key("failed"), True)
-        self.board.set(self.key(f"report/{self.node}"), outcome or [])
+            self.store.set(self.key("failed"), True)
+        self.store.set(self.key(f"report/{self.node}"), outcome or [])
 
     def end_ranks(self, seconds: float = 0) -> None:
         if self.ranks:
@@ -134,11 +143,11 @@ class FirstNode(Supervisor):
         except DistError:
             return Outcome(USER_ERROR, f"MASTER_PORT={port} can't be opened on this node (taken?); set another", True)
         served.set_timeout(FOR_EVER)
-        self.board = Board(LOOPBACK, served.port)
+        self.store = ControlStore(LOOPBACK, served.port)
         self._suspects = suspects = Suspects()
         self.order = Order(uuid.uuid4().hex, options.nnodes, own_address(host))
         while True:
-            self.board.set("order", self.order)
+            self.store.set("order", self.order)
             self.end_ranks()
             failure, is_vacant = self._attempt()
             if claim := self.ranks and self.ranks.claim:
@@ -158,16 +167,16 @@ class FirstNode(Supervisor):
             end = Outcome(UNAVAILABLE, f"{end.cause}; node {faulty[0]} has caused each of the latest failures", True)
         if faulty == [0]:
             mark_faulty()
-        self.board.set("order", self.order._replace(status=end.status, benched=faulty))
+        self.store.set("order", self.order._replace(status=end.status, benched=faulty))
         self.end_ranks(END_SECONDS)
-        self.wait_until(lambda: not self.board.add("listeners", 0), SETTLE_SECONDS)
+        self.wait_until(lambda: not self.store.add("listeners", 0), SETTLE_SECONDS)
         return end
 
     def _attempt(self) -> tuple[Outcome, bool]:
         """Return how it ended, and whether one of its nodes is gone."""
         if fault := self.fault():
             return Outcome(UNAVAILABLE, fault, is_final=True), False
-        meeting = Round(self.board, self.order.attempt, self.order.nodes, self.node)
+        meeting = Round(self.store, self.order.attempt, self.order.nodes, self.node)
         try:
             if end := self._meet(meeting):
                 return end, False
@@ -195,11 +204,11 @@ class FirstNode(Supervisor):
 
         def have_all_reported() -> bool:
             for node in set(meeting.members) - reports.keys() - set(lost):
-                if (report := self.board.get(self.key(f"report/{node}"))) is not None:
+                if (report := self.store.get(self.key(f"report/{node}"))) is not None:
                     reports[node] = report
             return reports.keys() >= set(meeting.members) - set(lost)
 
-        self.board.set(self.key("failed"), True)  # also after a success: the other nodes then report what they have
+        self.store.set(self.key("failed"), True)  # also after a success: the other nodes then report what they have
         self.wait_until(have_all_reported, 2 * SETTLE_SECONDS)
         outcomes = {node: Outcome(*reports[node]) for node in sorted(reports) if reports[node]}  # type: ignore[arg-type]
         if 0 in outcomes and outcomes[0].status == 0:  # rank 0 ends last, when everything is written
@@ -237,7 +246,7 @@ class OtherNode(Supervisor):
                 break
             if answer:
                 with suppress(Unreachable):
-                    self.board = Board(*where, self.node)
+                    self.store = ControlStore(*where, self.node)
                     return True
             time.sleep(2 * POLL_SECONDS)
         return False
@@ -247,7 +256,7 @@ class OtherNode(Supervisor):
         self.wait_until(lambda: self._read() and (self.order.status is None or self.order.launch == self._launch))
         if self.order.nodes != self.options.nnodes:
             return Outcome(USER_ERROR, f"NNODES={self.options.nnodes}, but node 0 has {self.order.nodes}", True)
-        self.board.add("listeners", 1)
+        self.store.add("listeners", 1)
         if not self._is_over() and self._has_place:  # it has ended its ranks, while the first node was unreachable
             self.report(Outcome(UNAVAILABLE, f"it was cut off for {LOST_SECONDS:.0f} s", is_final=False))
         end = None
@@ -261,12 +270,12 @@ class OtherNode(Supervisor):
                 self.end_ranks()
                 end = self._take_part()
         with suppress(Unreachable):
-            self.board.add("listeners", -1)
+            self.store.add("listeners", -1)
         self.end_ranks(END_SECONDS)
         return end
 
     def _read(self) -> bool:
-        if order := self.board.get("order"):
+        if order := self.store.get("order"):
             self.order = Order(*order)
         return bool(order)
 
@@ -279,7 +288,7 @@ class OtherNode(Supervisor):
         """Take part in the current attempt, or be its spare. Return why this node leaves the launch, if it does."""
         order, had_place = self.order, self._has_place
         self._launch, self._attempt, self._has_place = order.launch, order.attempt, False
-        meeting = Round(self.board, order.attempt, order.nodes, self.node)
+        meeting = Round(self.store, order.attempt, order.nodes, self.node)
 
         def is_waiting_for(event: Callable[[], object], seconds: float = float("inf")) -> bool:
             """Wait for it, and return whether this node is still needed."""
@@ -288,7 +297,7 @@ class OtherNode(Supervisor):
             return not is_moot()
 
         def is_decided() -> bool:
-            return meeting.look().is_complete or (not is_benched and bool(self.board.get(self.key("vacant"))))
+            return meeting.look().is_complete or (not is_benched and bool(self.store.get(self.key("vacant"))))
 
         if (is_benched := self.node in order.benched) or not (had_place or order.is_vacant):
             patience = SPARE_SECONDS if order.attempt else self.options.join_seconds
@@ -297,7 +306,7 @@ class OtherNode(Supervisor):
             if not is_waiting_for(is_decided, patience) or meeting.is_complete:
                 return None
         if fault := self.fault(is_spare=not had_place):
-            self.board.set(self.key("vacant"), True)
+            self.store.set(self.key("vacant"), True)
             return Outcome(UNAVAILABLE, fault, is_final=True)
         if not is_waiting_for(lambda: 0 in meeting.look().members):
             return None

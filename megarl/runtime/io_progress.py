@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from megarl.runtime.phases import LOOK_SECONDS, get_on
+from megarl.runtime.phases import LOOK_SECONDS, report_progress
 from megarl.runtime.storage import best_effort, with_retries
 
 FIRST_BYTES = 1 << 17
@@ -70,7 +70,7 @@ def writes_are_progress(folder: Path) -> Iterator[None]:
         before = None
         while not ended.wait(LOOK_SECONDS):
             if (now := footprint(folder.glob("*"))) != before:
-                get_on()
+                report_progress()
             before = now
 
     threading.Thread(target=look, name="writes", daemon=True).start()

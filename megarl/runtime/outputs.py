@@ -24,7 +24,7 @@ from pathlib import Path
 
 from megarl.runtime.holders import kernel_lock
 from megarl.runtime.lease import fence, is_leased
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import append, best_effort, with_retries
 from megarl.types import UserError
 
@@ -159,7 +159,7 @@ def remove_own(folder: Path, pattern: str) -> None:
                 with best_effort():
                     file.unlink()
                     emptied.add(here)
-                    get_on()
+                    report_progress()
         if here in emptied or here == folder:
             with best_effort():
                 here.rmdir()

@@ -97,7 +97,7 @@ def running_phases() -> list[Phase]:
     return [one for one in list(_running) if first.setdefault(one.name, one) is one]
 
 
-def get_on() -> None:
+def report_progress() -> None:
     """Record progress: none of the running phases is stuck."""
     for running in [_between, *_running]:
         running.moved = time.monotonic()

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 
 T = TypeVar("T")
 RETRY_SECONDS = 120.0
@@ -74,7 +74,7 @@ def with_retries(operation: Callable[[], T], path: Path | str, advice: str = "")
         if deadline is None or deadline <= now:
             _gave_up = now if deadline else _gave_up
             raise StorageError(f"{failure}, for {RETRY_SECONDS:.0f} s; check the file system, then resume{advice}")
-        get_on()
+        report_progress()
         time.sleep(min(pause, deadline - now))
         pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
 

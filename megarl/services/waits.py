@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import best_effort
 
 FILE = "logs/waiting.megarl"  # a line for each service; it exists only during a wait
@@ -42,7 +42,7 @@ _latest: dict[str, tuple[float, Wait]] = {}  # service -> when its worst recent 
 
 def note_wait(wait: Wait) -> None:
     """The policy ends every call in time, so a wait is progress."""
-    get_on()
+    report_progress()
     when, other = _latest.get(wait.service, (0.0, wait))
     is_worse = (bool(wait.trouble), wait.silent) >= (bool(other.trouble), other.silent)
     if is_worse or time.monotonic() - when > 2 * REPORT_SECONDS:

@@ -4,7 +4,8 @@ import numpy as np
 import torch
 
 from megarl.algorithms.distillation import top_k_kl, within_grammar
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
+from megarl.data.batches.samples import SelectedSamples
 from megarl.grammar_masks import is_forced, packed
 from megarl.types import Prompt, Sample, SampleGroup
 
@@ -18,7 +19,9 @@ def test_each_token_of_a_batch_has_its_own_samples_mask():
 
     samples = [sample([0, 1], [ONE]), sample(), sample([1, 2], [TWO, ONE])]
     group = SampleGroup(Prompt("p", "", np.array([1], np.int32), "", "x"), samples)
-    batch = Kept([group], Credit(torch.ones(3, dtype=torch.bool), torch.ones(3))).select(torch.arange(3)).batch()
+    batch = (
+        SelectedSamples([group], Credit(torch.ones(3, dtype=torch.bool), torch.ones(3))).select(torch.arange(3)).batch()
+    )
     rows, table = batch.select(torch.tensor([2, 0])).allowed(torch.tensor([1, 2, 4, 5, -1]), 8)
     assert table[rows, 0].tolist() == [0b0110, 0b0100, 255, 0b0100, 255] and batch.grammar_masks == [ONE, TWO]
     assert batch.between(1, 2).allowed(torch.arange(3), 8) is None and is_forced(ONE) and not is_forced(TWO)

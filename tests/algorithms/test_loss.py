@@ -11,9 +11,9 @@ from megarl.algorithms.gae import value_loss
 from megarl.algorithms.loss import (
     Tokens,
     kl_estimate,
+    log_ratio_of,
     loss,
     policy_loss,
-    ratio_of,
     sequence_weights,
     token_rule,
 )
@@ -371,7 +371,7 @@ def objective_of(recipe, ratios, advantage, probability=None):
     ones = torch.ones(count, dtype=torch.float64)
     index = torch.zeros(count, dtype=torch.int64)
     tokens = Tokens(logprobs, ones, advantage * ones, ones, ones, index, index)
-    seen = ratio_of(recipe, log_ratio, tokens.advantages, ones, index)
+    seen = log_ratio_of(recipe, log_ratio, tokens.advantages, ones, index)
     value = -policy_epilogue(token_rule(recipe), logprobs, seen, tokens.advantages, ones)
     value.sum().backward()
     return value.detach().tolist(), log_ratio.grad.tolist()

@@ -207,7 +207,8 @@ def test_functions_that_the_package_no_longer_calls(tmp_path, qwen2):
 
 def test_the_superseded_checks_of_the_learner_still_answer():
     from megarl.config import LearnerConfig, parse_config
-    from megarl.learner.agreement import MismatchError, check_agreement
+    from megarl.learner.agreement import check_agreement
+    from megarl.learner.mismatch_limits import MismatchError
     from megarl.learner.model import can_share_prompts, prefix_sharing
 
     config = parse_config({"model": {"path": "unused", "precision": "bf16"}, "data": {"train": "arithmetic"}})

@@ -9,7 +9,7 @@ from dealing import micro_batches, positions
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Batch, build_demonstration_batch
-from megarl.data.batches.batching import Deal, Rules, Share, make_plan
+from megarl.data.batches.batching import RankBatch, RankMinibatch, Rules, make_plan
 from megarl.data.batches.packing import lay_out
 
 ROOM = 128  # of a micro-batch; the longest sequence gives 60 predictions, a pair twice that
@@ -67,7 +67,7 @@ def test_every_sequence_is_dealt_once_in_micro_batches_that_fit_and_as_many_on_e
             assert len({len(cuts) for cuts in update}) == 1
             for cuts in update:
                 assert all(cuts[:1]) or not any(cuts), "an empty micro-batch before others"
-                share = Share(batch, cuts, plan.share_prompts)
+                share = RankMinibatch(batch, cuts, plan.share_prompts)
                 for micro in lay_out(share, rules.packing, rules.multiple, rules.pad_each):
                     assert micro.inputs.numel() <= ROOM
                     predicted += micro.token[micro.token >= 0].tolist()
@@ -99,7 +99,7 @@ def test_the_weights_of_an_update_are_those_of_the_whole_mini_batch_whoever_has_
         def weigh(tokens, prompts):
             return sequence_weights(recipe, tokens, prompts, 40)
 
-        shares = [Deal(plan, r, batch.select(plan.numbers(r))).updates(weigh) for r in range(rules.ranks)]
+        shares = [RankBatch(plan, r, batch.select(plan.numbers(r))).updates(weigh) for r in range(rules.ranks)]
         for u, members in enumerate(plan.updates):
             inside = torch.tensor(sorted(i for cuts in members for cut in cuts for i in cut))
             expected = weigh(batch.response_tokens[inside], batch.prompt_index[inside])
@@ -129,16 +129,16 @@ def test_rejected_sequences_leave_the_micro_batches_the_denominator_and_the_upda
 
     left = []
     for rank in range(2):
-        deal = Deal(plan, rank, batch.select(plan.numbers(rank))).without(rejected)
-        updates = deal.updates(weigh)
+        rank_batch = RankBatch(plan, rank, batch.select(plan.numbers(rank))).without(rejected)
+        updates = rank_batch.updates(weigh)
         assert len(updates) == len(plan.updates) - 1
         last = (batch.prompt_index == batch.prompt_index[-1]) & ~rejected
         assert updates[-1].tokens == int(batch.response_tokens[last].sum())
-        for share in [deal.whole(), *updates]:
+        for share in [rank_batch.whole(), *updates]:
             run = [i for cut in share.micro_batches for i in cut]
             assert (share.batch.response_tokens[run] > 0).all()
             assert (share.batch.response_tokens > 0).sum() == len(run)
-        left += [plan.numbers(rank)[i] for cut in deal.whole().micro_batches for i in cut]
+        left += [plan.numbers(rank)[i] for cut in rank_batch.whole().micro_batches for i in cut]
     assert sorted(map(int, left)) == (~rejected).nonzero().flatten().tolist()
 
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 from trees import Episode, episodes_of, kept_of, random_groups
 
-from megarl.data.batches.batching import Deal, Rules, make_plan
+from megarl.data.batches.batching import RankBatch, Rules, make_plan
 from megarl.data.batches.packing import lay_out, segment_positions
 
 RULES = {
@@ -22,7 +22,7 @@ def laid_out(kept, rules):
     plan = make_plan(kept, rules)
     for rank in range(rules.ranks):
         batch = kept.select(numbers := plan.numbers(rank)).batch()
-        for micro in lay_out(Deal(plan, rank, batch).whole(), rules.packing, rules.multiple, rules.pad_each):
+        for micro in lay_out(RankBatch(plan, rank, batch).whole(), rules.packing, rules.multiple, rules.pad_each):
             yield micro, numbers, batch
 
 
@@ -110,8 +110,8 @@ def test_single_turns_share_their_prompt_and_nothing_else_even_beside_a_rejected
         episode.call(2, [], [7, 8])
     kept = kept_of(groups)
     plan = make_plan(kept, Rules(1, 100, share_prompts=True))
-    deal = Deal(plan, 0, kept.select(plan.numbers(0)).batch()).without(torch.arange(6) == 1)
-    (micro,) = lay_out(deal.whole(), packing=True)
+    rank_batch = RankBatch(plan, 0, kept.select(plan.numbers(0)).batch()).without(torch.arange(6) == 1)
+    (micro,) = lay_out(rank_batch.whole(), packing=True)
     assert micro.inputs.tolist() == [[1, 2, 3, 7, 3, 7, 1, 2, 4, 7, 4, 7, 4, 7]]
     assert micro.prefix.tolist() == [-1, 0, 0, -1, 3, 3, 3]
 

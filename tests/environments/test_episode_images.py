@@ -9,16 +9,17 @@ import torch
 from pictures import pixels, png, with_patches
 from scripted_episodes import ScriptedPool, answer, call, config_in, in_turns, results_of
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.data.batches.batching import Rules, make_plan
 from megarl.data.batches.image_tokens import ImageTokens
 from megarl.data.batches.packing import segments_of
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.prompts import load_prompts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Sampling
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import Journal
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.types import SampleGroup
 
@@ -200,9 +201,9 @@ def test_a_tool_returns_images_in_any_form_and_a_bad_one_costs_its_episode(here)
         assert words in response.failure and numbers(response.images) == [0]
 
     def kept():
-        return KeptResponses(here / "run", print)
+        return Journal(here / "run", print)
 
-    (journal := kept()).of([request := Request([1], 1, due=0)], 1)
+    (journal := kept()).of([request := Request([1], 1, step=0)], 1)
     journal.keep(request, good)
     assert [vars(image) for image in kept().of([request], 1)[0].images] == [vars(image) for image in good.images]
     (here / good.images[-1].path).unlink()
@@ -221,7 +222,7 @@ def test_contexts_that_differ_only_in_an_image_are_different_branches(here):
 def test_a_plan_counts_the_tokens_of_images_that_have_equal_placeholders(here, name):
     played = Played(here, {"name": f"kit:{name}"}, rows=[ROW | {"screen": number} for number in (1, 2)])
     group = SampleGroup(played.prompts[0], [one.as_sample(i) for i, one in enumerate(played.responses)])
-    kept = Kept([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
+    kept = SelectedSamples([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
     batch = ImageTokens(played.reader.processor, kept.select(torch.arange(2)).batch(), [0, 1]).batch
     assert make_plan(kept, Rules(1, 10**6, share_prompts=True)).tokens >= len(segments_of(batch, [0, 1], True).token)
 

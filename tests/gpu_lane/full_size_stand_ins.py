@@ -10,7 +10,7 @@ from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.ssm.gated_delta_net import GatedDeltaNet
 from megatron.core.transformer.attention import Attention
 
-from megarl.learner import learner, scatter, sharing
+from megarl.learner import learner, learner_models, scatter, sharing
 from megarl.learner.families import nemotron_h
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules import delta_net, vision_encoder
@@ -20,7 +20,7 @@ from megarl.models.vision import encoder_shapes
 def without_weight_files():
     """Build models from config.json alone. Without values, the start-up check of tree attention has none to compare."""
     sharing.tree_attention_fault = lambda *_: None
-    learner.load_hf_weights = lambda *_: None
+    learner_models.load_hf_weights = lambda *_: None
     vision_encoder.encoder_tensors = lambda folder: {
         name: SimpleNamespace(read=partial(torch.empty, shape)) for name, shape in encoder_shapes(folder).items()
     }
@@ -109,8 +109,8 @@ def without_other_ranks():
 
     def scatter_as_rank_0(one, batch):
         rank, one.mesh.rank = one.mesh.rank, 0
-        deal, one.mesh.rank = real_scatter(one, batch), rank
-        return deal
+        rank_batch, one.mesh.rank = real_scatter(one, batch), rank
+        return rank_batch
 
     Mesh.gather, Mesh.broadcast = gather, lambda mesh, value: value
     Mesh.scatter = lambda mesh, parts: [*parts][mesh.dp_rank]

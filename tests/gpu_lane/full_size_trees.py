@@ -10,7 +10,8 @@ import numpy as np
 import torch
 import work_table
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
+from megarl.data.batches.samples import SelectedSamples
 from megarl.models.family import read_hf_config
 from megarl.runtime.memory import GIB
 from megarl.types import Prompt, Sample, SampleGroup
@@ -20,7 +21,9 @@ def _kept(groups, responses, prompt, tokens, **fields):
     ids, zeros = np.random.default_rng(0).integers(2, 10**5, prompt + tokens, np.int32), np.zeros(tokens, np.int32)
     samples = [Sample(i, ids[prompt:] + i, zeros.astype("f4"), "", "stop", zeros, **fields) for i in range(responses)]
     kept = [SampleGroup(Prompt(str(i), "", ids[:prompt] + i, "", ""), samples) for i in range(groups)]
-    return Kept(kept, Credit(torch.ones(groups * responses, dtype=torch.bool), torch.ones(groups * responses).double()))
+    return SelectedSamples(
+        kept, Credit(torch.ones(groups * responses, dtype=torch.bool), torch.ones(groups * responses).double())
+    )
 
 
 def _learner(config):
@@ -34,9 +37,9 @@ def _learner(config):
 def _share(learner, kept):
     from megarl.learner import scatter
 
-    deal = scatter.scatter(learner, kept)
-    deal.batch.old_logprobs = deal.batch.ref_logprobs = deal.batch.rollout_logprobs
-    (share,) = learner.updates(deal)
+    rank_batch = scatter.scatter(learner, kept)
+    rank_batch.batch.old_logprobs = rank_batch.batch.ref_logprobs = rank_batch.batch.rollout_logprobs
+    (share,) = learner.updates(rank_batch)
     return share
 
 

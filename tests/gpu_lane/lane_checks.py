@@ -76,7 +76,7 @@ def with_expected_sharing(case, config, mesh):
         attention._is_supported = lambda *given: is_supported(*given) and "BOTTOM_RIGHT" not in given[2]
     learner = make_learner(config, mesh)
     del state.kernels["attention"]
-    reason = learner.why_unshared or ""
+    reason = learner.no_sharing_reason or ""
     assert expected in reason if expected else "tree attention" not in reason, f"sharing: {reason}"
     if "branches" in case.words:
         shares = scatter(learner, the_batch(learner)).plan.share_prompts

@@ -53,35 +53,35 @@ def the_batch(learner_or_config):
 def measure(learner, reference=None):
     """Run the backward passes. With the `reference`'s results, follow its routes, and learn from its annotations."""
     batch = the_batch(learner)
-    deal, found = scatter(learner, batch), {}
+    rank_batch, found = scatter(learner, batch), {}
 
     def in_the_batchs_order(routes):
-        of_sequences = routes.split(deal.batch.lengths.tolist())
-        return torch.cat([of_sequences[i] for i in deal.plan.numbers(deal.rank).argsort()])
+        of_sequences = routes.split(rank_batch.batch.lengths.tolist())
+        return torch.cat([of_sequences[i] for i in rank_batch.plan.numbers(rank_batch.rank).argsort()])
 
     routes = dict.fromkeys(learner.trainables)  # of this rank's tokens and layers
     for model, trainable in learner.trainables.items() if learner.arch.experts else ():
-        chosen = Routes(trainable.module, learner.mesh, len(deal.batch.tokens))
+        chosen = Routes(trainable.module, learner.mesh, len(rank_batch.batch.tokens))
         if reference:
             layers = [sum(chosen.config.layers_with_experts[:layer]) for layer in chosen.layers]
-            routes[model] = dealt(deal, reference[f"{model} routes"][:, layers], batch.cu_seqlens)
+            routes[model] = dealt(rank_batch, reference[f"{model} routes"][:, layers], batch.cu_seqlens)
             continue
         if model == "policy":
-            learner.score(deal.whole(), routes=chosen)
+            learner.score(rank_batch.whole(), routes=chosen)
         else:
-            learner._run(trainable.chunks, deal.whole(), value_head, 1, routes=chosen)
+            learner._run(trainable.chunks, rank_batch.whole(), value_head, 1, routes=chosen)
         routes[model], found[f"{model} routes"] = chosen.of_tokens, in_the_batchs_order(chosen.of_tokens)
 
     with _following(learner, routes):
-        deal = learner.annotate(deal)
+        rank_batch = learner.annotate(rank_batch)
         for name in ("advantages", "values", "returns") if learner.critic else ():
-            found[name] = collected(learner, deal, getattr(deal.batch, name))
+            found[name] = collected(learner, rank_batch, getattr(rank_batch.batch, name))
             if reference:  # each gradient then has only the errors of its own pass
-                setattr(deal.batch, name, dealt(deal, reference[name], batch.cu_seqlens))
-        share = only_update(learner, deal)
+                setattr(rank_batch.batch, name, dealt(rank_batch, reference[name], batch.cu_seqlens))
+        share = only_update(learner, rank_batch)
         if learner.critic:
             learner.backward_critic(share)
-        found["logprobs"] = collected(learner, deal, learner.backward(share)[0])
+        found["logprobs"] = collected(learner, rank_batch, learner.backward(share)[0])
     learner.policy.optimizer.prepare_grads()
     found["norm"] = float(learner.policy.optimizer.get_grad_norm())
     found["gradients"] = {

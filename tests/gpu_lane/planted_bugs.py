@@ -24,7 +24,7 @@ class Bug(NamedTuple):
 
 BUGS = {
     "a mask stays on the host": Bug(
-        "megarl.learner.heads:token_loss_of",
+        "megarl.learner.heads:make_token_loss",
         "inputs.values()]), device)",
         "inputs.values()]), tokens.device)",
         "qwen2 1",
@@ -94,8 +94,8 @@ BUGS = {
     ),
     "the FP8 loss is 10% too large": Bug(
         "megarl.learner.heads:policy_head",
-        "*given, of_tile,",
-        "*given, lambda *tile: of_tile(*tile) * (1.1 if module.config.fp8 else 1),",
+        "*linear_inputs, tile_loss,",
+        "*linear_inputs, lambda *tile: tile_loss(*tile) * (1.1 if module.config.fp8 else 1),",
         "qwen2 1 tensorwise",
         "norm: ",
     ),

@@ -63,9 +63,9 @@ def _megarl(config, rank):
     ends = []
 
     def update(micro_batches):
-        deal = scatter.scatter(learner, full_size.full_batch(config, learner, PROMPT, micro_batches))
-        deal.batch.old_logprobs = deal.batch.ref_logprobs = deal.batch.rollout_logprobs
-        (share,) = learner.updates(deal)
+        rank_batch = scatter.scatter(learner, full_size.full_batch(config, learner, PROMPT, micro_batches))
+        rank_batch.batch.old_logprobs = rank_batch.batch.ref_logprobs = rank_batch.batch.rollout_logprobs
+        (share,) = learner.updates(rank_batch)
         ends[:] = [micro.cu_seqlens for micro in lay_out(share, True, learner.token_multiple, False, 1)]
         assert len(ends) == micro_batches
         return lambda: learner.update(share, 0)

@@ -41,11 +41,11 @@ def check(folder, layout, mesh, multiple=1):
     batch = make_batch(recipe).select(torch.arange(5))
     batch.tokens = batch.tokens.clamp(min=1)  # transformers gives the embedding of padding, 0, no gradient
     batch.advantages = torch.zeros_like(batch.advantages)
-    deal = scatter(learner, batch)
-    learner.backward(only_update(learner, deal))
+    rank_batch = scatter(learner, batch)
+    learner.backward(only_update(learner, rank_batch))
     found = gradients_of(learner.policy, learner)
     if mesh.rank == 0:
-        expected = by_transformers(folder, batch, [cut for cuts in deal.plan.updates[0] for cut in cuts])
+        expected = by_transformers(folder, batch, [cut for cuts in rank_batch.plan.updates[0] for cut in cuts])
         assert expected["model.layers.0.mlp.gate.weight"].norm() > 0
         for name, gradient in expected.items():
             assert (found[name] - gradient).norm() <= 2e-5 * gradient.norm(), (layout, name)

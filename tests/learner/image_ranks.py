@@ -68,11 +68,11 @@ def kept_with_images(model, folder):
     def placed(tokens):
         return np.where(tokens >= FIRST, images.token_id, tokens)
 
-    for i, (group, prompt, sample) in enumerate(kept._kept):
+    for i, (group, prompt, sample) in enumerate(kept._entries):
         own = references(episodes_of(groups)[i].tokens)
         prompt = replace(prompt, token_ids=placed(prompt.token_ids), images=references(prompt.token_ids.tolist()))
         sample = replace(sample, response_ids=placed(sample.response_ids), images=None if own == prompt.images else own)
-        kept._kept[i] = group, prompt, sample
+        kept._entries[i] = group, prompt, sample
     return kept
 
 
@@ -98,11 +98,11 @@ def check(model, folder, layout, mesh):
     config = config_for(str(model), layout)
     config = config.model_copy(update={"data": config.data.model_copy(update={"images": True})})
     learner = Learner(config, RECIPE, read_hf_config(model), mesh, temperature=TEMPERATURE, shard_optimizer=False)
-    deal = learner.annotate(scatter(learner, None if mesh.rank else kept_with_images(model, folder)))
-    assert deal.plan.share_prompts == (layout.share_prompts and learner.arch.shares_prompts)
-    sampled = collected(learner, deal, deal.batch.mask) > 0
-    scored = learner.backward(only_update(learner, deal))[0], deal.batch.ref_logprobs
-    logprobs = [collected(learner, deal, values)[sampled].double() for values in scored]
+    rank_batch = learner.annotate(scatter(learner, None if mesh.rank else kept_with_images(model, folder)))
+    assert rank_batch.plan.share_prompts == (layout.share_prompts and learner.arch.shares_prompts)
+    sampled = collected(learner, rank_batch, rank_batch.batch.mask) > 0
+    scored = learner.backward(only_update(learner, rank_batch))[0], rank_batch.batch.ref_logprobs
+    logprobs = [collected(learner, rank_batch, values)[sampled].double() for values in scored]
     gradients = gradients_of(learner.policy, learner)
     if mesh.rank:
         return

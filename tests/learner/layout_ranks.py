@@ -23,8 +23,9 @@ from tiny_models import BUFFERS
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES, SFT
-from megarl.batch import Batch, Kept
+from megarl.batch import Batch
 from megarl.config import LoraConfig, parse_config
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.modules.routing import Routes
@@ -233,23 +234,23 @@ def run_recipe(learner: Learner, recipe: Recipe, critic: Trainable, scored: dict
     an objective share."""
     learner.recipe, learner.critic = recipe, critic if recipe.needs_critic else None
     batch = make_batch(recipe)
-    deal = scatter(learner, batch)
+    rank_batch = scatter(learner, batch)
 
     if recipe.objective not in scored:
-        scored[recipe.objective] = learner.score(deal.whole())[0]
+        scored[recipe.objective] = learner.score(rank_batch.whole())[0]
 
     def moved(scale: float, seed: int) -> torch.Tensor:
-        return scored[recipe.objective] + scale * dealt(deal, noise(batch, seed), batch.cu_seqlens)
+        return scored[recipe.objective] + scale * dealt(rank_batch, noise(batch, seed), batch.cu_seqlens)
 
-    deal.batch.rollout_logprobs = moved(0.1, 0) * deal.batch.mask
-    deal = learner.annotate(deal)
+    rank_batch.batch.rollout_logprobs = moved(0.1, 0) * rank_batch.batch.mask
+    rank_batch = learner.annotate(rank_batch)
     # Move old policy and reference away from the policy, the same way in every layout.
-    deal.batch.old_logprobs, deal.batch.ref_logprobs = (moved(0.3, seed) for seed in (1, 2))
-    share = only_update(learner, deal)
+    rank_batch.batch.old_logprobs, rank_batch.batch.ref_logprobs = (moved(0.3, seed) for seed in (1, 2))
+    share = only_update(learner, rank_batch)
     logprobs, entropy, loss = learner.backward(share)
     result = {
-        "logprobs": collected(learner, deal, logprobs),
-        "entropy": collected(learner, deal, entropy),
+        "logprobs": collected(learner, rank_batch, logprobs),
+        "entropy": collected(learner, rank_batch, entropy),
         "loss": loss,
         "gradients": gradients_of(learner.policy, learner),
     }
@@ -257,7 +258,7 @@ def run_recipe(learner: Learner, recipe: Recipe, critic: Trainable, scored: dict
         result["value_loss"] = learner.backward_critic(share)
         # A value is that of a response's token: a prompt's tokens have them where they are computed.
         for name in ("values", "advantages"):
-            result[name] = collected(learner, deal, getattr(deal.batch, name) * deal.batch.mask)
+            result[name] = collected(learner, rank_batch, getattr(rank_batch.batch, name) * rank_batch.batch.mask)
         result["critic_gradients"] = gradients_of(learner.critic, learner)
         heads = [p.main_grad for n, p in learner.critic.module.named_parameters() if n.endswith(".output_layer.weight")]
         head = next(grad for grads in learner.mesh.gather(heads) for grad in grads)
@@ -369,7 +370,7 @@ def run_head(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     def epochs(scale, config=config):
         learner, found = Learner(config, recipe, read_hf_config(model), mesh, shard_optimizer=False), []
         for share in learner.updates(learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)):
-            assert share.scores == (not found)
+            assert share.fills_old_logprobs == (not found)
             if scale != 1:
                 learner.policy.module.config.grad_scale_func = lambda loss: loss * torch.tensor([scale])
                 with suppress(GuardError):
@@ -415,9 +416,11 @@ def run_own(model: str, layout, mesh: Mesh) -> dict:  # noqa: ANN001
     learner, found = make_learner(model, layout, mesh, critic=False), {}
     for name, learner.recipe in OWN.items():
         rollout, config = make_rollout(), learner.config.model_copy(update={"recipe": learner.recipe})
-        deal = learner.annotate(scatter(learner, Kept(rollout.groups, credit_step(config, rollout, 0))))
-        deal.batch.old_logprobs = deal.batch.ref_logprobs + 0.3 * deal.batch.tokens.sin()
-        learner.backward(only_update(learner, deal))
+        rank_batch = learner.annotate(
+            scatter(learner, SelectedSamples(rollout.groups, credit_step(config, rollout, 0)))
+        )
+        rank_batch.batch.old_logprobs = rank_batch.batch.ref_logprobs + 0.3 * rank_batch.batch.tokens.sin()
+        learner.backward(only_update(learner, rank_batch))
         found[name] = gradients_of(learner.policy, learner)
     return found
 

@@ -30,7 +30,7 @@ def train(model: str, options: dict, mesh: Mesh, out: Path) -> dict:
     with learner.offload.training_state(), learner.offload.weights.lent(), learner.shards() as shards:
         found = {name: shards.read(name, box).clone() for name, box in shards.boxes.items()}
     learn(learner, batch)
-    learner.renew_reference()
+    learner.update_reference()
     found["reference"] = score(learner, batch, reference=True)[0]
     learn(learner, batch)
     store = CheckpointStore(out / "checkpoints", mesh, 1)

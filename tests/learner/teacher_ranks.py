@@ -35,8 +35,8 @@ def check(policy, teacher, layout, **options):
     batch.tokens = batch.tokens % hf_config.vocab_size
     batch.advantages = torch.zeros_like(batch.advantages)  # as reward_coef=0 leaves them
     batch.rollout_logprobs, _ = score(learner, batch)
-    deal = learner.annotate(scatter(learner, batch))
-    batch.advantages = collected(learner, deal, deal.batch.advantages)
+    rank_batch = learner.annotate(scatter(learner, batch))
+    batch.advantages = collected(learner, rank_batch, rank_batch.batch.advantages)
     model = AutoModelForCausalLM.from_pretrained(teacher, dtype=torch.float32)
     rows = model.config.vocab_size
     assert (batch.tokens[batch.mask > 0] >= rows).any() == (rows < hf_config.vocab_size)
@@ -47,7 +47,7 @@ def check(policy, teacher, layout, **options):
         theirs = logits.log_softmax(-1).gather(1, known[1:, None]).squeeze(1)
         expected = (theirs.where(one.tokens[1:] < rows, -20.0) - one.rollout_logprobs[1:]) * one.mask[1:]
         assert (one.advantages[1:] - expected).abs().max() < 1e-4, layout
-    assert 0 < learner.update(only_update(learner, deal), step=0).grad_norm < math.inf
+    assert 0 < learner.update(only_update(learner, rank_batch), step=0).grad_norm < math.inf
     mesh.close(last=False)
 
 

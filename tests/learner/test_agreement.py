@@ -11,20 +11,16 @@ import torch
 from dealing import learn, score
 
 from megarl.algorithms.recipes import RECIPES
-from megarl.batch import Batch, Credit, Kept
+from megarl.batch import Batch, Credit
 from megarl.config import OptimConfig, parse_config
-from megarl.data.batches.batching import Deal, Plan, Share, Update
-from megarl.learner.agreement import (
-    PROBE_GROUPS,
-    MismatchError,
-    Probe,
-    probe_policy,
-    step_agreement,
-)
+from megarl.data.batches.batching import Plan, RankBatch, RankMinibatch, Update
+from megarl.data.batches.samples import SelectedSamples
+from megarl.learner.agreement import PROBE_GROUPS, Probe, probe_policy, step_mismatch_metrics
 from megarl.learner.learner import Learner
+from megarl.learner.mismatch_limits import MismatchError
 from megarl.learner.scatter import scatter
 from megarl.learner.trainable import learning_rate
-from megarl.loop.guard import EngineGuard, Suspicion
+from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
@@ -57,7 +53,7 @@ def differing_by(difference):
 def judged(moved, config, difference):
     """Return the metrics of a run's check of an engine whose log-probs are off by this much on average.
 
-    Tokens are off by three halves and by minus half of it, in turn. Raises Suspicion.
+    Tokens are off by three halves and by minus half of it, in turn. Raises SuspectedMismatch.
     """
     learner, groups = moved[0], deepcopy(moved[1])
     factors = cycle((1.5, -0.5))
@@ -86,12 +82,12 @@ def judged(moved, config, difference):
 def test_an_engine_is_suspected_if_its_mean_difference_exceeds_the_limit(moved, precision, rollout, limit):
     config = config_with(precision, rollout=rollout)
     assert judged(moved, config, 0.9 * limit)["mismatch/probe"] == pytest.approx(0.9 * limit, rel=1e-2)
-    with pytest.raises(Suspicion, match="engine 0 differ from the learner's"):
+    with pytest.raises(SuspectedMismatch, match="engine 0 differ from the learner's"):
         judged(moved, config, 1.1 * limit)
 
 
 def test_a_nan_of_the_engine_is_a_mismatch(moved):
-    with pytest.raises(Suspicion, match="are NaN or Inf"):
+    with pytest.raises(SuspectedMismatch, match="are NaN or Inf"):
         judged(moved, config_with("bf16"), math.nan)
 
 
@@ -139,7 +135,7 @@ def make_groups(count, samples=2):
 
 def as_batch(groups):
     count = sum(len(group.samples) for group in groups)
-    kept = Kept(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count)))
+    kept = SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count)))
     return kept.select(torch.arange(count)).batch()
 
 
@@ -265,9 +261,9 @@ STALE = {"recipe": {"name": "raft_pp", "old_policy": "rollout"}, "schedule": {"m
 
 def agreement(batch, logprobs):
     plan = Plan(batch.prompt_index, batch.response_tokens, [[0]], [[[[0]]]], False, 3, 3)
-    deal = Deal(plan, 0, batch)
-    update = Update(Share(batch, [[0]]), logprobs, torch.zeros(4), loss=0.0, grad_norm=0.0, lr=0.0)
-    return step_agreement(config_with("fp32", **STALE), None, 7, deal, deal, [update])
+    rank_batch = RankBatch(plan, 0, batch)
+    update = Update(RankMinibatch(batch, [[0]]), logprobs, torch.zeros(4), loss=0.0, grad_norm=0.0, lr=0.0)
+    return step_mismatch_metrics(config_with("fp32", **STALE), None, 7, rank_batch, rank_batch, [update])
 
 
 def test_samples_by_older_weights_are_measured_by_their_lag_and_not_refused():
@@ -311,13 +307,13 @@ def test_an_engine_that_serves_nonsense_is_refused_though_nothing_is_learned_fro
 
 def probe_with_updates(learner, groups, advantages):
     """Return how many sequences the probe of a step has scored itself, and what runs the step's updates."""
-    batch = Kept(groups, Credit(torch.ones(len(advantages), dtype=torch.bool), torch.tensor(advantages)))
-    deal = scatter(learner, batch, to_learn=True)
+    batch = SelectedSamples(groups, Credit(torch.ones(len(advantages), dtype=torch.bool), torch.tensor(advantages)))
+    rank_batch = scatter(learner, batch, to_learn=True)
     with mock.patch.object(learner, "score", wraps=learner.score) as scoring:
-        probe = Probe(learner.config, learner, Rollout(groups), batch, deal.plan)
+        probe = Probe(learner.config, learner, Rollout(groups), batch, rank_batch.plan)
 
     def complete():
-        for share in learner.updates(learner.annotate(deal, defer_first=True)):
+        for share in learner.updates(learner.annotate(rank_batch, defer_first=True)):
             learner.update(share, 0, check=probe.complete)
         return probe.metrics
 

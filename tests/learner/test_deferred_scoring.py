@@ -17,11 +17,11 @@ def step(model, mesh, recipe, defer_first):
     config = config_for(str(model), Layout())
     schedule = config.schedule.model_copy(update={"minibatch_prompts": 2, "epochs": 2})
     learner = Learner(config.model_copy(update={"schedule": schedule}), recipe, read_hf_config(model), mesh)
-    deal = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=defer_first)
-    scored = int(deal.batch.old_logprobs.count_nonzero())
-    for share in learner.updates(deal):
+    rank_batch = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=defer_first)
+    scored = int(rank_batch.batch.old_logprobs.count_nonzero())
+    for share in learner.updates(rank_batch):
         learner.update(share, 0)
-    return scored, deal.batch.old_logprobs, state_of(learner)
+    return scored, rank_batch.batch.old_logprobs, state_of(learner)
 
 
 @pytest.mark.parametrize(
@@ -40,8 +40,8 @@ def test_the_first_update_has_no_proximal_gradient_whatever_the_rounding_of_the_
     def norm(**fields):
         recipe = Recipe.named("grpo", mismatch="token_tis", **fields)  # which scores all samples first
         learner = Learner(config_for(str(qwen2), Layout()), recipe, read_hf_config(qwen2), mesh)
-        deal = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)
-        deal.batch.old_logprobs += 1e-6  # as from other micro-batches, after a rejection
-        return learner.update(learner.updates(deal)[0], 0).grad_norm
+        rank_batch = learner.annotate(scatter(learner, make_batch(recipe)), defer_first=True)
+        rank_batch.batch.old_logprobs += 1e-6  # as from other micro-batches, after a rejection
+        return learner.update(learner.updates(rank_batch)[0], 0).grad_norm
 
     assert norm(proximal="absolute_log_ratio", proximal_level="token", proximal_coef=1.0) == pytest.approx(norm())

@@ -9,8 +9,9 @@ from layout_ranks import config_for, make_batch, state_of
 from megarl.algorithms.credit import credit_groups
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.data.batches.batching import Rules, make_plan
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
@@ -39,7 +40,7 @@ def groups_of(*statuses):
 def nothing():
     groups = groups_of(RewardStatus.CORRECT, RewardStatus.WRONG)
     count = SAMPLES * len(groups)
-    return Kept(groups, Credit(torch.zeros(count, dtype=torch.bool), torch.zeros(count)))
+    return SelectedSamples(groups, Credit(torch.zeros(count, dtype=torch.bool), torch.zeros(count)))
 
 
 def differences(before, after):
@@ -57,7 +58,7 @@ def test_a_step_without_samples_has_no_updates(minibatch_prompts):
 def test_reinforce_rej_leaves_nothing_of_groups_that_agree_or_have_no_verdict():
     recipe = RECIPES["reinforce_rej"]
     groups = groups_of(RewardStatus.CORRECT, RewardStatus.WRONG, RewardStatus.TIMEOUT, RewardStatus.ERROR)
-    kept = Kept(groups, credit_groups(recipe, groups))
+    kept = SelectedSamples(groups, credit_groups(recipe, groups))
     assert len(kept.lengths) == 0
     assert make_plan(kept, Rules(1, 100, minibatch_prompts=2)).updates == []
 

@@ -110,10 +110,10 @@ def test_padding_to_a_multiple_of_16_tokens_changes_no_gradient(mesh, qwen2, pac
     unsettle(learner.critic.module, mesh)
     found = []
     for learner.token_multiple in (1, 16):
-        deal = learner.annotate(scatter(learner, make_batch(recipe)))
-        share = only_update(learner, deal)
+        rank_batch = learner.annotate(scatter(learner, make_batch(recipe)))
+        share = only_update(learner, rank_batch)
         logprobs, entropy, loss = learner.backward(share)
-        logprobs, entropy = collected(learner, deal, logprobs), collected(learner, deal, entropy)
+        logprobs, entropy = collected(learner, rank_batch, logprobs), collected(learner, rank_batch, entropy)
         values = {"logprobs": logprobs, "entropy": entropy, "loss": torch.tensor(loss)}
         values["value loss"] = torch.tensor(learner.backward_critic(share))
         for kind, trainable in learner.trainables.items():

@@ -26,7 +26,7 @@ def test_every_recipe_with_one_pass_has_the_gradients_of_autograd(mesh, qwen3, m
     monkeypatch.setitem(TILES, "cpu", TILES["cpu"] | {"forward": (128, 32), "loss": (128, 32)})
     for recipe in filter(is_per_token, TESTED.values()):
         with monkeypatch.context() as patch:
-            patch.delattr("megarl.learner.learner.policy_loss_of")
+            patch.delattr("megarl.learner.learner.make_policy_loss")
             found = run_recipe(learner, recipe, critic, scored)
         with monkeypatch.context() as patch:
             patch.setattr("megarl.learner.learner.is_per_token", lambda recipe: False)

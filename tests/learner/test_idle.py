@@ -7,7 +7,7 @@ import torch
 from dealing import dealt, only_update
 from layout_ranks import TESTED, config_for, make_batch, noise, state_of
 
-from megarl.algorithms.loss import needs_advantage
+from megarl.algorithms.loss import skips_zero_advantage
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.learner.learner import Learner
@@ -15,7 +15,7 @@ from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
 
 LAYOUT = (1, 1, 200, True, "none", True)
-NEED = {name for name, recipe in TESTED.items() if needs_advantage(recipe)}
+NEED = {name for name, recipe in TESTED.items() if skips_zero_advantage(recipe)}
 
 
 def learner_for(model, mesh):
@@ -41,11 +41,13 @@ def half_idle(recipe, share=2):
     return replace(batch, advantages=batch.advantages.masked_fill(idle[batch.sequence_of_token], 0.0)), idle
 
 
-def gradient(learner, deal, batch, recipe):
+def gradient(learner, rank_batch, batch, recipe):
     """By the recipe, of an update whose old policy is some way off."""
     learner.recipe = recipe
-    deal.batch.old_logprobs = learner.score(deal.whole())[0] + 0.3 * dealt(deal, noise(batch, 1), batch.cu_seqlens)
-    _, _, loss = learner.backward(only_update(learner, deal))
+    rank_batch.batch.old_logprobs = learner.score(rank_batch.whole())[0] + 0.3 * dealt(
+        rank_batch, noise(batch, 1), batch.cu_seqlens
+    )
+    _, _, loss = learner.backward(only_update(learner, rank_batch))
     return loss, torch.cat([param.main_grad.flatten() for param in learner.policy.module.parameters()]).clone()
 
 

@@ -13,7 +13,7 @@ def test_a_learner_shares_prefixes_by_default_unless_its_layout_cannot(qwen2, me
     """On GPUs, tests/gpu_lane checks this with each attention kernel, and with a faulty one."""
     model = {"path": str(qwen2), "precision": "fp32"}
     config = parse_config({"model": model, "data": {"train": "arithmetic"}, "learner": {"packing": packing}})
-    reason = Learner(config, RECIPES["reinforce"], read_hf_config(qwen2), mesh).why_unshared
+    reason = Learner(config, RECIPES["reinforce"], read_hf_config(qwen2), mesh).no_sharing_reason
     assert (reason and reason.split()[0]) == obstacle
 
 

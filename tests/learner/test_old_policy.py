@@ -8,7 +8,7 @@ from layout_ranks import config_for, make_batch
 
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
-from megarl.learner.agreement import step_agreement
+from megarl.learner.agreement import step_mismatch_metrics
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
@@ -31,17 +31,17 @@ def updates_of(model, mesh, recipe):
     config = config_of(model, recipe)
     learner = Learner(config, recipe, read_hf_config(model), mesh)
     batch = make_batch(recipe)
-    deal = learner.annotate(scatter(learner, batch))
-    before, _ = learner.score(deal.whole())
-    return before, deal.batch, [learner.update(share, step=0) for share in learner.updates(deal)]
+    rank_batch = learner.annotate(scatter(learner, batch))
+    before, _ = learner.score(rank_batch.whole())
+    return before, rank_batch.batch, [learner.update(minibatch, step=0) for minibatch in learner.updates(rank_batch)]
 
 
 def test_every_pair_is_compared_with_the_policy_that_began_the_step(qwen2, mesh):
     before, batch, made = updates_of(qwen2, mesh, RECIPES["iterative_dpo"])
     assert torch.equal(batch.old_logprobs, before)
-    assert [len(update.share.batch) for update in made] == [8, 8, 2] * 2
+    assert [len(update.minibatch.batch) for update in made] == [8, 8, 2] * 2
     for i, update in enumerate(made):
-        part = update.share.batch
+        part = update.minibatch.batch
         moved = part.advantages.sign() * (update.logprobs - part.old_logprobs) * part.mask
         margins = torch.zeros(PROMPTS).index_add(0, part.prompt_of_token, moved)[part.prompt_index.unique()]
         logits = 0.1 * margins
@@ -55,7 +55,7 @@ def test_every_ratio_is_taken_against_the_policy_that_began_the_step(qwen2, mesh
     recipe = RECIPES[name]
     before, batch, made = updates_of(qwen2, mesh, recipe)
     assert torch.equal(batch.old_logprobs, before)
-    drift = [float(((u.logprobs - u.share.batch.old_logprobs) * u.share.batch.mask).abs().max()) for u in made]
+    drift = [float(((u.logprobs - u.minibatch.batch.old_logprobs) * u.minibatch.batch.mask).abs().max()) for u in made]
     assert drift[0] < 1e-5 and min(drift[1:]) > 1e-2
     if recipe.needs_critic:
         response = batch.advantages[batch.mask > 0]
@@ -74,7 +74,7 @@ def test_every_ratio_is_taken_against_the_policy_that_began_the_step(qwen2, mesh
 def test_a_ratio_against_the_rollout_uses_the_engines_log_probs(qwen2, mesh, recipe):
     _, batch, made = updates_of(qwen2, mesh, recipe)
     assert torch.equal(batch.old_logprobs, batch.rollout_logprobs)
-    first = made[0].share.batch
+    first = made[0].minibatch.batch
     response = first.mask > 0
     ratio = (made[0].logprobs - first.rollout_logprobs)[response].double().exp()
     assert ratio.mean() < 0.5, "engine and learner agree, so any anchor would do"
@@ -84,11 +84,11 @@ def test_a_ratio_against_the_rollout_uses_the_engines_log_probs(qwen2, mesh, rec
 def test_annotating_leaves_the_given_batch_as_it_is(qwen2, mesh):
     recipe = Recipe.named("ppo", rejection="sequence", kl_coef=0.1)
     learner = Learner(config_of(qwen2, recipe), recipe, read_hf_config(qwen2), mesh)
-    deal = scatter(learner, make_batch(recipe))
-    before = dict(vars(deal.batch))
-    learned = learner.annotate(deal).batch
-    assert not torch.equal(learned.advantages, deal.batch.advantages)
-    assert all(value is before[name] for name, value in vars(deal.batch).items())
+    rank_batch = scatter(learner, make_batch(recipe))
+    before = dict(vars(rank_batch.batch))
+    learned = learner.annotate(rank_batch).batch
+    assert not torch.equal(learned.advantages, rank_batch.batch.advantages)
+    assert all(value is before[name] for name, value in vars(rank_batch.batch).items())
 
 
 @pytest.mark.parametrize("off", [0.0, 0.01])
@@ -99,7 +99,9 @@ def test_such_a_step_still_compares_the_engine_with_the_policy_that_sampled(qwen
     sampled = make_batch(recipe)
     sampled.rollout_logprobs = score(learner, sampled)[0] + off
     sampled.weight_versions = torch.zeros(len(sampled.tokens), dtype=torch.int32)
-    deal = scatter(learner, sampled)
-    learned = learner.annotate(deal)
-    made = [learner.update(share, step=0) for share in learner.updates(learned)]
-    assert step_agreement(config, mesh, 0, deal, learned, made)["mismatch/mean"] == pytest.approx(off, abs=1e-5)
+    rank_batch = scatter(learner, sampled)
+    learned = learner.annotate(rank_batch)
+    made = [learner.update(minibatch, step=0) for minibatch in learner.updates(learned)]
+    assert step_mismatch_metrics(config, mesh, 0, rank_batch, learned, made)["mismatch/mean"] == pytest.approx(
+        off, abs=1e-5
+    )

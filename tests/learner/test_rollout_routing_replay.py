@@ -9,9 +9,10 @@ from trees import episodes_of, kept_of
 from trees import random_groups as random_trees
 
 from megarl.algorithms.recipes import RECIPES
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import LearnerConfig
 from megarl.config.learner import LoraConfig
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
@@ -90,13 +91,15 @@ def test_the_policy_is_scored_and_updated_with_the_engines_experts_and_the_refer
     config = config_for(folder, (1, 1, 200, True, "none", True))
     config = config.model_copy(update={"learner": config.learner.model_copy(update=changes)})
     learner = Learner(config, RECIPES["reinforce"], read_hf_config(folder), mesh, temperature=TEMPERATURE)
-    deal = learner.annotate(scatter(learner, Kept(groups, Credit(torch.ones(6, dtype=torch.bool), torch.ones(6)))))
-    responses = collected(learner, deal, deal.batch.mask) > 0
+    rank_batch = learner.annotate(
+        scatter(learner, SelectedSamples(groups, Credit(torch.ones(6, dtype=torch.bool), torch.ones(6))))
+    )
+    responses = collected(learner, rank_batch, rank_batch.batch.mask) > 0
     forced, free = (by_transformers(folder, groups, forced) for forced in (True, False))
     assert (forced - free).abs().mean() > 0.01
-    scored, updated = learner.score(deal.whole())[0], learner.backward(only_update(learner, deal))[0]
-    for ours, expected in ((scored, forced), (updated, forced), (deal.batch.ref_logprobs, free)):
-        torch.testing.assert_close(collected(learner, deal, ours)[responses], expected, atol=1e-4, rtol=0)
+    scored, updated = learner.score(rank_batch.whole())[0], learner.backward(only_update(learner, rank_batch))[0]
+    for ours, expected in ((scored, forced), (updated, forced), (rank_batch.batch.ref_logprobs, free)):
+        torch.testing.assert_close(collected(learner, rank_batch, ours)[responses], expected, atol=1e-4, rtol=0)
 
 
 @pytest.mark.slow
@@ -116,6 +119,8 @@ def test_branches_follow_the_experts_of_their_own_calls(qwen3_moe, mesh, share_p
             calls.append(SampleGroup(Prompt("", "", np.array(call.context), "", ""), [sample]))
     config = config_for(str(qwen3_moe), (1, 1, 200, True, "none", share_prompts))
     learner = Learner(config, RECIPES["reinforce"], read_hf_config(qwen3_moe), mesh, temperature=TEMPERATURE)
-    deal = scatter(learner, kept)
-    found = collected(learner, deal, learner.score(deal.whole())[0])[collected(learner, deal, deal.batch.mask) > 0]
+    rank_batch = scatter(learner, kept)
+    found = collected(learner, rank_batch, learner.score(rank_batch.whole())[0])[
+        collected(learner, rank_batch, rank_batch.batch.mask) > 0
+    ]
     torch.testing.assert_close(found, by_transformers(qwen3_moe, calls, forced=True), atol=1e-4, rtol=0)

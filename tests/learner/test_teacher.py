@@ -97,14 +97,14 @@ def test_entropy_share_keeps_the_most_uncertain_tokens(qwen2, name):
     learner = Learner(config, recipe, read_hf_config(qwen2), mesh, temperature=0.8)
     batch = make_batch(recipe)
     batch.advantages = 1.0 - 2 * (batch.sequence_of_token % 2)
-    deal = learner.annotate(scatter(learner, batch))
-    _, entropy = learner.score(deal.whole())
-    own = deal.batch.mask > 0
-    kept = (deal.batch.advantages != 0) & own
+    rank_batch = learner.annotate(scatter(learner, batch))
+    _, entropy = learner.score(rank_batch.whole())
+    own = rank_batch.batch.mask > 0
+    kept = (rank_batch.batch.advantages != 0) & own
     assert int(kept.sum()) == math.ceil(0.2 * int(own.sum()))
     assert entropy[kept].min() >= entropy[own & ~kept].max()
     if name == "ppo":  # whose critic learns from all tokens, and from the rewards as they were
-        assert (deal.batch.returns[own].abs() == 1).all()
+        assert (rank_batch.batch.returns[own].abs() == 1).all()
     mesh.close(last=False)
 
 
@@ -114,11 +114,11 @@ def test_the_tokens_that_covary_most_are_not_learned_from_or_are_held(qwen2):
     config = config_for(str(qwen2), LAYOUT)
     mesh = Mesh(config.learner)
     learner = Learner(config, recipe, read_hf_config(qwen2), mesh, temperature=0.8)
-    deal = scatter(learner, make_batch(recipe))
-    own, advantages = deal.batch.mask > 0, deal.batch.advantages
-    logprobs, _ = learner.score(deal.whole())
+    rank_batch = scatter(learner, make_batch(recipe))
+    own, advantages = rank_batch.batch.mask > 0, rank_batch.batch.advantages
+    logprobs, _ = learner.score(rank_batch.whole())
     covariance = (logprobs - logprobs[own].mean()) * (advantages - advantages[own].mean())
-    learned = learner.annotate(deal).batch
+    learned = learner.annotate(rank_batch).batch
     for share, chosen in ((0.05, learned.advantages != advantages), (0.1, learned.held > 0)):
         assert int(chosen.sum()) == math.ceil(share * int(own.sum()))
         assert covariance[chosen].min() > covariance[own & ~chosen].max()

@@ -41,13 +41,15 @@ def test_a_critic_and_replayed_routes_learn_the_same_in_every_layout(qwen3_moe, 
         config = config.model_copy(update={"learner": options})
         learner = Learner(config, RECIPES["ppo"], read_hf_config(qwen3_moe), mesh, shard_optimizer=False)
         unsettle(learner.critic.module, mesh)
-        deal = learner.annotate(scatter(learner, kept_of(random_groups(5))))
-        learner.backward_critic(share := only_update(learner, deal))
+        rank_batch = learner.annotate(scatter(learner, kept_of(random_groups(5))))
+        learner.backward_critic(share := only_update(learner, rank_batch))
         learner.backward(share)
         gradients = [
             tensor for model in learner.trainables.values() for tensor in gradients_of(model, learner).values()
         ]
-        found.append([collected(learner, deal, deal.batch.returns), torch.cat([x.flatten() for x in gradients])])
+        found.append(
+            [collected(learner, rank_batch, rank_batch.batch.returns), torch.cat([x.flatten() for x in gradients])]
+        )
     for other in found[1:]:
         assert all((a - b).norm() <= TOLERANCE * b.norm() for a, b in zip(other, found[0], strict=True))
 

@@ -19,9 +19,9 @@ from layout_ranks import gradients_of
 from transformers import AutoModelForCausalLM
 
 from megarl.algorithms.credit import credit_groups
-from megarl.batch import Kept
 from megarl.config import parse_config
 from megarl.data import arithmetic
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 from megarl.models.family import read_hf_config
@@ -135,9 +135,9 @@ def by_megarl(mesh, recipe, groups):
     )
     learner = Learner(config, config.recipe, read_hf_config(MODEL), mesh, temperature=TEMPERATURE)
     groups = [as_group(group) for group in groups]
-    deal = scatter(learner, Kept(groups, credit_groups(config.recipe, groups, LIMIT)), to_learn=True)
+    rank_batch = scatter(learner, SelectedSamples(groups, credit_groups(config.recipe, groups, LIMIT)), to_learn=True)
     gradients, clipped = [], []
-    for share in learner.updates(learner.annotate(deal, defer_first=True)):
+    for share in learner.updates(learner.annotate(rank_batch, defer_first=True)):
         learner.backward(share)
         gradients.append(gradients_of(learner.policy, learner))
         metrics = update_metrics(config.recipe, [learner.update(share, 0)], mesh)

@@ -45,11 +45,11 @@ def check(folder, layout, mesh, seeds):
     config = config_for(str(folder), layout)
     learner = Learner(config, RECIPE, read_hf_config(folder), mesh, temperature=TEMPERATURE, shard_optimizer=False)
     for seed in seeds:
-        deal = learner.annotate(scatter(learner, kept_of(random_groups(seed))))
-        assert deal.plan.share_prompts == (layout.share_prompts and learner.arch.shares_prompts)
-        sampled = collected(learner, deal, deal.batch.mask) > 0
-        scored = learner.backward(only_update(learner, deal))[0], deal.batch.ref_logprobs
-        logprobs = [collected(learner, deal, values)[sampled].double() for values in scored]
+        rank_batch = learner.annotate(scatter(learner, kept_of(random_groups(seed))))
+        assert rank_batch.plan.share_prompts == (layout.share_prompts and learner.arch.shares_prompts)
+        sampled = collected(learner, rank_batch, rank_batch.batch.mask) > 0
+        scored = learner.backward(only_update(learner, rank_batch))[0], rank_batch.batch.ref_logprobs
+        logprobs = [collected(learner, rank_batch, values)[sampled].double() for values in scored]
         gradients = gradients_of(learner.policy, learner)
         if mesh.rank:
             continue

@@ -18,7 +18,7 @@ from megarl.preflight.model import check_model
 from megarl.resharding.boxes import unstacked, whole_boxes
 from megarl.rollout.engines.adapters import policy_manifest
 from megarl.rollout.engines.options import check_engine_options
-from megarl.rollout.weight_sync.sources import FrozenShare
+from megarl.rollout.weight_sync.sources import FrozenShards
 from megarl.types import UserError
 
 
@@ -34,7 +34,7 @@ def test_the_ranks_send_every_value_of_the_stored_head_once(family, tmp_path):
     own = [name for name in stored if name.startswith(("mtp.", f"model.layers.{arch.num_layers}."))]
     own = [name for name in own if not name.endswith(("embed_tokens.weight", "head.head.weight"))]
     tensors = policy_manifest(config_of(tmp_path), arch)
-    shares = [FrozenShare(tensors, rank, 3) for rank in range(3)]
+    shares = [FrozenShards(tensors, rank, 3) for rank in range(3)]
     sent = [matrix for share in shares for matrices in share.matrices.values() for matrix in matrices]
     flat = [torch.cat([one.flatten() for one in side]).sort().values for side in (sent, map(stored.get, own))]
     assert torch.equal(*flat) and len(flat[0]) == head_parameters(tmp_path)

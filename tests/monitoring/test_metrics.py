@@ -11,8 +11,9 @@ from megarl.algorithms.mismatch import add_mismatch, mismatch_metrics
 from megarl.algorithms.recipe import Recipe
 from megarl.algorithms.recipes import RECIPES
 from megarl.algorithms.reductions import QUANTILE_ERROR, Sums
-from megarl.batch import Batch, Credit, Kept
-from megarl.data.batches.batching import Rules, Share, Update, make_plan
+from megarl.batch import Batch, Credit
+from megarl.data.batches.batching import RankMinibatch, Rules, Update, make_plan
+from megarl.data.batches.samples import SelectedSamples
 from megarl.monitoring.metrics import evaluation_metrics, gradient_metrics, sample_metrics, update_metrics
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup
 
@@ -44,12 +45,12 @@ GROUPS = [
 
 
 def plan_of(groups, credit):
-    return make_plan(Kept(groups, credit), Rules(1, 1000))
+    return make_plan(SelectedSamples(groups, credit), Rules(1, 1000))
 
 
 def test_tokens_with_a_gradient_are_those_of_an_advantage_unless_the_loss_has_another_term():
     keep = torch.tensor([True, True, True, True, False, False, False, False])
-    kept = Kept(GROUPS, Credit(keep, torch.tensor([0.0, 0, 1, -1, 0, 0, 0, 0])))
+    kept = SelectedSamples(GROUPS, Credit(keep, torch.tensor([0.0, 0, 1, -1, 0, 0, 0, 0])))
     assert gradient_metrics(Recipe.named("grpo"), kept) == {"tokens/gradient": 3 + 5}
     assert gradient_metrics(Recipe.named("grpo", kl_coef=0.1), kept) == {"tokens/gradient": 2 + 4 + 3 + 5}
 
@@ -159,7 +160,7 @@ def minibatch(advantages, old_ratio=None, ref=None, **given):
 
 
 def update(batch, entropy, loss=0.0, grad_norm=0.0, lr=0.0, **critic):
-    share = Share(batch, [list(range(len(batch)))])
+    share = RankMinibatch(batch, [list(range(len(batch)))])
     return Update(share, torch.zeros(len(entropy)), torch.tensor(entropy), loss, grad_norm, lr, **critic)
 
 

@@ -7,7 +7,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from megarl.batch import Batch
-from megarl.data.batches.batching import Share
+from megarl.data.batches.batching import RankMinibatch
 from megarl.data.batches.packing import lay_out, segment_positions
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS, gpu_named, update_flop
@@ -40,7 +40,7 @@ def test_operations_are_those_that_torch_counts_in_transformers_model(qwen3, fro
         model(inputs_embeds=inputs, logits_to_keep=60).logits.sum().backward()
     counted = counter.get_flop_counts()["Global"]
     causal = counted[torch.ops.aten.bmm] * 101 / 200  # eager attention also computes what is masked
-    found = update_flop(arch, Share(batch_of((0, 41, 60)), [[0]]), frozen)
+    found = update_flop(arch, RankMinibatch(batch_of((0, 41, 60)), [[0]]), frozen)
     assert found == pytest.approx(counted[torch.ops.aten.mm] + causal, rel=0.01)  # norms are no products
 
 
@@ -50,7 +50,7 @@ def test_the_tokens_that_micro_batches_hold_count_with_what_each_sees(qwen3, sha
     arch = architecture(read_hf_config(qwen3))
     arch = replace(arch, window=window, windowed=(bool(window),) * arch.num_layers)
     batch = batch_of((0, 9, 2), (0, 9, 5), (0, 9, 1), (1, 3, 7), (1, 3, 2), (1, 3, 4))
-    share = Share(batch, [[0, 1], [2, 3, 4]], share_prompts)  # the last sequence was rejected
+    share = RankMinibatch(batch, [[0, 1], [2, 3, 4]], share_prompts)  # the last sequence was rejected
     micros = lay_out(share, True, 1, False, 1)
     seen = 1 + torch.cat([segment_positions(micro.cu_seqlens, micro.prefix) for micro in micros])
     attention = int(seen.clamp(max=window or 99).sum()) * 2 * arch.num_layers * arch.num_attention_heads * arch.head_dim
@@ -59,7 +59,7 @@ def test_the_tokens_that_micro_batches_hold_count_with_what_each_sees(qwen3, sha
 
 
 def test_a_rank_without_sequences_has_no_operations(qwen3):
-    nothing = Share(batch_of((0, 3, 2)).between(0, 0), [[]], share_prompts=True)
+    nothing = RankMinibatch(batch_of((0, 3, 2)).between(0, 0), [[]], share_prompts=True)
     assert update_flop(architecture(read_hf_config(qwen3)), nothing) == 0
 
 

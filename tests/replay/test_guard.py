@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 
 from megarl.config import parse_config
-from megarl.learner.agreement import Mismatch, MismatchError, Probe, mismatch_limit
+from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
-from megarl.loop.guard import EngineGuard, Suspicion
+from megarl.learner.mismatch_limits import Mismatch, MismatchError, mismatch_limit
+from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
 from megarl.models.weights import manifest
-from megarl.rollout.controller import LARGER_PROBE
+from megarl.rollout.controller import LARGER_PROBE_PROMPTS
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.types import Prompt, Rollout, SampleGroup
@@ -38,7 +39,7 @@ class Checked:
         for _ in range(10):
             try:
                 return self.guard.judge(attempt(), LIMIT)
-            except Suspicion as suspicion:
+            except SuspectedMismatch as suspicion:
                 self.guard.resolve(suspicion, DENSE, None)
         raise AssertionError("the step never ends")
 
@@ -106,7 +107,7 @@ def served(model, mesh, folder, temperature=1.0):
 def test_2000_probes_of_a_top_2_moe_in_bf16_stop_nothing(qwen3_5_moe_text, mesh, tmp_path, without_torchvision):
     """Each is a prompt with four responses of eight tokens. They are sampled and scored at once, each as an engine."""
     with served(qwen3_5_moe_text, mesh, tmp_path) as (_, _, measured):
-        probes, checked = measured(2000, 4, apart=True), Checked(lambda: measured(LARGER_PROBE, 1, apart=False))
+        probes, checked = measured(2000, 4, apart=True), Checked(lambda: measured(LARGER_PROBE_PROMPTS, 1, apart=False))
         means = np.array([mismatch.mean for mismatch in probes.values()])
         over = (means > LIMIT).sum()
         print(f"{over} of {len(probes)} probes are over the limit; mean {means.mean():.3f}, largest {means.max():.2f}")
@@ -124,11 +125,11 @@ def test_at_a_low_temperature_rounding_passes_and_a_wrong_tensor_is_found(
 ):
     with served(qwen3_5_moe_text, mesh, tmp_path, temperature) as (learner, pool, measured):
         limit, weights = mismatch_limit(learner.config), {name: one.clone() for name, one in learner.hf_weights()}
-        right = [measured(LARGER_PROBE, 1, apart=False)[0].mean for _ in range(5)]
+        right = [measured(LARGER_PROBE_PROMPTS, 1, apart=False)[0].mean for _ in range(5)]
         wrong = {}
         for version, end in enumerate(("out_proj.weight", "o_proj.weight", "shared_expert.down_proj.weight"), 1):
             name = next(name for name in weights if name.endswith(end))
             pool.update_weights(iter((weights | {name: weights[name].roll(1, 0)}).items()), version)
-            wrong[name] = measured(LARGER_PROBE, 1, apart=False)[0].mean
+            wrong[name] = measured(LARGER_PROBE_PROMPTS, 1, apart=False)[0].mean
     print(f"limit {limit:g}; right {right}; wrong {wrong}")
     assert max(right) < limit < min(wrong.values())

@@ -12,7 +12,7 @@ from megarl.replay.page import page, section
 from megarl.replay.results import Gradient, Replayed, Traced
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.graded import read_graded, write_graded
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import Journal
 from megarl.run.incidents import Incident, checkpoint_of, forget_incidents, incidents_of, spared_for_replay
 from megarl.types import Prompt, RewardStatus, Rollout, SampleGroup, UserError
 
@@ -33,7 +33,7 @@ def prompt(name="p"):
 
 
 def test_a_step_is_read_as_it_was_graded_also_after_its_engine_is_forgotten(tmp_path):
-    kept, folder = KeptResponses(tmp_path, print), tmp_path / "rollouts"
+    kept, folder = Journal(tmp_path, print), tmp_path / "rollouts"
     requests = [Request([1], seed, 0) for seed in range(4)]
     kept.of(requests, 1)
     for request in requests:

@@ -13,9 +13,10 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megarl.config import parse_config
-from megarl.learner.agreement import MismatchError, Probe
+from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
-from megarl.loop.guard import EngineGuard, Suspicion
+from megarl.learner.mismatch_limits import MismatchError
+from megarl.loop.guard import EngineGuard, SuspectedMismatch
 from megarl.models.family import read_hf_config
 from megarl.types import Prompt, Rollout, Sample, SampleGroup
 
@@ -89,10 +90,10 @@ def guarded(learner, groups):
     for _ in range(3):
         try:
             Probe(learner.config, learner, Rollout(groups), judge=guard.judge)
-        except Suspicion as suspicion:
+        except SuspectedMismatch as suspicion:
             guard.resolve(suspicion, learner, Rollout(groups))
         else:
-            with pytest.raises(Suspicion):  # the next step is judged on its own
+            with pytest.raises(SuspectedMismatch):  # the next step is judged on its own
                 Probe(learner.config, learner, Rollout(groups), judge=guard.judge)
             return [call.args[0] for call in job.log.say.call_args_list]
     raise AssertionError("the step never ends")

@@ -124,7 +124,7 @@ def test_what_ranks_pack_is_what_workers_read_within_the_limit(colocated):
     for number in range(len(plan.rounds)):
         now = {endpoint: own[number] for endpoint, own in steps.items()}
         for endpoint, step in now.items():
-            inbox, at = {one.offset: one[:2] for one in step.own}, 0
+            inbox, at = {one.offset: one[:2] for one in step.local_slices}, 0
             for rank, sender in now.items():
                 first, size = sum(n for to, n in sender.sends.items() if to < endpoint), sender.sends.get(endpoint, 0)
                 assert step.receives.get(rank, 0) == size and (step.exchanges or not size)

@@ -13,10 +13,11 @@ from chat_templates import TEMPLATES, tokenizer_for
 from openai import AsyncOpenAI, BadRequestError
 from served_episodes import ASKED, play_here
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import parse_config
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
 from megarl.data.batches.batching import Rules, make_plan
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.templates import Unwritable, render
 from megarl.environments import OutOfTokens, chat_endpoint
 from megarl.grammar_masks import packed
@@ -351,7 +352,7 @@ def test_branches_are_shared_where_only_they_may_be_and_else_an_oversized_episod
     def plan(played, share):
         prompt = Prompt("p", "", np.array(played.prompt_ids, np.int32), "", "x")
         group = SampleGroup(prompt, [played.response.as_sample(i) for i in range(2)])
-        kept = Kept([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
+        kept = SelectedSamples([group], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
         return make_plan(kept, Rules(1, 2 * len(played.prompt_ids) + 50, share_prompts=share))
 
     tree, line = Played(play), Played(once)

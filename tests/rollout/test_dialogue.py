@@ -10,10 +10,11 @@ import pytest
 import torch
 from chat_templates import EMPTY_CHANNEL, FAMILIES, TEMPLATES, families, tokenizer_for
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config.sections import Config, DataConfig, EnvironmentConfig, ModelConfig
-from megarl.data.batches.batching import Deal, Rules, make_plan
+from megarl.data.batches.batching import RankBatch, Rules, make_plan
 from megarl.data.batches.packing import lay_out
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.templates import Unwritable, render
 from megarl.environments.messages import Over
 from megarl.rollout.decoding import Reader
@@ -168,12 +169,16 @@ def test_the_learner_reads_what_the_engine_read_and_predicts_what_it_sampled(sys
         assert system in context and "12<|end|>" in context
         samples.append(episode.as_sample())
         expected.append((context + "13", episode.sampled))
-    kept = Kept([SampleGroup(episode.prompt, samples)], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2)))
+    kept = SelectedSamples(
+        [SampleGroup(episode.prompt, samples)], Credit(torch.ones(2, dtype=torch.bool), torch.ones(2))
+    )
     plan = make_plan(kept, Rules(1, 10_000, share_prompts=True))
     assert plan.share_prompts and plan.tokens < plan.unshared_tokens
-    assert list(lay_out(Deal(plan, 0, kept.select(plan.numbers(0)).batch()).whole(), packing=True))
+    assert list(lay_out(RankBatch(plan, 0, kept.select(plan.numbers(0)).batch()).whole(), packing=True))
     for i, (read, sampled) in enumerate(expected):
-        share = Deal(make_plan(batch := kept.select(torch.tensor([i])).batch(), Rules(1, 10_000)), 0, batch).whole()
+        share = RankBatch(
+            make_plan(batch := kept.select(torch.tensor([i])).batch(), Rules(1, 10_000)), 0, batch
+        ).whole()
         (micro,) = lay_out(share, packing=True)
         assert tokenizer.decode(micro.inputs[0]) == read
         assert micro.targets[micro.of_token(batch.mask) > 0].tolist() == sampled

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import parse_config
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.prompts import load_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
@@ -238,9 +239,9 @@ def test_what_the_policy_sampled_is_learned_and_what_the_environment_said_is_rea
         assert (sample.weight_versions == 3).all()
         assert sample.extracted is None or sample.extracted in last  # what is judged is the policy's last turn
 
-    kept = Kept(groups, Credit(torch.ones(1000, dtype=torch.bool), torch.ones(1000)))
+    kept = SelectedSamples(groups, Credit(torch.ones(1000, dtype=torch.bool), torch.ones(1000)))
     batch = kept.select(torch.arange(1000)).batch()
-    assert int(batch.mask.sum()) == sum(sample.own_tokens for sample in samples) == int(batch.response_tokens.sum())
+    assert int(batch.mask.sum()) == sum(sample.sampled_tokens for sample in samples) == int(batch.response_tokens.sum())
     for mask, sample in zip(batch.mask.split(batch.lengths.tolist()), samples, strict=True):
         assert np.array_equal(mask[-len(sample.response_ids) :] > 0, sample.sampled)
 
@@ -266,7 +267,7 @@ def test_the_environments_score_is_the_reward(sampler, prompts):
     assert {sample.reward for group in additions for sample in group.samples} == {1.0}
     assert all(sample.correct for group in additions for sample in group.samples)
     rest = [sample for group in (third, fourth) for sample in group.samples]  # of episodes in which nobody spoke
-    assert {(sample.status, sample.own_tokens) for sample in rest} == {(RewardStatus.ERROR, 0)}
+    assert {(sample.status, sample.sampled_tokens) for sample in rest} == {(RewardStatus.ERROR, 0)}
     check_staleness(Rollout([third, fourth]), step=3, most=0)  # they are of the weights that were there
 
 

@@ -7,8 +7,8 @@ import pytest
 from test_rounds import Steps, letters
 from test_selection import config_of, folder, function, prompt, sample  # noqa: F401, the fixture
 
-from megarl.batch import Kept
 from megarl.data.batches.batching import Rules, make_plan
+from megarl.data.batches.samples import SelectedSamples
 from megarl.data.tokenizer import load_tokenizer
 from megarl.monitoring.metrics import added_metrics, sample_metrics
 from megarl.planner.step_time import Lengths, sampled_responses
@@ -55,7 +55,7 @@ def test_a_rescued_group_is_learned_from_and_stays_all_wrong_in_the_metrics(toke
     assert [(s.index, s.off_policy) for s in rollout.groups[0].added] == [(4, True), (5, False)]
     credit = credit_step(config, rollout, 0)
     assert credit.advantages.tolist() == [-1, -1, -1, -1, 1, 1] * 3
-    metrics = sample_metrics(rollout, make_plan(Kept(rollout.groups, credit), Rules(1, 1000)), 0)
+    metrics = sample_metrics(rollout, make_plan(SelectedSamples(rollout.groups, credit), Rules(1, 1000)), 0)
     counts = [metrics[name] for name in ("reward/pass_rate", "groups/all_wrong", "samples/generated", "samples/kept")]
     assert counts == [0, 1, 15, 18]
     assert added_metrics(rollout) == {"added/groups": 1, "added/samples": 6, "added/skipped": 0, "added/correct": 1}
@@ -65,7 +65,7 @@ def test_a_rescued_group_is_learned_from_and_stays_all_wrong_in_the_metrics(toke
 def test_a_resampled_response_is_trained_under_the_prompt_that_the_hook_chooses(tokenizer, under_original):
     recipe = {"name": "grpo", "group_hook": hook(f"lambda: Resample('1+2=', under_original={under_original})")}
     config, rollout = rescued(tokenizer, recipe, "wwww")
-    batch = Kept(rollout.groups, credit_step(config, rollout, 0)).select(np.array([4])).batch()
+    batch = SelectedSamples(rollout.groups, credit_step(config, rollout, 0)).select(np.array([4])).batch()
     assert batch.tokens[:-2].tolist() == ([0] if under_original else tokenizer("1+2=")["input_ids"])
     assert batch.mask.sum() == 2 and batch.drawn_mask.sum() == 0
 

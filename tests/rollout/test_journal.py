@@ -10,13 +10,13 @@ import pytest
 import xxhash
 
 from megarl.rollout import journal
-from megarl.rollout.engines.messages import FIRST, Request, Response
+from megarl.rollout.engines.messages import NO_STEP, Request, Response
 from megarl.rollout.graded import recorded_verdicts, write_graded
-from megarl.rollout.journal import HEAD, KeptResponses
+from megarl.rollout.journal import HEAD, Journal
 from megarl.types import Prompt, RewardStatus, Rollout, SampleGroup
 
 GROUP = 2
-REQUESTS = [Request([1, 2, i // GROUP], seed=100 + i, due=4) for i in range(6)]
+REQUESTS = [Request([1, 2, i // GROUP], seed=100 + i, step=4) for i in range(6)]
 
 
 def response(i: int) -> Response:
@@ -33,7 +33,7 @@ def same(one: Response, other: Response) -> bool:
 @pytest.fixture
 def killed(tmp_path):
     """A run folder in which all but the third response arrived before the end."""
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     assert kept.of(REQUESTS, GROUP) == {}
     for i in (5, 0, 1, 3, 4):
         kept.keep(REQUESTS[i], response(i))
@@ -41,42 +41,42 @@ def killed(tmp_path):
 
 
 def test_finished_groups_are_there_again_and_the_rest_is_asked_for(killed):
-    found = KeptResponses(killed, print).of(REQUESTS, GROUP)
+    found = Journal(killed, print).of(REQUESTS, GROUP)
     assert sorted(found) == [0, 1, 4, 5]
     assert all(same(found[i], response(i)) for i in found)
 
 
 def test_routes_keep_their_shape(tmp_path):
-    kept, routes = KeptResponses(tmp_path, print), np.arange(24, dtype=np.uint8).reshape(3, 4, 2)
+    kept, routes = Journal(tmp_path, print), np.arange(24, dtype=np.uint8).reshape(3, 4, 2)
     kept.of(REQUESTS[:1], 1)
     kept.keep(REQUESTS[0], replace(response(0), routes=routes))
-    assert np.array_equal(KeptResponses(tmp_path, print).of(REQUESTS[:1], 1)[0].routes, routes)
+    assert np.array_equal(Journal(tmp_path, print).of(REQUESTS[:1], 1)[0].routes, routes)
 
 
 def test_what_was_cut_off_or_damaged_is_asked_for_and_what_follows_is_kept(killed):
     (file,) = (killed / "rollouts").iterdir()
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
-    assert sorted(KeptResponses(killed, print).of(REQUESTS, GROUP)) == [0, 1]
+    assert sorted(Journal(killed, print).of(REQUESTS, GROUP)) == [0, 1]
     damaged = bytearray(whole)
     damaged[len(whole) // 2] ^= 1
     file.write_bytes(damaged)
-    kept = KeptResponses(killed, print)
+    kept = Journal(killed, print)
     found = kept.of(REQUESTS, GROUP)
     assert len(found) < 4 and all(same(found[i], response(i)) for i in found)
     for i in set(range(6)) - set(found):
         kept.keep(REQUESTS[i], response(i))
-    assert sorted(KeptResponses(killed, print).of(REQUESTS, GROUP)) == [*range(6)]
+    assert sorted(Journal(killed, print).of(REQUESTS, GROUP)) == [*range(6)]
 
 
 def test_they_go_once_a_checkpoint_is_behind_them(killed):
-    kept = KeptResponses(killed, print)
-    kept.of([Request([1], seed=1, due=5)], 1)
+    kept = Journal(killed, print)
+    kept.of([Request([1], seed=1, step=5)], 1)
     checkpoint = killed / "checkpoints/step_000005"
     checkpoint.mkdir(parents=True)
     (checkpoint / "metadata.json").write_text("{}")
     (checkpoint / "state.json").write_text('{"step": 5}')
-    kept.of([Request([1], seed=1, due=6)], 1)
+    kept.of([Request([1], seed=1, step=6)], 1)
     assert sorted(file.name for file in (killed / "rollouts").iterdir()) == ["step_000006", "step_000007"]
     checkpoint.rename(checkpoint.with_name("step_000007"))
     (checkpoint.with_name("step_000007") / "state.json").write_text('{"step": 7}')
@@ -87,10 +87,10 @@ def test_they_go_once_a_checkpoint_is_behind_them(killed):
 def sampled(step: int, version: int) -> tuple[Request, Response]:
     given = response(2)
     given.weight_versions[:] = version
-    return Request([1], seed=step, due=step), given
+    return Request([1], seed=step, step=step), given
 
 
-def learn(kept: KeptResponses, steps: range, ahead: int = 0) -> dict[int, bool]:
+def learn(kept: Journal, steps: range, ahead: int = 0) -> dict[int, bool]:
     """Step -> whether its response was there, and needn't be generated; as a run takes them."""
     found = {}
     for step in steps:
@@ -103,38 +103,38 @@ def learn(kept: KeptResponses, steps: range, ahead: int = 0) -> dict[int, bool]:
 
 
 def test_what_other_weights_have_sampled_is_not_learned_from(tmp_path):
-    learn(KeptResponses(tmp_path, print), range(5, 9))
-    assert learn(KeptResponses(tmp_path, print), range(5, 10)) == {5: True, 6: True, 7: True, 8: True, 9: False}
+    learn(Journal(tmp_path, print), range(5, 9))
+    assert learn(Journal(tmp_path, print), range(5, 10)) == {5: True, 6: True, 7: True, 8: True, 9: False}
     (tmp_path / "rollouts/step_000008").unlink()  # step 7: from there on the weights may be others
     (tmp_path / "rollouts/whole_000008").unlink()
-    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: False, 8: False}
+    assert learn(Journal(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: False, 8: False}
     # Updates are passed over now, which were not: the first step's weights alone are the same.
-    passing_over = KeptResponses(tmp_path, print, learns_from_spikes=False)
+    passing_over = Journal(tmp_path, print, learns_from_spikes=False)
     assert learn(passing_over, range(5, 8)) == {5: True, 6: False, 7: False}
-    kept = KeptResponses(tmp_path, print, learns_from_spikes=False)
+    kept = Journal(tmp_path, print, learns_from_spikes=False)
     kept.forget_all()
     assert learn(kept, range(5, 6)) == {5: False}
 
 
 def test_where_an_environment_was_down_it_is_asked_again_and_what_follows_is_other_weights(tmp_path):
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     for step in range(5, 9):
         request, answer = sampled(step, step)
         kept.of([request], 1)
         kept.keep(request, replace(answer, failure="no connection") if step == 6 else answer)
         kept.complete(step)
-    assert learn(KeptResponses(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
-    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: True, 8: False}
+    assert learn(Journal(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
+    assert learn(Journal(tmp_path, print), range(5, 9)) == {5: True, 6: True, 7: True, 8: False}
 
 
 def test_where_the_verifier_was_down_what_follows_is_other_weights(tmp_path):
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     for step in range(5, 9):
         request, answer = sampled(step, step)
         kept.of([request], 1)
         kept.keep(request, answer)
         kept.complete(step, ["error" if step == 6 else "correct"])
-    again, found = KeptResponses(tmp_path, print), {}
+    again, found = Journal(tmp_path, print), {}
     for step in range(5, 9):
         found[step] = bool(again.of([sampled(step, step)[0]], 1))
         again.complete(step, ["correct"])
@@ -142,7 +142,7 @@ def test_where_the_verifier_was_down_what_follows_is_other_weights(tmp_path):
 
 
 def test_generated_ahead_by_common_weights_it_is_as_good(tmp_path):
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     learn(kept, range(5, 7), ahead=2)
     for step in (7, 8):  # asked for, and not learned from before the end
         request, answer = sampled(step, step - 2)
@@ -150,21 +150,21 @@ def test_generated_ahead_by_common_weights_it_is_as_good(tmp_path):
         kept.keep(request, answer)
     shutil.copytree(tmp_path / "rollouts", tmp_path / "killed/rollouts")
     kept.complete(7)  # so step 6 has checked its engines
-    again = KeptResponses(tmp_path, print)
+    again = Journal(tmp_path, print)
     assert learn(again, range(5, 10), ahead=2) == {5: True, 6: True, 7: True, 8: True, 9: False}
-    again = KeptResponses(tmp_path / "killed", print)
+    again = Journal(tmp_path / "killed", print)
     assert learn(again, range(5, 10), ahead=2) == {5: True, 6: True, 7: True, 8: False, 9: False}
 
 
 def test_skipping_other_prompts_gives_other_weights(tmp_path):
-    learn(KeptResponses(tmp_path, print, skipped=["a"]), range(5, 8))
-    assert learn(KeptResponses(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
+    learn(Journal(tmp_path, print, skipped=["a"]), range(5, 8))
+    assert learn(Journal(tmp_path, print), range(5, 8)) == {5: True, 6: False, 7: False}
 
 
 @pytest.mark.parametrize(("most_bytes", "kept_steps"), [(2**31, 60), (100, 51)])
 def test_only_a_large_journal_drops_steps_before_a_checkpoint(tmp_path, monkeypatch, most_bytes, kept_steps):
     monkeypatch.setattr("megarl.rollout.journal.MOST_BYTES", most_bytes)
-    learn(KeptResponses(tmp_path, print), range(60))
+    learn(Journal(tmp_path, print), range(60))
     assert len([*tmp_path.glob("rollouts/step_*")]) == kept_steps
 
 
@@ -174,16 +174,16 @@ def test_a_large_journal_stays_whole_until_the_next_checkpoint_is_there(tmp_path
     more = {"saves by time": math.inf, "samples ahead": 9}.get(why, 0)
     if not more:
         (tmp_path / "checkpoints/step_000050.partial").mkdir(parents=True)
-    learn(KeptResponses(tmp_path, print, more_steps=more), range(60))
+    learn(Journal(tmp_path, print, more_steps=more), range(60))
     shutil.rmtree(tmp_path / "checkpoints", ignore_errors=True)
-    assert all(learn(KeptResponses(tmp_path, print), range(60)).values())
+    assert all(learn(Journal(tmp_path, print), range(60)).values())
     assert (tmp_path / "rollouts/step_000001").exists()
 
 
 def test_a_complete_step_that_has_lost_responses_gives_other_weights(tmp_path):
-    learn(KeptResponses(tmp_path, print), range(5, 9))
+    learn(Journal(tmp_path, print), range(5, 9))
     (tmp_path / "rollouts/step_000007").write_bytes(b"")  # the same verdicts may follow
-    assert learn(KeptResponses(tmp_path, print), range(5, 9)) == {5: True, 6: False, 7: False, 8: False}
+    assert learn(Journal(tmp_path, print), range(5, 9)) == {5: True, 6: False, 7: False, 8: False}
 
 
 @pytest.mark.parametrize("learns_from_spikes", [True, False])
@@ -191,7 +191,7 @@ def test_a_resume_reads_its_first_step_and_the_last_whatever_lies_between(tmp_pa
     decode, read, counts = journal._decode, [], []
     monkeypatch.setattr(journal, "_decode", lambda content: read.append(content) or decode(content))
     for steps in (3, 30):
-        kept = KeptResponses(tmp_path / str(steps), print)
+        kept = Journal(tmp_path / str(steps), print)
         for step in range(steps):
             request, answer = sampled(step, step)
             kept.of([request], 1)
@@ -199,9 +199,7 @@ def test_a_resume_reads_its_first_step_and_the_last_whatever_lies_between(tmp_pa
                 kept.keep(replace(request, seed=seed), answer)
             kept.complete(step)
         read.clear()
-        assert KeptResponses(tmp_path / str(steps), print, learns_from_spikes=learns_from_spikes).of(
-            [sampled(0, 0)[0]], 1
-        )
+        assert Journal(tmp_path / str(steps), print, learns_from_spikes=learns_from_spikes).of([sampled(0, 0)[0]], 1)
         counts.append(len(read))
     assert counts[1] < 1.1 * counts[0]
 
@@ -236,7 +234,7 @@ def test_a_step_is_graded_again_if_the_verifier_was_down_or_its_record_is_cut_of
 
 
 def test_an_evaluation_keeps_nothing(tmp_path):
-    kept, request = KeptResponses(tmp_path, print), Request([1], seed=1, due=FIRST)
+    kept, request = Journal(tmp_path, print), Request([1], seed=1, step=NO_STEP)
     assert kept.of([request], 1) == {}
     kept.keep(request, response(1))
     assert not (tmp_path / "rollouts").exists()
@@ -244,11 +242,11 @@ def test_an_evaluation_keeps_nothing(tmp_path):
 
 def test_every_field_of_a_response_is_kept_with_its_type(tmp_path):
     episode = replace(response(2), sampled=np.array([True, False, True]), score=np.float32(0.1), failure="é\n")
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     kept.of(REQUESTS, 1)
     for request, sent in zip(REQUESTS, (episode, response(1), response(-1)), strict=False):
         kept.keep(request, sent)
-    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    found = Journal(tmp_path, print).of(REQUESTS, 1)
     assert repr(found[0]) == repr(replace(episode, score=float(episode.score))) and len(found[2].token_ids) == 0
     assert b"megarl.rollout" not in (tmp_path / "rollouts/step_000005").read_bytes()
 
@@ -264,7 +262,7 @@ def test_records_of_earlier_versions_are_read_but_code_in_them_is_not_run(tmp_pa
     (tmp_path / "rollouts").mkdir()
     records = (HEAD.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content for content in contents)
     (tmp_path / "rollouts/step_000005").write_bytes(b"".join(records))
-    found = KeptResponses(tmp_path, print).of(REQUESTS, 1)
+    found = Journal(tmp_path, print).of(REQUESTS, 1)
     assert sorted(found) == [0, 1] and same(found[1], response(1)) and not (tmp_path / "ran").exists()
 
 
@@ -272,8 +270,8 @@ def test_a_users_files_among_them_stay(killed):
     planted = [killed / "rollouts" / name for name in ("notes_1", "step_best", "whole_9", "step_000001.bak", "a_b")]
     for file in planted:
         file.write_text("mine")
-    kept = KeptResponses(killed, print)
-    kept.of([Request([1], seed=1, due=99)], 1)
+    kept = Journal(killed, print)
+    kept.of([Request([1], seed=1, step=99)], 1)
     kept.close()
     kept.forget_all()
     assert {file: file.read_text() for file in (killed / "rollouts").iterdir()} == dict.fromkeys(planted, "mine")
@@ -283,18 +281,18 @@ def test_a_users_files_among_them_stay(killed):
 def test_a_failed_group_that_is_asked_for_alone_is_played_again_only_if_most_of_its_step_failed(
     tmp_path, failed, reused
 ):
-    kept = KeptResponses(tmp_path, print)
+    kept = Journal(tmp_path, print)
     kept.of(REQUESTS, GROUP)
     for i, request in enumerate(REQUESTS):
         kept.keep(request, replace(response(i), failure="no sandbox" if i < failed else None))
-    assert sorted(KeptResponses(tmp_path, print).of(REQUESTS[:GROUP], GROUP, by_prompt=True)) == reused
+    assert sorted(Journal(tmp_path, print).of(REQUESTS[:GROUP], GROUP, by_prompt=True)) == reused
 
 
 def test_a_full_disk_is_reported_once_for_a_step_that_asks_group_by_group(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    kept = KeptResponses(tmp_path, (said := []).append)
+    kept = Journal(tmp_path, (said := []).append)
     with monkeypatch.context() as patched:
         patched.setattr(journal, "record_of", full)
         for request in REQUESTS:
@@ -302,6 +300,6 @@ def test_a_full_disk_is_reported_once_for_a_step_that_asks_group_by_group(tmp_pa
             kept.keep(request, response(0))
     kept.complete(4)
     assert len(said) == 1 and "No space" in said[0] and not [*tmp_path.glob("rollouts/whole_*")]
-    kept.of([later := replace(REQUESTS[0], due=5)], 1)
+    kept.of([later := replace(REQUESTS[0], step=5)], 1)
     kept.keep(later, response(0))
     assert (tmp_path / "rollouts/step_000006").stat().st_size

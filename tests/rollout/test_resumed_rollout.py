@@ -11,7 +11,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.weights import manifest
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import Journal
 from megarl.rollout.sampler import Sampler, training_sampling
 
 pytestmark = [pytest.mark.full, pytest.mark.processes]
@@ -46,15 +46,15 @@ def test_a_bitwise_run_samples_an_unfinished_batch_whole_and_others_only_the_res
         return responses
 
     def sample(run):
-        monkeypatch.setattr(sampler, "kept", KeptResponses(run, print))
-        groups = sampler.pool.run(sampler.sample(prompts, GROUP, training_sampling(config), ("test",), due=0))
+        monkeypatch.setattr(sampler, "kept", Journal(run, print))
+        groups = sampler.pool.run(sampler.sample(prompts, GROUP, training_sampling(config), ("test",), step=0))
         return np.concatenate([sample.rollout_logprobs for group in groups for sample in group.samples])
 
     monkeypatch.setattr(sampler.pool, "generate", recorded)
     monkeypatch.setattr(sampler, "config", config)
     whole = sample(tmp_path / "whole")
     ((requests, responses),) = batches
-    journal = KeptResponses(tmp_path / "killed", print)
+    journal = Journal(tmp_path / "killed", print)
     journal.of(requests, GROUP)
     for request, response in zip(requests[:kept], responses, strict=False):
         journal.keep(request, response)

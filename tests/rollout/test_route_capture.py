@@ -95,7 +95,7 @@ def check(glm4_moe):
 
 def test_routes_are_right_for_cached_prompts_and_preempted_responses(sampler, check):
     prompts = np.random.default_rng(0).integers(2, 50, (4, 60)).tolist()
-    requests = [Request(prompt, seed, due=0) for seed, prompt in enumerate([*prompts, prompts[-1], prompts[-1]])]
+    requests = [Request(prompt, seed, step=0) for seed, prompt in enumerate([*prompts, prompts[-1], prompts[-1]])]
     sampler.pool.take_metrics()
     responses = sampler.pool.run(sampler.pool.generate(requests, SAMPLING))
     for request, response in zip(requests, responses, strict=True):
@@ -110,7 +110,7 @@ def test_routes_are_right_for_cached_prompts_and_preempted_responses(sampler, ch
 
 def test_an_episode_has_the_routes_of_all_tokens_up_to_its_last_turn(sampler, check):
     prompts = load_prompts(sampler.config.data, "train", load_tokenizer(sampler.config.model.path)).prompts[:2]
-    for group in sampler.pool.run(sampler.sample(prompts, 2, SAMPLING, ("step", 1), due=1)):
+    for group in sampler.pool.run(sampler.sample(prompts, 2, SAMPLING, ("step", 1), step=1)):
         for sample in group.samples:
             assert len(sample.routes) == len(group.prompt.token_ids) + np.flatnonzero(sample.sampled)[-1]
             check(group.prompt.token_ids, sample.response_ids, sample.routes)

@@ -13,8 +13,8 @@ import torch
 from test_rounds import Steps, contents, every_third_is_mixed, resampling
 
 from megarl.algorithms.custom import check_own
-from megarl.batch import Kept
 from megarl.config import parse_config
+from megarl.data.batches.samples import SelectedSamples
 from megarl.preflight.functions import check_turn_rewards, try_functions
 from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.graded import read_graded, write_graded
@@ -93,10 +93,10 @@ def test_advantages_of_tokens_reach_the_tokens_that_the_policy_sampled_even_if_t
     name = function("lambda token_ids: [ids - 1.5 for ids in token_ids]")
     config = config_of(advantage=name, reward_coef=2.0, advantage_clip=2.5)
     rollout = rollout_of([sample("wrong"), sample("error"), sample("correct", sampled=np.array([1, 0, 1, 1], bool))])
-    kept = Kept(rollout.groups, credit_step(config, rollout, 0))
+    kept = SelectedSamples(rollout.groups, credit_step(config, rollout, 0))
     batch = kept.select(torch.tensor([1, 0])).batch()
     assert (batch.advantages * batch.mask).tolist() == [0, 0, -2.5, 0, 1, 2.5, 0, 0, -2.5, -1, 1, 2.5]
-    assert kept.teaches.all()
+    assert kept.has_advantage.all()
 
 
 def test_gdpo_normalises_each_term_within_its_group():

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from megarl.learner.agreement import MismatchError
+from megarl.learner.mismatch_limits import MismatchError
 from megarl.learner.trainable import Diverged
 from megarl.monitoring.alarms import Spike
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError, WrongWeights

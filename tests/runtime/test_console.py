@@ -4,7 +4,7 @@ from rich.table import Table
 from rich.text import Text
 
 from megarl.runtime.console import PlainConsole
-from megarl.runtime.distributed.rank import say_last_words
+from megarl.runtime.distributed.rank import report_error
 
 ODD, SHOWN = "\x1b[31m14 :smile: [bold]\x9b\u202e", r"\x1b[31m14 :smile: [bold]\x9b\u202e"
 
@@ -19,7 +19,7 @@ def test_a_console_reads_no_markup_in_lines_titles_or_cells(capsys):
 
 
 def test_an_error_is_escaped_and_of_limited_size(capsys):
-    say_last_words(f"{ODD}\n{'x' * 10**6}" + "\nmore" * 1000, f"ValueError: {ODD}\n")
+    report_error(f"{ODD}\n{'x' * 10**6}" + "\nmore" * 1000, f"ValueError: {ODD}\n")
     lines = capsys.readouterr().err.splitlines()
     assert lines[:2] == [f"ValueError: {SHOWN}", f"megarl: error: {SHOWN}"]
     assert len(lines[2]) < 2100 and lines[-1] == "megarl: error: and 962 more"

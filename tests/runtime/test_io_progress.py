@@ -10,7 +10,7 @@ from megarl.runtime.io_progress import FIRST_BYTES, Pace, writes_are_progress
 def test_a_file_that_is_filled_is_progress_and_one_that_stands_still_is_not(tmp_path, monkeypatch):
     beats, looks, footprint = [], [], io_progress.footprint
     monkeypatch.setattr(io_progress, "LOOK_SECONDS", 0.001)
-    monkeypatch.setattr(io_progress, "get_on", lambda: beats.append(1))
+    monkeypatch.setattr(io_progress, "report_progress", lambda: beats.append(1))
     monkeypatch.setattr(io_progress, "footprint", lambda files: looks.append(1) or footprint(files))
 
     def beats_after_some_looks():

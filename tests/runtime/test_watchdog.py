@@ -27,7 +27,7 @@ if "HUNG_DISK" in os.environ:
 watching = watchdog.Watchdog(Path(sys.argv[1]), seconds=2)
 for _ in range(6):  # it gets on for a while
     time.sleep(0.5)
-    phases.get_on()
+    phases.report_progress()
 if os.environ["RANK"] == os.environ.get("FINISHES"):
     sys.exit(watching.close())
 with phases.phase("update"):

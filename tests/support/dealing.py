@@ -4,14 +4,14 @@ import torch
 from torch import Tensor
 
 from megarl.batch import Batch
-from megarl.data.batches.batching import Deal, Rules, Share, Update, make_plan
+from megarl.data.batches.batching import RankBatch, RankMinibatch, Rules, Update, make_plan
 from megarl.data.batches.packing import MicroBatch, lay_out, segment_positions
 from megarl.learner.learner import Learner
 from megarl.learner.scatter import scatter
 
 
-def only_update(learner: Learner, deal: Deal) -> Share:
-    (share,) = learner.updates(deal)
+def only_update(learner: Learner, rank_batch: RankBatch) -> RankMinibatch:
+    (share,) = learner.updates(rank_batch)
     return share
 
 
@@ -22,23 +22,23 @@ def learn(learner: Learner, batch: Batch, step: int = 0) -> Update:
 
 def score(learner: Learner, batch: Batch, reference: bool = False) -> tuple[Tensor, Tensor]:
     """(log-probs, entropy), f32[T] each, in the order of the batch, on every rank."""
-    deal = scatter(learner, batch)
-    logprobs, entropy = learner.score(deal.whole(), reference=reference)
-    return collected(learner, deal, logprobs), collected(learner, deal, entropy)
+    rank_batch = scatter(learner, batch)
+    logprobs, entropy = learner.score(rank_batch.whole(), reference=reference)
+    return collected(learner, rank_batch, logprobs), collected(learner, rank_batch, entropy)
 
 
-def collected(learner: Learner, deal: Deal, values: Tensor) -> Tensor:
+def collected(learner: Learner, rank_batch: RankBatch, values: Tensor) -> Tensor:
     """Values of this rank's tokens -> those of all, in the order of the batch that was dealt; on every rank."""
-    mine = (deal.plan.numbers(deal.rank).tolist(), values.split(deal.batch.lengths.tolist()))
+    mine = (rank_batch.plan.numbers(rank_batch.rank).tolist(), values.split(rank_batch.batch.lengths.tolist()))
     everyone = learner.mesh.gather(mine if learner.mesh.reports else ([], []))
     parts = {number: part for numbers, split in everyone for number, part in zip(numbers, split, strict=True)}
     return torch.cat([values[:0], *(parts[number] for number in sorted(parts))])
 
 
-def dealt(deal: Deal, values: Tensor, cu_seqlens: Tensor) -> Tensor:
+def dealt(rank_batch: RankBatch, values: Tensor, cu_seqlens: Tensor) -> Tensor:
     """Values of all tokens of the batch that was dealt -> those of this rank's."""
     parts = values.split(cu_seqlens.diff().tolist())
-    return torch.cat([values[:0], *(parts[number] for number in deal.plan.numbers(deal.rank).tolist())])
+    return torch.cat([values[:0], *(parts[number] for number in rank_batch.plan.numbers(rank_batch.rank).tolist())])
 
 
 def micro_batches(
@@ -48,7 +48,7 @@ def micro_batches(
     rules = Rules(ranks, max_tokens, packing, **rules)
     plan = make_plan(batch, rules)
     cuts = plan.updates[0][rank] if plan.updates else []
-    return list(lay_out(Share(batch, cuts, plan.share_prompts), packing, rules.multiple, rules.pad_each))
+    return list(lay_out(RankMinibatch(batch, cuts, plan.share_prompts), packing, rules.multiple, rules.pad_each))
 
 
 def positions(micro: MicroBatch) -> Tensor:

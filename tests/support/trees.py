@@ -5,7 +5,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
+from megarl.data.batches.samples import SelectedSamples
 from megarl.types import Prompt, Sample, SampleGroup
 
 
@@ -91,7 +92,9 @@ def kept_of(groups):
         for i, (prompt, episodes) in enumerate(groups)
     ]
     count = sum(len(group.samples) for group in made)
-    return Kept(made, Credit(torch.ones(count, dtype=torch.bool), torch.arange(1.0, count + 1).double().sin()))
+    return SelectedSamples(
+        made, Credit(torch.ones(count, dtype=torch.bool), torch.arange(1.0, count + 1).double().sin())
+    )
 
 
 def episodes_of(groups):

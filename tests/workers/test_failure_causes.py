@@ -16,7 +16,7 @@ from megarl.rewards.pool import RewardPool
 from megarl.rewards.process import STARTS
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import WeightSync
-from megarl.rollout.weight_sync.sources import Alone
+from megarl.rollout.weight_sync.sources import SingleRank
 from megarl.rollout.weight_sync.transfer import CudaIpcError, WeightTransferError
 from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.types import UserError
@@ -115,7 +115,7 @@ def reworded(request, monkeypatch):
 @pytest.mark.parametrize("in_engine", [False, True])
 @pytest.mark.parametrize(("kind", "attempts"), [(CudaIpcError, [True, False]), (WeightTransferError, [True])])
 def test_only_a_failure_of_cuda_ipc_moves_a_sync_to_host_memory(reworded, monkeypatch, kind, attempts, in_engine):
-    sync, tried = WeightSync(Alone(), Manifest({}, {}), Clock()), []
+    sync, tried = WeightSync(SingleRank(), Manifest({}, {}), Clock()), []
 
     def fail():
         raise kind("failed")

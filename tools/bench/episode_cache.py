@@ -27,7 +27,7 @@ from megarl.rollout.engines.messages import Request, Sampling  # noqa: E402
 from megarl.rollout.engines.pool import RolloutPool  # noqa: E402
 from megarl.rollout.engines.request_queue import RequestQueue  # noqa: E402
 from megarl.rollout.engines.router import Affinity, RoundRobin  # noqa: E402
-from megarl.rollout.sampler import at_once  # noqa: E402
+from megarl.rollout.sampler import gather_or_cancel  # noqa: E402
 
 EPISODES, TURNS, PROMPT, TURN, TOOL, LIMIT = 48, 12, 8, 4, 60, 784
 ROLLOUT = {"vllm": {"block_size": 32, "num_gpu_blocks_override": 201}}
@@ -58,7 +58,7 @@ def main() -> None:
                 pool.update_weights(HuggingFaceFiles(str(model)).tensors(arch), version)  # empties the cache
                 queue = RequestQueue(pool.replicas, config.rollout.max_sequences, router.dispatch)
                 router.policy, began = queue if name == "queue" else RoundRobin(by_place=False), time.monotonic()
-                pool.run(at_once(play(pool, seed, options.tool_seconds) for seed in range(EPISODES)))
+                pool.run(gather_or_cancel(play(pool, seed, options.tool_seconds) for seed in range(EPISODES)))
                 seconds, metrics = time.monotonic() - began, pool.take_metrics()
                 hits, again = metrics["engines/prefix_cache_hit_rate"], metrics["engines/recomputed_prefill"]
                 print(f"{name}: {seconds:.1f} s, {hits:.1%} cached, {again:.1%} recomputed", flush=True)

@@ -74,7 +74,7 @@ def masks(before: ModuleType, kept: int, tokens: int = 8192, vocabulary: int = 1
 
     def sort(module: ModuleType) -> None:
         own = module.Entries(entries, torch.ones(tokens, dtype=torch.bool), 0, vocabulary)
-        own.of_tiles(*TILES["NVIDIA H100"]["forward"], torch.device("cpu"))
+        own.tile_lookup(*TILES["NVIDIA H100"]["forward"], torch.device("cpu"))
 
     compare(f"sorting {tokens} masks of {kept} ids into tiles", partial(sort, before), partial(sort, sampling_masks))
 

@@ -30,7 +30,7 @@ from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
 from megarl.report.status import read_status
 from megarl.rollout.engines.messages import Request, Response
-from megarl.rollout.journal import KeptResponses
+from megarl.rollout.journal import Journal
 from megarl.run.attempts import AttemptLog
 from megarl.run.resume import check_run_folder
 
@@ -72,7 +72,7 @@ def write_run(folder: Path, steps: int, training: Path, held_out: Path) -> tuple
     (checkpoint := folder / f"checkpoints/step_{start:06d}").mkdir(parents=True)
     (checkpoint / "metadata.json").write_text("{}")
     (checkpoint / "state.json").write_text(json.dumps({"step": start}))
-    journal = KeptResponses(folder, print, more_steps=math.inf)
+    journal = Journal(folder, print, more_steps=math.inf)
     ids, logprobs = np.zeros(TOKENS, np.int32), np.zeros(TOKENS, np.float32)
     for step in (start, steps - 1):
         journal.of(requests(step), GROUP)
@@ -91,7 +91,7 @@ def resume(config: Config, start: int) -> None:
     AttemptLog(Path(config.run.dir), start, time.time(), resumes=True)
     with RunLog(config, leads=True, start=start) as log:
         Baseline(config, log.recorded())
-        found = KeptResponses(log.folder, print).of(requests(start), GROUP)
+        found = Journal(log.folder, print).of(requests(start), GROUP)
     assert len(found) == PROMPTS * GROUP
 
 

@@ -105,9 +105,9 @@ def measure(options: argparse.Namespace, folder: Path, held: ExitStack) -> list[
     def sync(mode: str, version: int) -> dict[str, float]:
         pool, began = pools[mode], time.perf_counter()
         with learner.shards(mode == "adapters") as shards, pool.updating(version) as update:
-            pool.own_sync.run(shards, update)
-        assert pool.own_sync.plan
-        size = sum(transfer.size for transfers in pool.own_sync.plan.rounds for transfer in transfers)
+            pool.local_sync.run(shards, update)
+        assert pool.local_sync.plan
+        size = sum(transfer.size for transfers in pool.local_sync.plan.rounds for transfer in transfers)
         return {"sync_mib": size / 2**20, "sync_seconds": time.perf_counter() - began}
 
     def sample(mode: str, count: int, first_seed: int) -> tuple[list[Pair], Tensor]:

@@ -16,8 +16,9 @@ import time
 import numpy as np
 import torch
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import load_config
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
@@ -46,12 +47,15 @@ def main() -> None:
     for way in ["shared", *[*seconds] * options.repeats]:
         learner.share_prompts = way == "shared"
         began = time.process_time()
-        deal = learner.annotate(scatter(learner, kept))
-        for share in learner.updates(deal):
+        rank_batch = learner.annotate(scatter(learner, kept))
+        for share in learner.updates(rank_batch):
             learner.update(share, step=0)
         if tokens:  # the first warms up
             seconds[way].append(time.process_time() - began)
-        gradients[way], tokens[way] = torch.cat([part.flatten() for part in learner.policy.gradients]), deal.plan.tokens
+        gradients[way], tokens[way] = (
+            torch.cat([part.flatten() for part in learner.policy.gradients]),
+            rank_batch.plan.tokens,
+        )
     result = {
         "tokens": tokens | {"distinct": int(kept.lengths.sum())},
         "cpu_seconds": seconds,
@@ -62,7 +66,7 @@ def main() -> None:
     mesh.close()
 
 
-def episodes(count: int, history: int, vocabulary: int) -> Kept:
+def episodes(count: int, history: int, vocabulary: int) -> SelectedSamples:
     rng, own, groups = np.random.default_rng(0), history // 4, []
     place = np.tile(np.arange(own), CALLS)  # in its call's own tokens
     parents = np.where(place == 0, history - 1, history + np.arange(len(place)) - 1)
@@ -72,7 +76,7 @@ def episodes(count: int, history: int, vocabulary: int) -> Kept:
         sample = Sample(0, response, zeros.astype(np.float32), "", "stop", zeros)
         sample.sampled, sample.parents = place >= own // 4, parents.astype(np.int32)
         groups.append(SampleGroup(Prompt(str(number), "", asked, "", ""), [sample]))
-    return Kept(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count).double()))
+    return SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count).double()))
 
 
 if __name__ == "__main__":

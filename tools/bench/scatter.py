@@ -19,10 +19,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from megarl.batch import Credit, Kept
+from megarl.batch import Credit
 from megarl.config import parse_config
-from megarl.data.batches.batching import Deal, Rules, Update, make_plan
-from megarl.learner.agreement import step_agreement
+from megarl.data.batches.batching import RankBatch, Rules, Update, make_plan
+from megarl.data.batches.samples import SelectedSamples
+from megarl.learner.agreement import step_mismatch_metrics
 from megarl.learner.mesh import Mesh
 from megarl.monitoring.metrics import update_metrics
 from megarl.types import Prompt, Sample, SampleGroup
@@ -62,22 +63,22 @@ def main() -> None:
         if mesh.rank:
             return None, None
         count = sum(len(group.samples) for group in groups)
-        kept = Kept(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count)))
+        kept = SelectedSamples(groups, Credit(torch.ones(count, dtype=torch.bool), torch.ones(count)))
         return kept, make_plan(kept, Rules(mesh.dp_size, MICRO_BATCH, share_prompts="auto"))
 
-    def scatter() -> Deal:
+    def scatter() -> RankBatch:
         parts = (kept.select(plan.numbers(rank)) for rank in range(mesh.dp_size)) if plan else None
-        return Deal(mesh.broadcast(plan), mesh.dp_rank, mesh.scatter(parts).batch())
+        return RankBatch(mesh.broadcast(plan), mesh.dp_rank, mesh.scatter(parts).batch())
 
     kept, plan = timed("plan", plan_step)
-    deal = timed("scatter", scatter)
-    batch = deal.batch
+    rank_batch = timed("scatter", scatter)
+    batch = rank_batch.batch
     logprobs = batch.rollout_logprobs + 1e-4 * torch.randn(len(batch.tokens)) * batch.mask
     batch.old_logprobs = logprobs.clone()
-    (share,) = timed("weights", lambda: deal.updates(lambda tokens, _: 1 / tokens.double()))
+    (share,) = timed("weights", lambda: rank_batch.updates(lambda tokens, _: 1 / tokens.double()))
     updates = [Update(share, logprobs, -logprobs, 0.0, 0.0, 0.0)]
     timed("metrics", lambda: update_metrics(config.recipe, updates, mesh))
-    timed("agreement", lambda: step_agreement(config, mesh, 0, deal, deal, updates))
+    timed("agreement", lambda: step_mismatch_metrics(config, mesh, 0, rank_batch, rank_batch, updates))
     bytes_of_batch = sum(v.numel() * v.element_size() for v in vars(batch).values() if torch.is_tensor(v))
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     mine = {"seconds": seconds, "batch_mib": bytes_of_batch / 2**20, "peak_growth_mib": (peak - before) / 1024}

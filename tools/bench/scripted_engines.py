@@ -22,7 +22,7 @@ from simulation.engine_model import EngineModel, Job
 
 from megarl.planner.engine_rates import EngineRates
 from megarl.rollout.engines import worker
-from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling, Start
+from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling, Start
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_engine import Engine
 from megarl.runtime.distributed.rank import end_with_parent
@@ -116,7 +116,7 @@ class ScriptedEngine(Engine):
             random.Random(request.seed),
         )
         share = MEDIAN_SHARE * of_prompt.lognormvariate(0, PROMPT_SIGMA) * own.lognormvariate(0, RESPONSE_SIGMA)
-        length = sampling.max_tokens if request.due == FIRST else int(share * sampling.max_tokens)
+        length = sampling.max_tokens if request.step == NO_STEP else int(share * sampling.max_tokens)
         ending, first = script.endings[own.random() < of_prompt.random()], own.randrange(len(script.text) // 2)
         tokens = np.concatenate([script.text[first : first + length], ending])[: sampling.max_tokens]
         prompt = len(request.prompt_ids)
@@ -125,7 +125,7 @@ class ScriptedEngine(Engine):
         )
         assert self.version is not None
         self._running[number], self._plans[number] = [(0, self.version)], (job, request, tokens)
-        script.timeline.began[request.due] = script.timeline.began[request.due] or time.monotonic()
+        script.timeline.began[request.step] = script.timeline.began[request.step] or time.monotonic()
 
     def _tokens(self, number: int) -> int:
         return self._model.tokens_of(job := self._plans[number][0]) - job.shared
@@ -135,7 +135,7 @@ class ScriptedEngine(Engine):
         versions = np.empty(len(tokens), np.int32)
         for first, version in self._running.pop(number):
             versions[first:] = version
-        self._script.timeline.finished[request.due] = time.monotonic()
+        self._script.timeline.finished[request.step] = time.monotonic()
         reason = "stop" if tokens[-1] == self._script.endings[0][-1] else "length"
         return Response(tokens, np.full(len(tokens), -0.5, np.float32), reason, versions)
 

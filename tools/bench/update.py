@@ -51,8 +51,8 @@ def main() -> None:
     for repeat in range(options.repeats + 1):
         for shared in seconds:
             learner.share_prompts = shared
-            deal = learner.annotate(scatter(learner, batch))
-            (share,), tokens[shared] = learner.updates(deal), deal.plan.tokens
+            rank_batch = learner.annotate(scatter(learner, batch))
+            (share,), tokens[shared] = learner.updates(rank_batch), rank_batch.plan.tokens
             began = time.perf_counter()
             learner.backward(share)
             took = time.perf_counter() - began

@@ -12,7 +12,7 @@ from torch import Tensor
 from gpu.models import GPU, make_config, make_learner, only_update, random_model, score
 from gpu.report import Report
 from megarl.batch import build_demonstration_batch
-from megarl.learner.agreement import LIMITS
+from megarl.learner.mismatch_limits import LIMITS
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.weights import manifest
 from megarl.rollout.engines.messages import Request, Sampling
@@ -48,7 +48,7 @@ def _check(report: Report, placement: str, prefix: str) -> None:
                 pool.sleep()
             started = time.monotonic()
             with learner.shards() as shards, pool.updating(version) as update:
-                pool.own_sync.run(shards, update)
+                pool.local_sync.run(shards, update)
             report.timing(f"weights {when}: in all", time.monotonic() - started, "s")
             for part, seconds in pool.clock.take().items():
                 report.timing(f"weights {when}: {part}", seconds, "s")

@@ -13,10 +13,11 @@ import torch
 
 from gpu.models import GPU, make_config, make_learner, random_model
 from gpu.report import Report
-from megarl.batch import Credit, Kept
-from megarl.data.batches.batching import Deal
-from megarl.learner.agreement import LIMITS
+from megarl.batch import Credit
+from megarl.data.batches.batching import RankBatch
+from megarl.data.batches.samples import SelectedSamples
 from megarl.learner.learner import Learner
+from megarl.learner.mismatch_limits import LIMITS
 from megarl.learner.modules.routing import Routes
 from megarl.learner.scatter import scatter
 from megarl.models.decode_context import check_decode_context
@@ -68,34 +69,34 @@ def _check(report: Report, name: str, config: Any, limit: float) -> None:
             pool.sleep()
             pool.update_weights(learner.hf_weights(), version)
             pool.wake()
-            deal = scatter(learner, _sample(pool, learner.arch.vocab_size))
-            assert deal.batch.rollout_logprobs is not None
-            scored, response = learner.score(deal.whole())[0], deal.batch.mask > 0
-            difference = float((scored - deal.batch.rollout_logprobs)[response].abs().mean())
+            rank_batch = scatter(learner, _sample(pool, learner.arch.vocab_size))
+            assert rank_batch.batch.rollout_logprobs is not None
+            scored, response = learner.score(rank_batch.whole())[0], rank_batch.batch.mask > 0
+            difference = float((scored - rank_batch.batch.rollout_logprobs)[response].abs().mean())
             report.at_most(f"{name}: engine against learner, {when}", difference, limit, "nats")
             if config.rollout.routing_replay:
-                report.at_most(f"{name}: routes that differ, {when}", _other_routes(learner, deal), 0.05)
+                report.at_most(f"{name}: routes that differ, {when}", _other_routes(learner, rank_batch), 0.05)
             if version == 0:
-                learner.update(learner.updates(deal)[0], 0)
-                moved = float((learner.score(deal.whole())[0] - scored)[response].abs().mean())
+                learner.update(learner.updates(rank_batch)[0], 0)
+                moved = float((learner.score(rank_batch.whole())[0] - scored)[response].abs().mean())
                 report.holds(f"{name}: stale weights would exceed the limit", moved > limit, f"{moved:.2g} nats")
 
 
-def _sample(pool: RolloutPool, vocabulary: int) -> Kept:
+def _sample(pool: RolloutPool, vocabulary: int) -> SelectedSamples:
     tokens = np.random.default_rng(0).integers(2, vocabulary, (PROMPTS, PROMPT))
-    requests = [Request(ids.tolist(), seed, due=0) for seed, ids in enumerate(tokens.repeat(GROUP, 0))]
+    requests = [Request(ids.tolist(), seed, step=0) for seed, ids in enumerate(tokens.repeat(GROUP, 0))]
     groups = [SampleGroup(Prompt(str(i), "", ids, "", ""), []) for i, ids in enumerate(tokens)]
     for i, one in enumerate(pool.run(pool.generate(requests, Sampling(1.0, 1.0, 0, RESPONSE), GROUP))):
         sample = Sample(i, one.token_ids, one.logprobs, "", one.finish_reason, one.weight_versions, routes=one.routes)
         groups[i // GROUP].samples.append(sample)
-    return Kept(groups, Credit(torch.ones(len(requests), dtype=torch.bool), torch.ones(len(requests))))
+    return SelectedSamples(groups, Credit(torch.ones(len(requests), dtype=torch.bool), torch.ones(len(requests))))
 
 
-def _other_routes(learner: Learner, deal: Deal) -> float:
+def _other_routes(learner: Learner, rank_batch: RankBatch) -> float:
     """Return the share of (token, layer) pairs for which the learner, left alone, chooses other experts."""
-    by_engine, deal.batch.routes = deal.batch.routes, None
-    recorded = Routes(learner.policy.module, learner.mesh, len(deal.batch.tokens))
-    learner.score(deal.whole(), routes=recorded)
-    deal.batch.routes, own = by_engine, recorded.of_tokens
+    by_engine, rank_batch.batch.routes = rank_batch.batch.routes, None
+    recorded = Routes(learner.policy.module, learner.mesh, len(rank_batch.batch.tokens))
+    learner.score(rank_batch.whole(), routes=recorded)
+    rank_batch.batch.routes, own = by_engine, recorded.of_tokens
     assert by_engine is not None and own is not None
     return float((by_engine.sort().values != own.sort().values).any(-1)[own[..., 0] >= 0].float().mean())

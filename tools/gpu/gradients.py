@@ -91,9 +91,9 @@ def compute(case: Case, folder: Path, mesh: Mesh, layout: dict[str, Any], update
 
 def passes(learner: Learner, batch: Batch) -> Outcome:
     logprobs, again = score(learner, batch), score(learner, batch)
-    deal = scatter(learner, batch)
-    (share,) = learner.updates(deal)
-    in_update = in_order(deal, learner.backward(share)[0], learner.mesh)
+    rank_batch = scatter(learner, batch)
+    (share,) = learner.updates(rank_batch)
+    in_update = in_order(rank_batch, learner.backward(share)[0], learner.mesh)
     stream = WeightStream(learner.policy.module, learner.arch, learner.mesh, value=lambda param: param.main_grad)
     gradients = {name: tensor.float().cpu().clone() for name, tensor in stream.tensors()}
     return Outcome(*(values[batch.mask > 0] for values in (logprobs, again, in_update)), gradients)

@@ -12,7 +12,7 @@ import torch
 from megarl.algorithms.recipes import RECIPES
 from megarl.batch import Batch
 from megarl.config import parse_config
-from megarl.data.batches.batching import Deal, Share
+from megarl.data.batches.batching import RankBatch, RankMinibatch
 from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
@@ -180,9 +180,11 @@ def make_batch(lengths: list[int], prompt: int, vocabulary: int, group: int = 4,
     )
 
 
-def in_order(deal: Deal, values: torch.Tensor, mesh: Mesh) -> torch.Tensor:
+def in_order(rank_batch: RankBatch, values: torch.Tensor, mesh: Mesh) -> torch.Tensor:
     """Gather the values of all ranks' tokens, in the order of the batch that was dealt. Collective."""
-    numbered = zip(deal.plan.numbers(deal.rank).tolist(), values.split(deal.batch.lengths.tolist()), strict=True)
+    numbered = zip(
+        rank_batch.plan.numbers(rank_batch.rank).tolist(), values.split(rank_batch.batch.lengths.tolist()), strict=True
+    )
     own = {number: part.clone() for number, part in numbered} if mesh.reports else {}
     parts = {number: part for of_rank in mesh.gather(own) for number, part in of_rank.items()}
     return torch.cat([parts[number] for number in sorted(parts)])
@@ -190,11 +192,11 @@ def in_order(deal: Deal, values: torch.Tensor, mesh: Mesh) -> torch.Tensor:
 
 def score(learner: Learner, batch: Batch) -> torch.Tensor:
     """Log-probs f32[T] of the batch."""
-    deal = scatter(learner, batch)
-    return in_order(deal, learner.score(deal.whole())[0], learner.mesh)
+    rank_batch = scatter(learner, batch)
+    return in_order(rank_batch, learner.score(rank_batch.whole())[0], learner.mesh)
 
 
-def only_update(learner: Learner, batch: Batch) -> Share:
+def only_update(learner: Learner, batch: Batch) -> RankMinibatch:
     """The update that learns from the whole batch."""
     (share,) = learner.updates(scatter(learner, batch))
     return share

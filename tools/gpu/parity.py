@@ -111,8 +111,8 @@ def _compute(learner: Any, critic: Any, name: str, batch: Batch | None = None) -
 
         scores = score(learner, batch)
         batch.rollout_logprobs = scores + noise(0, 0.1) * batch.mask
-        deal = learner.annotate(scatter(learner, batch))
-        batch = deal.batch.select(deal.plan.numbers(0).argsort())
+        rank_batch = learner.annotate(scatter(learner, batch))
+        batch = rank_batch.batch.select(rank_batch.plan.numbers(0).argsort())
         batch.old_logprobs, batch.ref_logprobs = scores + noise(1, 0.3), scores + noise(2, 0.3)
     share = only_update(learner, batch)
     logprobs, entropy, loss = learner.backward(share)

@@ -52,12 +52,12 @@ def measure_on(
     report.number(f"{what}: layers", layers_of(learner))
     report.timing(f"{what}: ready", time.monotonic() - began, "s")
     torch.cuda.reset_peak_memory_stats()
-    deal, share = scatter(learner, batch), only_update(learner, batch)
+    rank_batch, share = scatter(learner, batch), only_update(learner, batch)
     first, loss = _seconds(mesh, lambda: learner.update(share, 0).loss)
     taken: dict[str, list[float]] = {"score": [], "backward": [], "update": []}
     ends, losses = time.monotonic() + seconds, [loss]
     while len(taken["update"]) < 2 or mesh.broadcast(time.monotonic() < ends):
-        taken["score"].append(_seconds(mesh, lambda: learner.score(deal.whole()))[0])
+        taken["score"].append(_seconds(mesh, lambda: learner.score(rank_batch.whole()))[0])
         taken["backward"].append(_seconds(mesh, lambda: learner.backward(share))[0])
         update, loss = _seconds(mesh, lambda: learner.update(share, 0).loss)
         taken["update"].append(update)
@@ -81,7 +81,9 @@ def measure_sharing(report: Report, size: str) -> None:
     prompt, response = (24, 4) if report.toy else (4000, 500)
     model = random_model(size, report.folder)
     learner = make_learner(make_config(model, "bf16", prompt, response, learner={"share_prompts": True}))
-    report.holds("tree attention passes its start-up check", not learner.why_unshared, learner.why_unshared or "")
+    report.holds(
+        "tree attention passes its start-up check", not learner.no_sharing_reason, learner.no_sharing_reason or ""
+    )
     batch = make_batch([prompt + response] * 8, prompt, learner.arch.vocab_size, group=8)
     taken: dict[bool, list[float]] = {True: [], False: []}
     for shares in [*taken] * (2 if report.toy else 6):

@@ -1,4 +1,4 @@
-"""Deal a step's sequences to optimizer updates, data-parallel ranks and micro-batches.
+"""Assign a step's sequences to optimizer updates, data-parallel ranks and micro-batches.
 
 Rank 0 makes the plan deterministically, from lengths, shared prefixes and which sequences have an advantage. Every rank
 gets the plan and its own sequences.
@@ -18,7 +18,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from megarl.batch import Batch, Sequences
+from megarl.batch import Batch
+from megarl.data.batches.samples import Sequences
 from megarl.data.batches.tree_sizes import TreeSizes, unshared_rows
 
 MicroBatches = list[list[int]]  # the sequences of each micro-batch
@@ -39,7 +40,7 @@ class Rules:
     multiple: int = 1  # the tokens of a row are padded to a multiple of this
     pad_each: bool = False  # pad every sequence in a row likewise
     minibatch_prompts: int | None = None  # per update, filtered ones included; with pairs, those that have a pair
-    needs_advantage: bool = False  # don't run sequences without an advantage, though the loss counts them
+    skips_zero_advantage: bool = False  # don't run sequences without an advantage, though the loss counts them
     worth_sharing: float = WORTH_SHARING
 
     def padded(self, tokens: int) -> int:
@@ -81,7 +82,7 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Share:
+class RankMinibatch:
     """The sequences of an update, or of a step, that one data-parallel rank runs, cut into micro-batches."""
 
     batch: Batch
@@ -90,7 +91,7 @@ class Share:
     weights: Tensor | None = None  # f64[K], weight of each sequence's tokens in the update's loss
     numbers: Tensor | None = None  # i64[K], number of each sequence in the step
     tokens: int = 0  # response tokens in the whole update, on all ranks
-    scores: bool = False  # the batch's old log-probs are still to be filled in, by this update
+    fills_old_logprobs: bool = False  # the batch's old log-probs are still to be filled in, by this update
     is_old_policy: bool = False  # the policy is still the old one: its ratios are exactly 1
     of_step: Mapping[str, Callable[[], Any]] | None = None  # the arguments `step` and `state` of a custom objective
 
@@ -98,9 +99,9 @@ class Share:
 @dataclass(frozen=True)
 class Update:
     """Measurements of one optimizer update. Per-token values come from the policy before the update and cover the
-    share's sequences; they are 0 on ranks that don't hold the model's last stage."""
+    mini-batch's sequences; they are 0 on ranks that don't hold the model's last stage."""
 
-    share: Share  # what it learned from
+    minibatch: RankMinibatch  # what it learned from
     logprobs: Tensor  # f32[T]
     entropy: Tensor  # f32[T]
     loss: float
@@ -113,7 +114,7 @@ class Update:
 
 
 @dataclass(frozen=True)
-class Deal:
+class RankBatch:
     """One data-parallel rank's part of a step."""
 
     plan: Plan
@@ -122,28 +123,28 @@ class Deal:
     first_unscored: bool = False  # the old log-probs lack those of the first update's sequences
     starts_at_old_policy: bool = False  # its first update is taken at the policy of the old log-probs
 
-    def whole(self) -> Share:
+    def whole(self) -> RankMinibatch:
         """Return all sequences of the rank, to be scored."""
         cuts = [cut for update in self.plan.updates for cut in update[self.rank]]
-        return Share(self.batch, self._positions(cuts), self.plan.share_prompts)
+        return RankMinibatch(self.batch, self._positions(cuts), self.plan.share_prompts)
 
-    def after_first(self) -> Share:
+    def after_first(self) -> RankMinibatch:
         """Return the sequences of `whole` but those of the first update that has something to learn from."""
         plan, whole = self.plan, self.whole()
         first = next((i for i in range(len(plan.updates)) if plan.of_update(i).any()), len(plan.updates))
         skipped = sum(len(update[self.rank]) for update in plan.updates[: first + 1])
         return replace(whole, micro_batches=whole.micro_batches[skipped:])
 
-    def updates(self, weigh: Weigh) -> list[Share]:
-        """Return the rank's share of each update that has something to learn from: equally many on every rank."""
-        plan, numbers, shares, first = self.plan, self.plan.numbers(self.rank), [], 0
+    def updates(self, weigh: Weigh) -> list[RankMinibatch]:
+        """Return the rank's mini-batch of each update that has something to learn from: equally many on every rank."""
+        plan, numbers, minibatches, first = self.plan, self.plan.numbers(self.rank), [], 0
         for i, update in enumerate(plan.updates):
             cuts = update[self.rank]
             last = first + sum(map(len, cuts))
             if (inside := plan.of_update(i)).any():
                 weights = torch.zeros(len(plan), dtype=torch.float64)
                 weights[inside] = weigh(plan.responses[inside], plan.prompts[inside])
-                share = Share(
+                minibatch = RankMinibatch(
                     self.batch.between(first, last),
                     self._positions(cuts),
                     plan.share_prompts,
@@ -151,15 +152,15 @@ class Deal:
                     numbers[first:last],
                     tokens=int(plan.responses[inside].sum()),
                 )
-                shares.append(share)
+                minibatches.append(minibatch)
             first = last
-        return shares
+        return minibatches
 
-    def without(self, rejected: Tensor) -> Deal:
-        """Return the deal with the `rejected` sequences, bool[S], out of the loss and out of its denominator."""
+    def without(self, rejected: Tensor) -> RankBatch:
+        """Return the rank's batch with the `rejected` sequences, bool[S], out of the loss and its denominator."""
         of_token = rejected[self.plan.numbers(self.rank)][self.batch.sequence_of_token]
         plan = replace(self.plan, responses=self.plan.responses.masked_fill(rejected, 0))
-        return Deal(plan, self.rank, replace(self.batch, mask=self.batch.mask.masked_fill(of_token, 0.0)))
+        return RankBatch(plan, self.rank, replace(self.batch, mask=self.batch.mask.masked_fill(of_token, 0.0)))
 
     def _positions(self, cuts: MicroBatches) -> MicroBatches:
         """Return the cuts with each sequence as its position among all of theirs, without those that are skipped."""
@@ -168,12 +169,12 @@ class Deal:
 
 
 def make_plan(sequences: Sequences, rules: Rules) -> Plan:
-    """Plan how a step is dealt to updates, ranks and micro-batches.
+    """Plan how a step is divided among updates, ranks and micro-batches.
 
     A unit is a sequence, a pair, or sequences of a group that share prefixes. Units go, largest first, to the rank with
     the fewest tokens, then fill its micro-batches. Ranks with fewer micro-batches than others get empty ones.
     """
-    idle = (~sequences.teaches if rules.needs_advantage else torch.zeros(len(sequences.lengths))).tolist()
+    idle = (~sequences.has_advantage if rules.skips_zero_advantage else torch.zeros(len(sequences.lengths))).tolist()
     run = [i for i in range(len(idle)) if not idle[i]]
     sizes = _Sizes(sequences, run, rules)
     unshared = sum(sum(sizes.rows[i]) for i in run)
@@ -189,11 +190,13 @@ def make_plan(sequences: Sequences, rules: Rules) -> Plan:
         most = math.inf if rules.share_prompts is True or oversized else rules.worth_sharing * unshared
         trees = {prompt: sum(sizes.added(group)) for prompt, group in sizes.groups(run).items()}
         if sum(trees.values()) <= most:
-            updates = [_deal(_shared_units(update, sizes, trees, rules), sizes.rows, rules) for update in running]
+            updates = [
+                _assign_to_ranks(_shared_units(update, sizes, trees, rules), sizes.rows, rules) for update in running
+            ]
             tokens = [sizes.shared(cut) for update in updates for cuts in update for cut in cuts]
             if sum(tokens) <= most:  # each part of a split group repeats the prompt
                 return plan(updates, True, sum(tokens), fullest=max(tokens, default=0))
-    updates = [_deal(_units(update, sizes, rules), sizes.rows, rules) for update in running]
+    updates = [_assign_to_ranks(_units(update, sizes, rules), sizes.rows, rules) for update in running]
     tokens = [sum(map(sizes.unshared, cut)) for update in updates for cuts in update for cut in cuts]
     return plan(updates, False, unshared, oversized=oversized, fullest=max(tokens, default=0))
 
@@ -270,7 +273,7 @@ def _shared_units(members: list[int], sizes: _Sizes, trees: dict[int, int], rule
     room, least, best = min(max(sum(tokens) // rules.ranks, longest), largest), math.inf, list[Unit]()
     while room < least:
         units = _split(groups, room, sizes, trees, rules)
-        load = max(sum(size for size, _ in hand) for hand in _hands(units, rules.ranks))
+        load = max(sum(size for size, _ in units_of_rank) for units_of_rank in _balance_units(units, rules.ranks))
         if load < least:
             least, best = load, units
         if room == largest:
@@ -297,22 +300,25 @@ def _split(groups: dict[int, list[int]], room: int, sizes: _Sizes, trees: dict[i
     return units
 
 
-def _hands(units: list[Unit], ranks: int) -> list[list[Unit]]:
+def _balance_units(units: list[Unit], ranks: int) -> list[list[Unit]]:
     """Return each rank's units, largest first."""
-    hands: list[list[Unit]] = [[] for _ in range(ranks)]
+    rank_units: list[list[Unit]] = [[] for _ in range(ranks)]
     loads = [(0, rank) for rank in range(ranks)]
     for unit in sorted(units, key=lambda unit: (-unit[0], unit[1][0])):
         load, rank = loads[0]
         heapq.heapreplace(loads, (load + unit[0], rank))
-        hands[rank].append(unit)
-    return hands
+        rank_units[rank].append(unit)
+    return rank_units
 
 
-def _deal(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> list[MicroBatches]:
-    """Deal the units to ranks; return the micro-batches of each."""
-    dealt = [_pack(hand, rules) if rules.packing else _cut(hand, rows, rules) for hand in _hands(units, rules.ranks)]
-    most = max(map(len, dealt))
-    return [cuts + [[] for _ in range(most - len(cuts))] for cuts in dealt]
+def _assign_to_ranks(units: list[Unit], rows: list[tuple[int, ...]], rules: Rules) -> list[MicroBatches]:
+    """Assign the units to ranks; return the micro-batches of each."""
+    rank_cuts = [
+        _pack(units_of_rank, rules) if rules.packing else _cut(units_of_rank, rows, rules)
+        for units_of_rank in _balance_units(units, rules.ranks)
+    ]
+    most = max(map(len, rank_cuts))
+    return [cuts + [[] for _ in range(most - len(cuts))] for cuts in rank_cuts]
 
 
 def _pack(units: list[Unit], rules: Rules) -> MicroBatches:

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megarl.batch import Batch, Contexts
-from megarl.data.batches.batching import Share
+from megarl.data.batches.batching import RankMinibatch
 from megarl.data.batches.prefix_tree import PrefixTree, Segments, before, paths
 
 
@@ -68,16 +68,16 @@ def context_parts(cu_seqlens: Tensor, ranks: int, is_tree: bool = False) -> Tens
 
 
 def lay_out(
-    share: Share, packing: bool, multiple: int = 1, pad_each: bool = False, turns: int = 1
+    minibatch: RankMinibatch, packing: bool, multiple: int = 1, pad_each: bool = False, turns: int = 1
 ) -> Iterator[MicroBatch]:
-    """Yield the share's micro-batches, then empty ones until their number is a multiple of `turns`.
+    """Yield the mini-batch's micro-batches, then empty ones until their number is a multiple of `turns`.
 
     There is at least one, so that every rank joins every collective. Rows are padded to a length divisible by
     `multiple`; with `pad_each`, every packed context is too, unless prefixes are shared.
     """
-    cuts = share.micro_batches or [[]]
+    cuts = minibatch.micro_batches or [[]]
     for sequences in cuts + [[]] * (-len(cuts) % turns):
-        yield _micro_batch(share.batch, sequences, packing, multiple, pad_each, share.share_prompts)
+        yield _micro_batch(minibatch.batch, sequences, packing, multiple, pad_each, minibatch.share_prompts)
 
 
 def _micro_batch(

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from megarl.batch import Contexts, Sequences
+from megarl.batch import Contexts
 from megarl.data.batches.prefix_tree import PrefixTree, branches_of
+from megarl.data.batches.samples import Sequences
 
 
 class TreeSizes:

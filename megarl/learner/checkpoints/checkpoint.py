@@ -55,7 +55,7 @@ from megarl.runtime.files import NotWritten, write_whole
 from megarl.runtime.io_progress import fsync, writes_are_progress
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import move_into, remove_own
-from megarl.runtime.phases import get_on, phase
+from megarl.runtime.phases import phase, report_progress
 from megarl.runtime.shared import catch_up, listing
 from megarl.runtime.storage import read_bytes
 from megarl.types import UserError
@@ -207,7 +207,7 @@ class CheckpointStore:
             needed = max(needed, sum(size for size, _ in (last and recorded(last) or {}).values()))
             while (free := free_bytes(self.folder)) < needed and time.monotonic() - self._removed < FREEING_SECONDS:
                 time.sleep(1)
-                get_on()
+                report_progress()
             if free < needed:
                 refusal = (
                     f"{self.folder} has {int(free) >> 20:,} MiB left, and a checkpoint takes {needed >> 20:,}: make "
@@ -420,4 +420,4 @@ def _make_durable(path: Path) -> None:
     """Flush a file, or a folder with all it holds, to disk."""
     for entry in [path, *path.rglob("*"), path.parent]:
         fsync(entry)
-        get_on()
+        report_progress()

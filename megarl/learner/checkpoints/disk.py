@@ -16,7 +16,7 @@ from megarl.learner.checkpoints.shards import Sharded
 from megarl.learner.mesh import Mesh
 from megarl.learner.shared_progress import shared_progress
 from megarl.runtime.io_progress import Pace
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 
 PROBE_SECONDS, PROBE_BYTES = 5.0, 1 << 30  # at most, on each rank
 BLOCK = 1 << 22
@@ -49,7 +49,7 @@ def write_rate(file: Path, most: int, mesh: Mesh) -> float | None:
                         while written < end:
                             written += opened.write(block[: end - written])
                         os.fsync(opened.fileno())
-                    get_on()
+                    report_progress()
             seconds = time.monotonic() - began
         except OSError:  # the checkpoint's own write says why
             seconds = math.inf

@@ -14,7 +14,7 @@ from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import TIMEOUT, Mesh
 from megarl.learner.shared_progress import shared_progress
 from megarl.runtime.io_progress import Pace
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.shared import catch_up, listing
 from megarl.runtime.storage import read_bytes, with_retries
 
@@ -24,7 +24,7 @@ UNHASHED = [0, None]  # up to release 46ba7b60, a failed read during a save left
 OR_EARLIER = "; if the file is lost for good, write the name of an earlier checkpoint into LATEST"
 
 
-def digest(file: Path, advance: Callable[[], None] = get_on, advice: str = "") -> list[Any]:
+def digest(file: Path, advance: Callable[[], None] = report_progress, advice: str = "") -> list[Any]:
     """Return the file's size and hash. Raises StorageError, with the `advice`, if reading it keeps failing."""
 
     def read() -> list[Any]:

@@ -24,7 +24,7 @@ from megarl.config.checkpoint_format import GATHERED, Format
 from megarl.learner.checkpoints.shard_writer import DeferredSave
 from megarl.runtime.files import NotWritten, refusal
 from megarl.runtime.io_progress import footprint
-from megarl.runtime.phases import LOOK_SECONDS, get_on
+from megarl.runtime.phases import LOOK_SECONDS, report_progress
 from megarl.runtime.storage import with_retries
 
 CAUSE_LENGTH = 300
@@ -88,7 +88,7 @@ class Saving:
         """Wait for this rank's part. Only now is the writer's progress the run's: before, it would hide a hang."""
         while not self.is_done(LOOK_SECONDS):
             if self.has_advanced():
-                get_on()
+                report_progress()
 
     def finish(self) -> Any:
         found = self._written.result()

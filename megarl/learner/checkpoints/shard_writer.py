@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from megarl.runtime.files import storage_cause
 from megarl.runtime.io_progress import Pace, fsync
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import with_retries
 
 UNFLUSHED_BYTES = 1 << 32  # at most, in one file
@@ -52,7 +52,7 @@ class DeferredSave:
         self.plan = planner.create_local_plan()
         for item in self.plan.items:
             self._staged[item.index] = self._on_host(planner.resolve_data(item))
-            get_on()
+            report_progress()
         return self
 
     def write_shards(self, advance: Callable[[], None]) -> list[WriteResult]:

@@ -27,7 +27,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from megarl.learner.checkpoints.saving import first_cause, quiet
 from megarl.models.storage.restricted_pickle import RefusedPickle, restricted_loads
 from megarl.runtime.files import storage_cause
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import StorageError, read_bytes, with_retries
 
 Sharded: TypeAlias = ShardedTensor | ShardedTensorFactory
@@ -124,7 +124,7 @@ class Shards(dcp.FileSystemReader):
         """Return the first file, in this rank's share of the tensors and objects, that fails a checksum. Each of them
         is a zip archive with CRC-32s, which torch writes but doesn't check."""
         for place in list(self._metadata.storage_data.values())[rank::ranks]:
-            get_on()
+            report_progress()
             try:
                 if zipfile.ZipFile(self._bytes(place)).testzip() is None:
                     continue
@@ -144,7 +144,7 @@ class Shards(dcp.FileSystemReader):
 
 class _Planner(MCoreLoadPlanner):
     def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
-        get_on()
+        report_progress()
         super().commit_tensor(read_item, tensor)
 
     def load_bytes(self, read_item: dcp.ReadItem, value: io.BytesIO) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from megarl.config import Precision
-from megarl.learner.agreement import LIMITS
 from megarl.learner.conversion.compare import Reading, first_parted, read_by_megarl, read_by_transformers
 from megarl.learner.mesh import Mesh
+from megarl.learner.mismatch_limits import LIMITS
 from megarl.learner.model import params_dtype
 from megarl.learner.modules.lora import merged
 from megarl.learner.weights import WeightStream

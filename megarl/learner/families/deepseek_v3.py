@@ -141,7 +141,7 @@ class LatentAttention(MLASelfAttention):
         group = self.pg_collection.cp
         if group.size() == 1:
             return packed.positions
-        return packed.positions[packed.dealt.chunk(group.size())[group.rank()]]
+        return packed.positions[packed.context_parallel_order.chunk(group.size())[group.rank()]]
 
 
 def _rotate_pairs(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from megarl.config import DataConfig
-from megarl.data.batches.batching import Share
+from megarl.data.batches.batching import RankMinibatch
 from megarl.data.batches.image_tokens import ImageTokens
 from megarl.data.batches.packing import MicroBatch
 from megarl.data.image_processor import image_processor
@@ -47,13 +47,15 @@ class Vision:
             if config.with_transformer_engine and not arch.shares_prompts:  # the others have these hooks
                 support_shared_prompts(one for one in stage.layers if hasattr(one.self_attention, "core_attention"))
 
-    def of_pass(self, share: Share) -> tuple[Share, PassImages | None]:
-        """Return the share with its images as tokens, and what a pass needs of those; None if it has none."""
-        sequences = [i for cut in share.micro_batches for i in cut if share.batch.images and share.batch.images[i]]
+    def of_pass(self, minibatch: RankMinibatch) -> tuple[RankMinibatch, PassImages | None]:
+        """Return the mini-batch with its images as tokens, and what a pass needs of those; None if it has none."""
+        sequences = [
+            i for cut in minibatch.micro_batches for i in cut if minibatch.batch.images and minibatch.batch.images[i]
+        ]
         if not sequences:
-            return share, None
-        tokens = ImageTokens(self.processor, share.batch, sequences)
-        return replace(share, batch=tokens.batch), PassImages(self, tokens)
+            return minibatch, None
+        tokens = ImageTokens(self.processor, minibatch.batch, sequences)
+        return replace(minibatch, batch=tokens.batch), PassImages(self, tokens)
 
 
 class PassImages:

@@ -109,7 +109,7 @@ class ContextExchange:
         """Undo `of_all_tokens`: [S, heads of this rank, D] -> [S / ranks, heads, D]"""
         if self.ranks == 1:
             return x
-        x = x[self.packed.dealt].unflatten(0, (self.ranks, -1)).transpose(1, 2).flatten(0, 1)
+        x = x[self.packed.context_parallel_order].unflatten(0, (self.ranks, -1)).transpose(1, 2).flatten(0, 1)
         return all_to_all(self.group, x, self.shares, self.mine).transpose(0, 1)
 
 

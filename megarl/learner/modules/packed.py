@@ -55,15 +55,15 @@ class PackedSequences(PackedSeqParams):
         return self._upload(segment_positions(self.ends, self.prefix))
 
     @cached_property
-    def dealt(self) -> Tensor:
+    def context_parallel_order(self) -> Tensor:
         """i64[T]: the indices of each context-parallel rank's tokens, one rank after the other."""
         ranks = get_context_parallel_group().size()
         return self._upload(context_parts(self.ends, ranks, is_tree=self.prefix is not None).flatten())
 
     @cached_property
     def gathered(self) -> Tensor:
-        """i64[T]: the position of each token in `dealt`."""
-        return self.dealt.argsort()
+        """i64[T]: the position of each token in `context_parallel_order`."""
+        return self.context_parallel_order.argsort()
 
     @cached_property
     def calls(self) -> list[TreeCall]:

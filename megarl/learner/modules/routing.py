@@ -81,7 +81,7 @@ def other_ties(model: Stage, mesh: Mesh, way: int) -> Iterator[None]:
             choice.jitter = None
 
 
-def weigh_balance(config: TransformerConfig, mesh: Mesh, tokens: int) -> None:
+def set_aux_loss_coeff(config: TransformerConfig, mesh: Mesh, tokens: int) -> None:
     """Set the auxiliary loss's coefficient for a backward pass over `tokens` on this data-parallel rank. Collective.
 
     For each layer and micro-batch the router adds the loss of Switch Transformers (arXiv 2101.03961, equation 4) times

@@ -66,7 +66,7 @@ def _mrope_angles(table: torch.Tensor, packed: PackedSequences) -> torch.Tensor:
     positions = packed.mrope
     if (ranks := get_context_parallel_world_size()) > 1:
         taken = context_parts(packed.ends[[0, -1]], ranks).flatten()
-        positions = positions[packed.dealt[upload(taken.argsort(), positions.device)]]
+        positions = positions[packed.context_parallel_order[upload(taken.argsort(), positions.device)]]
     return table.gather(0, positions.repeat(1, 2)[:, None, None])
 
 

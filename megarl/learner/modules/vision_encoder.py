@@ -12,7 +12,7 @@ from torch import Tensor
 from megarl.data.image_processor import ImageProcessor, Tiles
 from megarl.models.vision import build_encoder, encoder_tensors
 from megarl.runtime.memory import GIB
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import Image
 
 KEPT_BYTES = GIB  # of the embeddings of earlier passes, which a step's later passes need again
@@ -55,7 +55,7 @@ class VisionEncoder:
 
     @torch.no_grad()
     def _encode(self, image: Image) -> Tensor:
-        get_on()
+        report_progress()
         inputs = {name: one.to(self._device) for name, one in self._processor.tensors(image).items()}
         if isinstance(self._processor, Tiles):  # a batch of one
             inputs = {name: one[None] for name, one in inputs.items()}

@@ -16,7 +16,7 @@ from torch import Tensor
 from megarl.runtime.io_progress import writes_are_progress
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import is_own, keep_beside, move_into, scratch_for
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import with_retries
 
 SAFETENSORS = r'.{8}\{"__metadata__":\{"format":"pt"\}'  # how an export's weight files begin
@@ -49,7 +49,7 @@ def remove_weights(folder: Path, stem: str = "model") -> None:
     for file, signature in (signatures | {index: r'\{\s*"metadata"'}).items():
         if is_own(file, signature) and not file.is_symlink():
             file.unlink(missing_ok=True)
-            get_on()
+            report_progress()
         else:
             keep_beside(file)
 

@@ -38,7 +38,7 @@ from megarl.models.storage.weight_files import (
 from megarl.models.weights import hf_names, stored_as, stored_shapes, to_store
 from megarl.models.wrappers import TEXT, wrapper_of
 from megarl.runtime.files import read_json
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import UserError
 
 SHARD_BYTES = 5 * 10**9  # size limit of a file
@@ -286,7 +286,7 @@ def save_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> torch.d
         shards.append({name: tensor.nbytes for name, tensor in shard})
         save_tensors(dict(shard), folder / f"{number}.safetensors")
         shard.clear()
-        get_on()
+        report_progress()
     names = [f"model-{i + 1:05d}-of-{len(shards):05d}.safetensors" for i in range(len(shards))]
     if len(shards) == 1:
         names = [SINGLE]

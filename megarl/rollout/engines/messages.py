@@ -18,7 +18,7 @@ from megarl.rollout.engines.usage import Usage
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.types import Image, Sample
 
-FIRST = -1  # the `due` of requests that start before those of any training step
+NO_STEP = -1  # the `step` of requests that start before those of any training step
 # The fields that a Response and a Sample have in common.
 OF_SAMPLES = (
     "finish_reason",
@@ -64,11 +64,11 @@ class Sampling:
 
 @dataclass(frozen=True)
 class Request:
-    """One response to sample. Requests with a smaller `due`, the training step that waits for them, start first."""
+    """One response to sample. Requests with a smaller `step`, the training step that waits for them, start first."""
 
     prompt_ids: list[int]
     seed: int
-    due: int = FIRST
+    step: int = NO_STEP
     routes_from: int = 0  # with routing replay: the first token of the prompt whose routes are wanted
     images: tuple[Image, ...] = ()  # of the placeholders in `prompt_ids`
     grammar: Grammar | None = None

@@ -19,7 +19,7 @@ from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.engines.usage import usage_metrics
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import PausedEngines, WeightSync
-from megarl.rollout.weight_sync.sources import Alone, Tensors, WholeTensors
+from megarl.rollout.weight_sync.sources import SingleRank, Tensors, WholeTensors
 from megarl.runtime.phases import phase
 from megarl.types import Metrics
 from megarl.workers.background import Background
@@ -66,7 +66,7 @@ class RolloutPool:
         self.admit = self.supervisor.router.admit
         self.background = Background("rollout")
         self.clock = Clock()  # times the parts of weight syncs
-        self.own_sync = WeightSync(Alone(), manifest, self.clock)  # the single-process sync of `update_weights`
+        self.local_sync = WeightSync(SingleRank(), manifest, self.clock)  # the single-process sync of `update_weights`
         self._update_numbers = itertools.count()
         self._to_verify: Receivers = {}  # the engines whose weights the next `verify` checks
         self._started = self.background.start(self.supervisor.start())
@@ -84,7 +84,7 @@ class RolloutPool:
         """
         self.verify()
         with self.updating(version, only_stale) as paused_engines:
-            self.own_sync.run(WholeTensors(tensors, self._manifest), paused_engines)
+            self.local_sync.run(WholeTensors(tensors, self._manifest), paused_engines)
 
     @contextmanager
     def updating(self, version: int, only_stale: bool = False) -> Iterator[PausedEngines]:
@@ -160,7 +160,7 @@ class RolloutPool:
             raise RolloutError("no complete weights: the engines serve nothing before a weight sync succeeds")
         return self.background.start(coroutine)
 
-    def has_news(self, future: Future[Any], seconds: float | None = None) -> bool:
+    def has_result_or_restart(self, future: Future[Any], seconds: float | None = None) -> bool:
         """Wait until the future is done or an engine has restarted since the last weight sync began.
 
         Return whether either happened within `seconds`. With None, there is no time limit.
@@ -169,7 +169,7 @@ class RolloutPool:
 
     def is_done(self, future: Future[Any]) -> bool:
         """Block until the future is done and return True, or return False once a restarted engine needs weights."""
-        return self.has_news(future) and future.done()
+        return self.has_result_or_restart(future) and future.done()
 
     def run(self, coroutine: Any, weights: Callable[[], Tensors] | None = None) -> Any:
         """Run a coroutine that generates responses on the background event loop, and block until it returns a result.
@@ -210,7 +210,7 @@ class RolloutPool:
     def close(self) -> None:
         """Cancel unfinished coroutines, kill all engines, stop the event loop and close the pool's weight sync."""
         self.background.close(last=self.supervisor.kill_all)
-        self.own_sync.close()
+        self.local_sync.close()
 
     def __enter__(self) -> RolloutPool:
         return self

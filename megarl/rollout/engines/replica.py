@@ -15,7 +15,7 @@ from typing import Any
 from megarl.rollout.engines.engine import Engine, EngineLauncher
 from megarl.rollout.engines.messages import Abort, Done, Finished, Progress, Refused, Request, Sampling, Start, Submit
 from megarl.rollout.engines.usage import Usage
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.types import GuardError
 from megarl.workers.failures import FailureCause, WorkerDied
 
@@ -195,7 +195,7 @@ class EngineReplica:
         # An engine whose steps yield no token still reports, but makes no progress.
         if not (isinstance(message, Progress) and message.tokens == self.tokens):
             self.mark_progress()
-            get_on()
+            report_progress()
             if self.state is State.SUSPECT:
                 self.state = State.HEALTHY
         match message:

@@ -110,7 +110,9 @@ class RequestQueue:
         spreads = not affinity and _is_worth_spreading(request, length)
         for part in [[one] for one in group] if spreads else [group]:
             reservations = [self._of_requests[one.number] for one in part]
-            entry = Entry((request.due, next(self._arrivals)), part, reservations, affinity or Affinity(), None, length)
+            entry = Entry(
+                (request.step, next(self._arrivals)), part, reservations, affinity or Affinity(), None, length
+            )
             if affinity:
                 self._pinned.append(entry)
             else:
@@ -122,7 +124,9 @@ class RequestQueue:
         length, admitted = self._length(sampling, of_episodes=True), asyncio.get_running_loop().create_future()
         episode = EpisodeReservation(None, prefix_of(request), length=length)
         near = Affinity() if _is_worth_spreading(request, length) else siblings
-        heapq.heappush(self._waiting, Entry((request.due, next(self._arrivals)), [], [episode], near, admitted, length))
+        heapq.heappush(
+            self._waiting, Entry((request.step, next(self._arrivals)), [], [episode], near, admitted, length)
+        )
         self._wake()
         try:
             await admitted

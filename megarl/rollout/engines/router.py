@@ -82,7 +82,7 @@ class RoundRobin:
 def _group_priority(queued: QueuedGroup) -> tuple[int, int]:
     """Return a group's sort key: the training step and the number of its first request."""
     group, _, _ = queued
-    return group[0].request.due, group[0].number
+    return group[0].request.step, group[0].number
 
 
 class RequestRouter:
@@ -150,7 +150,7 @@ class RequestRouter:
         """
         if self.refuses:
             raise RolloutError("the engines sleep: wake them first")
-        if error := self.error or self.all_dead():
+        if error := self.error or self.all_dead_error():
             raise error
         return self.policy.episode(request, sampling, siblings)
 
@@ -167,7 +167,7 @@ class RequestRouter:
         if self.error:
             raise self.error
         has_requests = bool(groups or self.policy)
-        if has_requests and (error := self.all_dead()):
+        if has_requests and (error := self.all_dead_error()):
             raise error
         for place, group in enumerate(groups, first):
             self.policy.add(group, place, affinity)
@@ -185,7 +185,7 @@ class RequestRouter:
             self._send_is_scheduled = True
             asyncio.get_running_loop().call_soon(self._assign_and_send)
 
-    def all_dead(self) -> RolloutError | None:
+    def all_dead_error(self) -> RolloutError | None:
         """Return an error that lists each engine's last failure if all engines are dead for good, or else None."""
         if any(replica.state is not State.DEAD for replica in self._replicas):
             return None

@@ -225,7 +225,7 @@ class Supervisor:
     def _give_up(self, replica: EngineReplica) -> None:
         """Report that the engine won't be restarted again. If all engines are now dead, fail all requests."""
         self.say(f"rollout engine {replica.index} died {replica.deaths} times without finishing a response: given up")
-        if error := self.router.all_dead():
+        if error := self.router.all_dead_error():
             self.router.fail(error)
 
     async def _watch_for_stalls(self) -> None:

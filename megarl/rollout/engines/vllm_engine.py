@@ -4,35 +4,33 @@ from __future__ import annotations
 
 import math
 import os
-import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, fields
 from functools import cache
 from heapq import heappop, heappush
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 import torch
 
-from megarl.models.storage.hugging_face import copy_model_files
-from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.models.weights import Manifest
 from megarl.rollout.engines.adapters import ADAPTER_ID
 from megarl.rollout.engines.latent_attention import expect_latent_attention
 from megarl.rollout.engines.logprobs import TokenLogprobs, listed_tokens
-from megarl.rollout.engines.messages import FIRST, Refused, Request, Response, Sampling, StartUpdate
+from megarl.rollout.engines.messages import NO_STEP, Refused, Request, Response, Sampling, StartUpdate
 from megarl.rollout.engines.usage import Usage
 from megarl.rollout.engines.vllm_grammars import Grammars
 from megarl.rollout.engines.vllm_images import ImageInputs
+from megarl.rollout.engines.vllm_process import (
+    import_vllm,
+    tokenizer_options,
+    use_scratch,
+)
 from megarl.rollout.engines.vllm_releases import release_options
 from megarl.rollout.weight_sync.transfer import DamagedWeights, SyncFailure, WeightTransferError, listed
-from megarl.runtime.imports import hidden, importing
 from megarl.runtime.patches import expect, patch
 from megarl.runtime.phases import phase
-from megarl.runtime.processes import SCRATCH
 
 FULL_CACHE = 0.9  # if this fraction of the KV cache is in use, waiting requests are assumed to wait for cache space
 # On a CPU, the vision encoder takes seconds per image, so a step with a batch of images would look like a hang. A step
@@ -40,41 +38,6 @@ FULL_CACHE = 0.9  # if this fraction of the KV cache is in use, waiting requests
 CPU_IMAGE_TOKENS = 256
 # A waiting request: (training step, request number, request, sampling). A heap of these is in starting order.
 Waiting = tuple[int, int, Request, Sampling]
-
-
-def import_vllm() -> None:
-    """Import the vLLM modules that an engine needs.
-
-    If torch.compile is disabled, Inductor's lowerings are hidden from vLLM, which would load them only to patch them.
-    """
-    unused_modules = ["torch._inductor.lowering"] if os.environ.get("TORCH_COMPILE_DISABLE") == "1" else []
-    with importing():
-        with hidden(*unused_modules):
-            import vllm
-        import vllm.entrypoints.llm  # noqa: F401
-
-
-def use_scratch() -> None:
-    """Put temporary files, such as vLLM's rendezvous file and sockets, in the scratch folder that the parent removes.
-
-    Call this after importing vLLM: the imports choose the folders of caches, which must outlive the scratch folder.
-    """
-    if scratch := os.environ.get(SCRATCH):
-        tempfile.tempdir = scratch
-        os.environ.setdefault("VLLM_RPC_BASE_PATH", scratch)
-
-
-def tokenizer_options(model: str) -> dict[str, Any]:
-    """Return the `tokenizer` argument for vllm.LLM if transformers would misread the model's tokenizer, or else {}.
-
-    The argument names a corrected copy, which this writes to the scratch folder. vLLM decodes with the tokenizer to
-    find stop strings.
-    """
-    if not tokenizer_corrections(model):
-        return {}
-    folder = Path(tempfile.mkdtemp(prefix="tokenizer"))
-    copy_model_files(model, folder)
-    return {"tokenizer": str(folder)}
 
 
 class Engine:
@@ -250,7 +213,7 @@ class Engine:
             if self._images:  # otherwise a result's rounding would depend on the batch of an earlier step
                 self.llm.llm_engine.reset_encoder_cache()
         for number, request in requests:
-            heappush(self._waiting, (request.due, number, request, sampling))
+            heappush(self._waiting, (request.step, number, request, sampling))
 
     def abort(self, numbers: set[int]) -> None:
         """Drop the requests with these numbers, whether they are running or waiting. Unknown numbers are ignored."""
@@ -282,7 +245,7 @@ class Engine:
             try:
                 self._add(number, request, sampling)
             except Exception as error:  # the error concerns only this request, and says what is wrong with it
-                refused.append(Refused(number, told(error)))
+                refused.append(Refused(number, describe_error(error)))
         return refused
 
     def step(self) -> list[tuple[int, Response]]:
@@ -404,7 +367,9 @@ class Engine:
             **self._logprobs.pop(number).arrays(token_count),
             finish_reason=completion.finish_reason,
             weight_versions=versions,
-            routes=routes_of(request, completion) if self._captures_routes and request.due != FIRST else None,
+            routes=routed_experts_of(request, completion)
+            if self._captures_routes and request.step != NO_STEP
+            else None,
         )
 
     def _record_usage(self, output: Any, scheduled: Any, request: Request) -> None:
@@ -454,7 +419,7 @@ def _bare_processor_class() -> Any:
     return BareLogprobsProcessor
 
 
-def routes_of(request: Request, completion: Any) -> np.ndarray:
+def routed_experts_of(request: Request, completion: Any) -> np.ndarray:
     """Return the MoE experts that vLLM routed each token to, as [tokens, layers, experts per token].
 
     The tokens are those of the prompt from `request.routes_from` on, and those of the response except its last, which
@@ -468,32 +433,6 @@ def routes_of(request: Request, completion: Any) -> np.ndarray:
     return routes
 
 
-def follow(options: dict[str, Any]) -> None:
-    """Run this follower node's vLLM workers for a multi-node engine, whose leader node commands them.
-
-    This never returns: it blocks until a worker ends, and then raises RuntimeError.
-    """
-    from vllm import EngineArgs
-    from vllm.usage.usage_lib import UsageContext
-    from vllm.v1.executor.multiproc_executor import MultiprocExecutor
-
-    use_scratch()
-    config = EngineArgs(**release_options() | options).create_engine_config(UsageContext.LLM_CLASS, headless=True)
-    MultiprocExecutor(config, monitor_workers=False).start_worker_monitor(inline=True)
-    raise RuntimeError("a vLLM worker has ended")
-
-
-def listen_at(address: str) -> None:
-    """Set the environment variables that make vLLM and gloo use this IP address of the node.
-
-    By themselves they may pick an address that other nodes can't reach. An existing GLOO_SOCKET_IFNAME is kept.
-    """
-    os.environ["VLLM_HOST_IP"] = address
-    for interface, interface_addresses in psutil.net_if_addrs().items():
-        if any(entry.address == address for entry in interface_addresses):
-            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-
-
-def told(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return the exception as text: the name of its type, a colon, and its message."""
     return f"{type(error).__name__}: {error}"

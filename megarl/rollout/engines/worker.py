@@ -31,7 +31,8 @@ from megarl.rollout.engines.messages import (
     StartUpdate,
     Submit,
 )
-from megarl.rollout.engines.vllm_engine import Engine, follow, listen_at, told
+from megarl.rollout.engines.vllm_engine import Engine, describe_error
+from megarl.rollout.engines.vllm_process import run_follower, use_node_address
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.libraries import ENGINES, check_libraries
 from megarl.runtime.memory import SPARE_BYTES, give_back
@@ -110,9 +111,9 @@ class Worker:
         if start.options.get("enable_lora"):
             refuse_dual_stream()
         if start.address:
-            listen_at(start.address)
+            use_node_address(start.address)
         if start.options.get("node_rank"):
-            follow(start.options)
+            run_follower(start.options)
         self._engine = Engine(start.options, start.ends, start.manifest)
         return [self._engine.cache_tokens]
 
@@ -125,9 +126,9 @@ class Worker:
         try:
             results = command()
         except WeightTransferError as error:  # the trainer decides
-            failure = type(error)(told(error))
+            failure = type(error)(describe_error(error))
         except (EOFError, ConnectionError) as error:  # of vLLM's own processes, not of the trainer's connection
-            raise RuntimeError(told(error)) from error
+            raise RuntimeError(describe_error(error)) from error
         self._send(Done(failure, results or []))
         give_back(SPARE_BYTES)
 
@@ -152,7 +153,7 @@ def main() -> None:
         traceback.print_exc()
         cause = FailureCause.BAD_ARGUMENTS if type(error) in ARGUMENT_ERRORS else FailureCause.LOST
         with suppress(OSError):
-            connection.send(WorkerDied(told(error), cause))
+            connection.send(WorkerDied(describe_error(error), cause))
     os._exit(status)
 
 

@@ -70,7 +70,7 @@ class Branches:
         return bool(self._running or self._converting)
 
     @property
-    def is_hopeless(self) -> bool:
+    def keeps_asking_without_tokens(self) -> bool:
         """Whether the environment keeps asking without room: too often, or for over environment.seconds."""
         times = self._refused or [0.0]
         return len(times) > MOST_REFUSED or times[-1] - times[0] > self._config.environment.seconds

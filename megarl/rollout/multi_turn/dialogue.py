@@ -167,7 +167,7 @@ class Dialogue:
         self._number, self._routes_from, tree.requests = tree.requests, tree.routed(self._tip), tree.requests + 1
         seed = stable_hash(tree.request.seed, self._number)
         context, codes = tree.context(self._tip), tree.codes
-        return Request(codes.tokens(context), seed, tree.request.due, self._routes_from, codes.images(context))
+        return Request(codes.tokens(context), seed, tree.request.step, self._routes_from, codes.images(context))
 
     def hear(self, turn: Response) -> str:
         """Add the policy's turn, and return its text."""
@@ -240,7 +240,7 @@ class Dialogue:
     def _read_last_as(self, token: int) -> None:
         if self._pending:
             self._pending[-1] = token
-        elif not self.tree.reread(self._tip.place, token):
+        elif not self.tree.replace_last_token(self._tip.place, token):
             self._tip, self._pending = self.tree.before(self._tip), [token]
 
     def _commit(self) -> None:

@@ -21,7 +21,7 @@ from megarl.rewards.pool import worker_count
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.admission import History
-from megarl.rollout.engines.messages import FIRST, Request, Response, Sampling
+from megarl.rollout.engines.messages import NO_STEP, Request, Response, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.router import Affinity
 from megarl.rollout.multi_turn.branches import Branches
@@ -160,7 +160,7 @@ class Episodes:
                     self._admit(request, sampling, group_affinity) as affinity,
                     self._replace_if_retired(first_process, attempt) as process,
                 ):
-                    ending = await self._play_in_process(process, branches, prompt, request.due)
+                    ending = await self._play_in_process(process, branches, prompt, request.step)
                     response = branches.response(self.pool.version or 0, ending)
                     if prompt.images and not response.images:
                         self._warn_once(
@@ -208,7 +208,7 @@ class Episodes:
         )
         process.stream.send(self._with_step_and_states(begin, process, request_step))
         try:
-            while not branches.is_hopeless:
+            while not branches.keeps_asking_without_tokens:
                 if branches.is_generating or not inbox.empty():  # the environment may be silent, so no timeout applies
                     message = await inbox.get()
                 else:
@@ -245,7 +245,7 @@ class Episodes:
         That number is `request_step + 1`, or the engines' weight version for an evaluation or a probe. States may be
         large, so they are left out if the process holds them already; otherwise the process is noted as holding them.
         """
-        if request_step == FIRST:
+        if request_step == NO_STEP:
             step = self.pool.version or 0
             states_key = -step - 1  # negative, to differ from the keys of training steps
         else:

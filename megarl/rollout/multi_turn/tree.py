@@ -8,7 +8,7 @@ requests and the response have the real tokens.
 are any, `copied`: the number of tokens of the chat template's copies that the budget didn't count. Each turn has:
 
 - `after`: the index of the turn that it continues, or None;
-- `given`: the messages since that turn;
+- `input_messages`: the messages since that turn;
 - `message` and `finish_reason`;
 - `start` and `tokens`: its position and length in the response;
 - `reward`, if it has one;
@@ -138,7 +138,7 @@ class Tree:
         """Return the tip of this context without its last token."""
         return Tip(self._parent(tip.place), tip.depth - 1)
 
-    def reread(self, place: int, token: int) -> bool:
+    def replace_last_token(self, place: int, token: int) -> bool:
         """Replace a turn's last token, at position `place`, by `token` in what the policy reads from now on.
 
         Return False, and change nothing, if a context already holds a different token there.
@@ -154,15 +154,21 @@ class Tree:
         return next((depth for depth, position in enumerate(path) if position not in self._routes), tip.depth)
 
     def add(
-        self, tip: Tip, turn: Response, routes_from: int, after: int | None, given: Sequence[Turn], message: Turn
+        self,
+        tip: Tip,
+        turn: Response,
+        routes_from: int,
+        after: int | None,
+        input_messages: Sequence[Turn],
+        message: Turn,
     ) -> Call:
         """Append a turn that the policy has sampled after the context `tip`, and return the turn's new `Call`.
 
         The turn's MoE routes, which begin at token `routes_from` of the context, are stored for tokens that have none
-        yet. `after` is the index of the turn that it continues, `given` the messages since then, and `message` the turn
-        as a chat message.
+        yet. `after` is the index of the turn that it continues, `input_messages` the messages since then, and `message`
+        the turn as a chat message.
         """
-        call = Call(len(self.calls), after, given, message, len(self.read), turn)
+        call = Call(len(self.calls), after, input_messages, message, len(self.read), turn)
         self.calls.append(call)
         last_position = self._append(tip.place, turn.token_ids.tolist())
         self._unread.add(last_position)

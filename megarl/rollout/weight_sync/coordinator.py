@@ -22,7 +22,7 @@ from megarl.models.weights import Manifest
 from megarl.resharding.boxes import Shards, Source, whole_boxes
 from megarl.resharding.checksum import Checksum, totals
 from megarl.resharding.plan import ALIGNMENT, ReshardPlan, Worker, make_plan
-from megarl.resharding.steps import Step, steps_of
+from megarl.resharding.steps import EndpointRound, steps_of
 from megarl.rollout.engines.messages import CallWorkers
 from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.weight_sync.clock import Clock
@@ -30,7 +30,7 @@ from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncG
 from megarl.rollout.weight_sync.inbox import Address, Inbox
 from megarl.rollout.weight_sync.receiver import Assignment
 from megarl.rollout.weight_sync.sender import Sender
-from megarl.rollout.weight_sync.sources import Alone, FrozenShare, WithFrozen
+from megarl.rollout.weight_sync.sources import FrozenShards, SingleRank, WithFrozen
 from megarl.rollout.weight_sync.transfer import (
     CudaIpcError,
     Place,
@@ -41,7 +41,7 @@ from megarl.rollout.weight_sync.transfer import (
     listed,
 )
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
-from megarl.runtime.phases import get_on
+from megarl.runtime.phases import report_progress
 from megarl.workers.background import Background
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class PausedEngines:
     def progress(self) -> None:
         """Report progress for this rank and for every engine that is busy with a command, so that neither counts as
         stalled during a long sync."""
-        get_on()
+        report_progress()
         for replica in self._supervisor.replicas:
             if replica.reply:
                 replica.mark_progress()
@@ -146,12 +146,12 @@ class WeightSync:
     """Sends a rank's weights to the engines. Every rank has one instance, which keeps the plan and the connections for
     as long as the same engine processes take part."""
 
-    def __init__(self, ranks: Mesh | Alone, manifest: Manifest, clock: Clock) -> None:
+    def __init__(self, ranks: Mesh | SingleRank, manifest: Manifest, clock: Clock) -> None:
         self._ranks = ranks
         self._tensors = whole_boxes(manifest)
         self._clock = clock
         self._manifest = manifest
-        self._frozen: FrozenShare | None = None  # this rank's part of the vision encoder and the MTP head
+        self._frozen: FrozenShards | None = None  # this rank's part of the vision encoder and the MTP head
         self.plan: ReshardPlan | None = None  # on rank 0: the plan of the last sync
         self._connection_key: object = None  # on rank 0: the engine processes and settings that the plan was made for
         self._ipc = True  # False once CUDA IPC has failed
@@ -169,7 +169,7 @@ class WeightSync:
         attempt that fails because an engine died, or because CUDA IPC doesn't work, is repeated.
         """
         if self._manifest.folder:
-            self._frozen = self._frozen or FrozenShare(self._manifest, self._ranks.rank, self._ranks.world_size)
+            self._frozen = self._frozen or FrozenShards(self._manifest, self._ranks.rank, self._ranks.world_size)
             source = WithFrozen(source, self._frozen)
         while True:
             processes_before = update.processes if update else []
@@ -314,7 +314,9 @@ class WeightSync:
         rendezvous, self._store = Rendezvous.serve(update.host, group_size, use_nccl, setup.timeout_seconds)
         return rendezvous
 
-    def _open_inbox(self, steps: list[Step], device: torch.device, workers: dict[int, Place], ipc: bool) -> None:
+    def _open_inbox(
+        self, steps: list[EndpointRound], device: torch.device, workers: dict[int, Place], ipc: bool
+    ) -> None:
         """Create the shared buffers through which this rank hands slices to `workers`, unless there are no workers.
 
         The buffers are in GPU memory if `ipc` is set and all these workers are on the rank's GPU. Otherwise they are
@@ -383,7 +385,7 @@ def assign_endpoints(ranks: Sequence[Place], workers: Sequence[Place], colocated
 
 def _assignments(
     topology: _Topology,
-    steps: dict[int, list[Step]],
+    steps: dict[int, list[EndpointRound]],
     addresses: list[dict[int, Address]],
     rendezvous: Rendezvous | None,
     only_adapters: bool,

@@ -18,13 +18,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from megarl.resharding.steps import Step
+from megarl.resharding.steps import EndpointRound
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.distributed.rendezvous import LOOPBACK, address_towards, loopback_store
 from megarl.runtime.patches import original, patch
 
 
-def _arguments(step: Step, outbox: Tensor, inbox: Tensor, size: int) -> tuple[Tensor, Tensor, list[int], list[int]]:
+def _arguments(
+    step: EndpointRound, outbox: Tensor, inbox: Tensor, size: int
+) -> tuple[Tensor, Tensor, list[int], list[int]]:
     receives, sends = ([of.get(endpoint, 0) for endpoint in range(size)] for of in (step.receives, step.sends))
     return inbox[: sum(receives)], outbox[: sum(sends)], receives, sends
 
@@ -35,7 +37,7 @@ class RankGroup:
     def __init__(self, device: torch.device) -> None:
         self.device = device
 
-    def exchange(self, step: Step, outbox: Tensor, inbox: Tensor) -> None:
+    def exchange(self, step: EndpointRound, outbox: Tensor, inbox: Tensor) -> None:
         inbox, outbox, receives, sends = _arguments(step, outbox, inbox, dist.get_world_size())
         dist.all_to_all_single(inbox, outbox, output_split_sizes=receives, input_split_sizes=sends)
 
@@ -72,7 +74,7 @@ class SyncGroup:
         self._backend: Any = None
         self._attempt("could not be formed", lambda: self._join(endpoint))
 
-    def exchange(self, step: Step, outbox: Tensor, inbox: Tensor) -> None:
+    def exchange(self, step: EndpointRound, outbox: Tensor, inbox: Tensor) -> None:
         arguments = _arguments(step, outbox, inbox, self._rendezvous.size)
         self._attempt("failed", lambda: self._all_to_all(arguments))
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from megarl.resharding.steps import Step
+from megarl.resharding.steps import EndpointRound
 from megarl.rollout.weight_sync.group import Rendezvous, SyncGroup
 from megarl.rollout.weight_sync.inbox import Address, InboxReader
-from megarl.rollout.weight_sync.transfer import Receipt, in_buffer, synchronize
+from megarl.rollout.weight_sync.transfer import Receipt, slice_view, synchronize
 from megarl.runtime.phases import phase
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ class Assignment:
 
     worker: int  # the worker's number, counted through all engines
     endpoint: int  # the rank whose inbox the worker reads, or the worker's own rank in the process group
-    steps: list[Step]  # one for each round
+    steps: list[EndpointRound]  # one for each round
     via: Address | Rendezvous  # the address of an inbox, or the rendezvous of a process group
     only_adapters: bool = False
 
@@ -78,12 +78,12 @@ class Receiver:
                 group.exchange(step, empty_outbox, buffer)
                 self._load(step, buffer)
 
-    def _load(self, step: Step, buffer: Tensor) -> None:
+    def _load(self, step: EndpointRound, buffer: Tensor) -> None:
         """Write this worker's slices of one round from the byte buffer into the model. Then wait for the device, so
         that the buffer can be reused."""
         model = self._model
         with phase("weight_round"), model.clock.during("load"):
             for tensor_slice in step.arrivals.get(self._worker, []):
                 name = tensor_slice.tensor
-                model.write(name, tensor_slice.box, in_buffer(buffer, tensor_slice, model.dtypes[name]))
+                model.write(name, tensor_slice.box, slice_view(buffer, tensor_slice, model.dtypes[name]))
             synchronize(model.device)

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from megarl.resharding.boxes import Source
 from megarl.resharding.checksum import Checksum, Checksums
-from megarl.resharding.steps import Slice, Step
+from megarl.resharding.steps import EndpointRound, Slice
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.group import Group
 from megarl.rollout.weight_sync.inbox import Inbox
-from megarl.rollout.weight_sync.transfer import in_buffer, synchronize
+from megarl.rollout.weight_sync.transfer import slice_view, synchronize
 from megarl.runtime.phases import phase
 
 
@@ -21,7 +21,12 @@ class Sender:
     """Carries out one rank's steps of a resharding plan. `inbox` is None if no worker receives through the rank."""
 
     def __init__(
-        self, steps: list[Step], dtypes: dict[str, torch.dtype], device: torch.device, group: Group, inbox: Inbox | None
+        self,
+        steps: list[EndpointRound],
+        dtypes: dict[str, torch.dtype],
+        device: torch.device,
+        group: Group,
+        inbox: Inbox | None,
     ) -> None:
         self._steps = steps  # one for each round
         self._dtypes = dtypes  # in which the engines hold each tensor
@@ -47,7 +52,7 @@ class Sender:
                 self._pack(source, step.outbox, outbox, clock)
                 with clock.during("wire"):
                     inbox_buffer = inbox.free(round_number, seconds) if inbox else staging
-                self._pack(source, step.own, inbox_buffer, clock)
+                self._pack(source, step.local_slices, inbox_buffer, clock)
                 with clock.during("ranks"):
                     if step.exchanges:
                         self._group.exchange(step, outbox, inbox_buffer if is_direct else staging)
@@ -84,7 +89,7 @@ class Sender:
             with clock.during("gather"):
                 values = source.read(tensor_slice.tensor, tensor_slice.box)
             with clock.during("pack"):
-                in_buffer(buffer, tensor_slice, self._dtypes[tensor_slice.tensor]).copy_(values)
+                slice_view(buffer, tensor_slice, self._dtypes[tensor_slice.tensor]).copy_(values)
 
     def _allocate(self, size: int) -> Tensor:
         """Return an uninitialised buffer of `size` bytes on the device that the process group communicates from."""

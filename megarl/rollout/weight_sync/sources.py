@@ -43,7 +43,7 @@ class WholeTensors:
         return read_box(matrices, Box(box.experts, *map(range, matrices[0].shape)), box)
 
 
-class FrozenShare:
+class FrozenShards:
     """What one rank sends of the vision encoder and the MTP head, in host memory: a part of the experts, and every
     `ranks`th of the other tensors."""
 
@@ -59,7 +59,7 @@ class FrozenShare:
 
 
 class WithFrozen:
-    def __init__(self, source: Source, frozen: FrozenShare) -> None:
+    def __init__(self, source: Source, frozen: FrozenShards) -> None:
         self._source, self._frozen, self.device = source, frozen, source.device
         self.boxes = source.boxes | frozen.boxes
 
@@ -69,7 +69,7 @@ class WithFrozen:
         return read_box(self._frozen.matrices[name], self.boxes[name], box).to(self.device)
 
 
-class Alone:
+class SingleRank:
     """The ranks of a process that has no others."""
 
     rank, world_size = 0, 1

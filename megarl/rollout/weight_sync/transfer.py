@@ -15,12 +15,12 @@ from megarl.resharding.boxes import Shards
 from megarl.resharding.checksum import Checksum
 from megarl.resharding.steps import Slice
 from megarl.runtime.memfd import memfd_create
-from megarl.types import Untrustworthy
+from megarl.types import UntrustedSamplesError
 
 WORKER_EXTENSION = "megarl.rollout.weight_sync.vllm_worker.Extension"
 
 
-class WeightTransferError(Untrustworthy):
+class WeightTransferError(UntrustedSamplesError):
     """A weight sync failed: the engines serve nothing until a complete one succeeds."""
 
     is_final = False  # as when a link or an engine fails during the transfer
@@ -82,7 +82,7 @@ class Receipt:
     seconds: dict[str, float]
 
 
-def in_buffer(buffer: Tensor, where: Slice, dtype: torch.dtype) -> Tensor:
+def slice_view(buffer: Tensor, where: Slice, dtype: torch.dtype) -> Tensor:
     """Return a slice's place in a buffer of bytes, in the shape of its box."""
     return buffer[where.offset : where.offset + where.box.numel * dtype.itemsize].view(dtype).view(where.box.shape)
 

@@ -207,7 +207,7 @@ def torchrun_store(seconds: float) -> TCPStore | None:
         return None
 
 
-def say_last_words(message: str, details: str, status: int = 1, is_final: bool = False) -> None:
+def report_error(message: str, details: str, status: int = 1, is_final: bool = False) -> None:
     """Report one line per mistake, after `details`: to `launch`, which shows the cause, else to stderr, once a job.
 
     A supervisor also learns the exit `status` that follows, and whether a restart is ruled out.

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import NoReturn
 
 from megarl.runtime.distributed.heartbeats import Heartbeats, Loss, stacks
-from megarl.runtime.distributed.rank import LOST_A_RANK, say_last_words
+from megarl.runtime.distributed.rank import LOST_A_RANK, report_error
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
 from megarl.runtime.outputs import remove_own
-from megarl.runtime.phases import LOOK_SECONDS, get_on, silence
+from megarl.runtime.phases import LOOK_SECONDS, report_progress, silence
 from megarl.runtime.storage import best_effort
 from megarl.runtime.threads import within
 
@@ -42,7 +42,7 @@ class Watchdog:
                 logs.mkdir(parents=True, exist_ok=True)
             remove_own(self._folder, STACKS)  # of an earlier run
         self._heartbeats = Heartbeats(self._rank, self._ranks)
-        get_on()  # downloads, the preflight or a standby's wait may have taken longer than `seconds`
+        report_progress()  # downloads, the preflight or a standby's wait may have taken longer than `seconds`
         self._thread = threading.Thread(target=self._look, name="watchdog", daemon=True)
         self._thread.start()
 
@@ -55,7 +55,7 @@ class Watchdog:
         while not self._closed.wait(LOOK_SECONDS):
             paused, looked = time.monotonic() - looked > PAUSE_SECONDS, time.monotonic()
             if paused:
-                get_on()
+                report_progress()
                 heartbeats.heard = looked
             heartbeats.beat()
             if heartbeats.loss and (heartbeats.loss.timed_out or not self._closed.wait(ENDED_SECONDS)):
@@ -94,7 +94,7 @@ class Watchdog:
 
     def _end(self, message: str, details: str, status: int) -> NoReturn:
         try:
-            within(ANSWER_SECONDS, lambda: say_last_words(message, details, status), otherwise=None)
+            within(ANSWER_SECONDS, lambda: report_error(message, details, status), otherwise=None)
         finally:
             os._exit(status)
 

@@ -23,7 +23,7 @@ from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.engines.quantization import ROUTERS, quantization_options
-from megarl.rollout.engines.vllm_engine import routes_of
+from megarl.rollout.engines.vllm_engine import routed_experts_of
 from megarl.rollout.sampler import evaluation_sampling, training_sampling
 from megarl.types import UserError
 
@@ -173,7 +173,7 @@ def test_experts_never_run_on_the_cutlass_kernel_whose_strides_a_sync_frees():
 
 
 def test_an_fp8_engine_is_held_to_the_limit_of_fp8():
-    from megarl.learner.agreement import mismatch_limit
+    from megarl.learner.mismatch_limits import mismatch_limit
 
     bf16 = "model.precision=bf16"
     assert mismatch_limit(config_of(bf16, "rollout.quantization=fp8_per_block", CORRECTED)) == 0.2
@@ -185,10 +185,10 @@ def test_routes_that_do_not_match_the_tokens_are_an_error(rows):
     def completion(rows):
         return SimpleNamespace(token_ids=[1] * 3, routed_experts=rows and np.zeros((rows, 2, 2), np.uint8))
 
-    request = Request([2] * 5, seed=0, due=0, routes_from=2)
-    assert len(routes_of(request, completion(5))) == 5
+    request = Request([2] * 5, seed=0, step=0, routes_from=2)
+    assert len(routed_experts_of(request, completion(5))) == 5
     with pytest.raises(RuntimeError, match=f"of {rows or 0} tokens, not 5"):
-        routes_of(request, completion(rows))
+        routed_experts_of(request, completion(rows))
 
 
 def test_a_multi_node_engine_takes_its_share_of_each_node_and_is_not_kept_to_loopback(monkeypatch):

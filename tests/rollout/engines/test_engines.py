@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 
 from megarl.config import parse_config
 from megarl.models.weights import Manifest, manifest
-from megarl.resharding.steps import Step
+from megarl.resharding.steps import EndpointRound
 from megarl.rollout.engines.engine import SingleNodeLauncher
 from megarl.rollout.engines.messages import Request, Sampling, Start
 from megarl.rollout.engines.options import engine_options
@@ -188,16 +188,16 @@ def test_a_slice_that_a_worker_skips_or_repeats_is_named(pool, learner, monkeypa
     """With layers half staged, which the next sync must not see."""
     name = "model.layers.2.mlp.up_proj.weight"
 
-    def of_worker(step, worker, original=Step.of_worker):
+    def of_worker(step, worker, original=EndpointRound.of_worker):
         slices = [one for one in step.arrivals[worker] for _ in range(times if one.tensor == name else 1)]
         return replace(original(step, worker), arrivals={worker: slices})
 
-    pool.own_sync.close()
+    pool.local_sync.close()
     with (
         monkeypatch.context() as patch,
         pytest.raises(WeightTransferError, match=f"engine 0: .*worker 0: {said} {name}"),
     ):
-        patch.setattr(Step, "of_worker", of_worker)
+        patch.setattr(EndpointRound, "of_worker", of_worker)
         pool.update_weights(learner.hf_weights(), 7)
     check_recovery(pool, learner, learner.hf_weights(), 8)
 

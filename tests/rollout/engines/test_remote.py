@@ -112,7 +112,7 @@ def test_an_engine_on_another_node_answers_bit_for_bit_as_one_on_this(pool, weig
     pool.update_weights(weights(), 0)
     ours, theirs = responses(pool, on=0), responses(pool, on=1)
     assert same(ours, theirs) and sum(len(response.token_ids) for response in ours) > 100
-    assert {transfer.endpoint for transfers in pool.own_sync.plan.rounds for transfer in transfers} == {1, 2}
+    assert {transfer.endpoint for transfers in pool.local_sync.plan.rounds for transfer in transfers} == {1, 2}
 
 
 def test_a_fault_on_the_way_to_another_node_is_named_and_the_group_is_built_again(pool, weights, in_transit, fault):

@@ -109,8 +109,8 @@ def started(tmp_path, monkeypatch):
     return start
 
 
-async def ask(supervisor, lengths, group=1, due=0, **more):
-    requests = [Request([i // group], int(length), due) for i, length in enumerate(lengths)]
+async def ask(supervisor, lengths, group=1, step=0, **more):
+    requests = [Request([i // group], int(length), step) for i, length in enumerate(lengths)]
     task = asyncio.create_task(supervisor.router.generate(requests, SAMPLING, group, **more))
     await settled()
     return task
@@ -161,9 +161,9 @@ def test_earlier_steps_leave_the_queue_first_and_cancelled_requests_never(starte
     async def run():
         supervisor, (engine, _) = await started(config_of(load_balancing="queue"))
         await ask(supervisor, [1] * 8)
-        await ask(supervisor, [7] * 4, group=4, due=2, first=2)
-        (await ask(supervisor, [6] * 4, group=4, due=0, first=2)).cancel()
-        await ask(supervisor, [5] * 4, group=4, due=1, first=2)
+        await ask(supervisor, [7] * 4, group=4, step=2, first=2)
+        (await ask(supervisor, [6] * 4, group=4, step=0, first=2)).cancel()
+        await ask(supervisor, [5] * 4, group=4, step=1, first=2)
         engine.step(4)
         await settled()
         return list(engine.left.values())
@@ -217,8 +217,8 @@ def test_later_turns_follow_their_prefix_past_the_queue_until_its_engine_dies(st
 def test_the_prefix_cache_is_emptied_only_for_reproducibility_and_not_between_turns(started, sections, expected):
     async def run():
         supervisor, (engine,) = await started(config_of(sections, engines=1))
-        for due in (0, 0, 1):
-            await ask(supervisor, [1], due=due)
+        for step in (0, 0, 1):
+            await ask(supervisor, [1], step=step)
         return [told.fresh for told in engine.told[1:]]
 
     assert asyncio.run(run()) == expected

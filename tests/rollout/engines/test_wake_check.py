@@ -26,7 +26,7 @@ def test_weights_that_leave_after_the_sync_count_as_free(monkeypatch, capsys):
     check = WakeCheck(0, torch.device("cuda"))
     check.before_sleep()
     check.after_sleep()
-    check.before_wake(weights_leave=True)
+    check.before_wake(will_offload_weights=True)
     assert not capsys.readouterr().err
 
 

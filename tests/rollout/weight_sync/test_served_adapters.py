@@ -45,8 +45,8 @@ class Served:
         """Return the tensors that were sent."""
         self.pool.verify()
         with self.learner.shards(adapters=True) as shards, self.pool.updating(0) as update:
-            self.pool.own_sync.run(shards, update)
-        return {transfer.tensor for transfers in self.pool.own_sync.plan.rounds for transfer in transfers}
+            self.pool.local_sync.run(shards, update)
+        return {transfer.tensor for transfers in self.pool.local_sync.plan.rounds for transfer in transfers}
 
     def mismatch(self):
         self.pool.wake()

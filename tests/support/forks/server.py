@@ -61,7 +61,7 @@ class Server:
         self.own_end_with_parent, rank.end_with_parent = rank.end_with_parent, self.end_with_parent
         kind = self.path.name.partition("-")[0]
         if kind == "engine":
-            importlib.import_module("megarl.rollout.engines.vllm_engine").import_vllm()
+            importlib.import_module("megarl.rollout.engines.vllm_process").import_vllm()
         with imports.hidden("wandb"):
             for module in IMPORTS[kind]:
                 importlib.import_module(module)

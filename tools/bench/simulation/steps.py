@@ -22,7 +22,7 @@ from megarl.rollout.engines.router import Affinity, RequestRouter
 from megarl.rollout.engines.usage import usage_metrics
 from megarl.rollout.engines.worker import PROGRESS_SECONDS
 from megarl.rollout.rounds import sample_step
-from megarl.rollout.sampler import at_once
+from megarl.rollout.sampler import gather_or_cancel
 from megarl.types import Prompt, RewardStatus, Rollout, SampleGroup
 from megarl.workers.failures import WorkerDied
 from simulation.baselines import BASELINES
@@ -172,14 +172,14 @@ class Simulation:
         return {"seconds": (ends[-1] - ends[warm_up - 1]) / measured} | self._bound.mean_lengths
 
     async def sample(
-        self, prompts: list[Prompt], n: int, sampling: Sampling, due: int, first: int = 0, **_: Any
+        self, prompts: list[Prompt], n: int, sampling: Sampling, step: int, first: int = 0, **_: Any
     ) -> list[SampleGroup]:
         """As `Sampler.sample`."""
         workload, asked = self.workload, [(int(one.id), i) for one in prompts for i in range(first, first + n)]
-        turns = [workload.turns_of(self.seed, due, *one, sampling.max_tokens) for one in asked]
+        turns = [workload.turns_of(self.seed, step, *one, sampling.max_tokens) for one in asked]
         self._bound.add(turns, len(prompts))
         requests = [
-            Request([prompt] * workload.prompt, next(self._owners) * LONGEST + own[0][0], due)
+            Request([prompt] * workload.prompt, next(self._owners) * LONGEST + own[0][0], step)
             for (prompt, _), own in zip(asked, turns, strict=True)
         ]
         if workload.turns == 1:
@@ -187,7 +187,7 @@ class Simulation:
         else:
             siblings = [Affinity() for _ in prompts]
             plays = (self._play(one, sampling, turns[i], siblings[i // n], i // n) for i, one in enumerate(requests))
-            responses = await at_once(plays)
+            responses = await gather_or_cancel(plays)
         statuses = RewardStatus.WRONG, RewardStatus.CORRECT
         samples = [
             response.as_sample(index, status=statuses[workload.is_correct(self.seed, prompt, index)])
@@ -205,7 +205,7 @@ class Simulation:
         async with self.router.admit(opening, sampling, siblings) as affinity:
             for length, tool in turns:
                 await asyncio.sleep(tool)
-                request = history.marked(Request(tokens, owner * LONGEST + length, opening.due))
+                request = history.marked(Request(tokens, owner * LONGEST + length, opening.step))
                 (response,) = await self.router.generate([request], sampling, first=place, affinity=affinity)
                 tokens += [owner] * (length + self.workload.tool_tokens)
         return response
