@@ -442,5 +442,5 @@ def _mean_drawn_reward(group: SampleGroup) -> float:
 def _require(value: T | None, name: str) -> T:
     """Return the value. If it is None, raise a ValueError which says that the recipe needs the argument `name`."""
     if value is None:
-        raise ValueError(f"this recipe needs {name}")
+        raise ValueError(f"this recipe needs the argument {name}")
     return value

@@ -187,9 +187,8 @@ class Probe:
         self._version = step if config.schedule.max_staleness else None  # None: all samples are by the current weights
         self._sample_differences = Differences(learner.mesh)
         self._probe_differences = Differences(learner.mesh)
-        self._scored_batches: tuple[RankBatch, RankBatch] | None = (
-            None  # the rank's batch before and after `Learner.annotate`
-        )
+        # The rank's batch before and after `Learner.annotate`.
+        self._scored_batches: tuple[RankBatch, RankBatch] | None = None
         self.metrics: Metrics = {}
         to_score_now: SelectedSamples | None = None
         deferred_ids: set[int] = set()  # id() of the samples whose log-probs the first update will compute

@@ -161,7 +161,7 @@ def _loss_inputs(recipe: Recipe, minibatch: RankMinibatch) -> dict[str, Tensor]:
 
     Fields that the batch lacks are left out. So are the old log-probs if the update's own log-probs equal them.
     """
-    assert minibatch.weights is not None, "weights are those of an update"
+    assert minibatch.weights is not None, "the mini-batch has no loss weights; get it from Learner.updates"
     batch = minibatch.batch
     inputs = {
         "advantages": batch.advantages,

@@ -158,7 +158,7 @@ class Learner(LearnerModels):
         apply to the reference: a KL within them would be 0 wherever the policy has collapsed to one token.
         """
         module = self.reference if reference else self.policy.module
-        assert module is not None, "no reference was asked for"
+        assert module is not None, "the learner has no reference model"
         original_batch = minibatch.batch
         max_reference_id = self.reference_arch.vocab_size - 1
         if reference:

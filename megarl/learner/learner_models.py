@@ -76,9 +76,7 @@ class LearnerModels:
             self.critic = self._build_trainable(build_critic, hf_config, config.critic_optim, shard_optimizer)
         self.reference: Stage | None = None
         self.reference_arch = self.arch
-        self.has_served_teacher = any(
-            task.teacher for task in config.trained_tasks.values()
-        )  # a task has a served teacher
+        self.has_served_teacher = any(task.teacher for task in config.trained_tasks.values())
         if config.model_copy(update={"recipe": recipe}).has_local_reference:
             self._set_up_reference(hf_config)
 

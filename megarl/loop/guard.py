@@ -95,7 +95,9 @@ class EngineGuard:
             self._explained_by_ties[engine] = mismatches[engine].mean - remaining_mismatch.mean
         if agreeing:
             example = next(iter(agreeing))
-            finding += f"; with the routers' near-ties broken otherwise, those of engine {example} {agreeing[example]}"
+            finding += (
+                f"; with near-ties in MoE routing broken differently, those of engine {example} {agreeing[example]}"
+            )
         suspects = [engine for engine in suspicion.suspects if engine not in agreeing]
 
         # 2. A suspect is wrong if a larger probe has cleared it already, or if its log-probs are NaN or Inf.
@@ -201,7 +203,7 @@ class EngineGuard:
             noun = "engines" if len(other_suspects) > 1 else "engine"
             message += f", and likewise those of {noun} {listed([str(engine) for engine in other_suspects])}"
         if unsuspected_means := [mismatch.mean for engine, mismatch in mismatches.items() if engine not in suspects]:
-            message += f"; the other engines' differ by at most {max(unsuspected_means):.2g}"
+            message += f"; the other engines' log-probs differ by at most {max(unsuspected_means):.2g}"
         return message
 
 

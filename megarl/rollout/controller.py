@@ -232,8 +232,8 @@ def check_staleness(rollout: Rollout, step: int, most: int) -> None:
         oldest, newest = int(sample.weight_versions.min()), int(sample.weight_versions.max())
         if not step - most <= oldest <= newest <= step:
             raise StalenessError(
-                f"step {step} got a sample of weight versions {oldest} to {newest}; schedule.max_staleness={most} lets "
-                f"it have {step - most} to {step}"
+                f"step {step} got a sample of weight versions {oldest} to {newest}; schedule.max_staleness={most} "
+                f"allows versions {step - most} to {step}"
             )
 
 

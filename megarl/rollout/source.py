@@ -188,5 +188,5 @@ def start_agent(config: Config, invitation: Invitation, node: int, nodes: int) -
         return NodeAgent(invitation, node)
     except OSError as error:
         raise UserError(
-            f"node {node} of {nodes}: {error}; let the nodes connect to each other on any port, or keep to one engine"
+            f"node {node} of {nodes}: {error}; let the nodes connect to each other on any port, or use only one engine"
         ) from None

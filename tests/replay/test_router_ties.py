@@ -104,7 +104,9 @@ def test_a_near_tie_costs_only_the_samples_and_leaves_the_routers_as_they_were(l
     for groups in [next(ties) for _ in range(8)]:
         before = mismatch_of(learner, groups)
         (said,) = guarded(learner, groups)
-        assert "near-ties broken otherwise" in said and "within the limit" in said and "alarm" not in said
+        assert (
+            "near-ties in MoE routing broken differently" in said and "within the limit" in said and "alarm" not in said
+        )
         assert mismatch_of(learner, groups) == before
 
 

@@ -10,7 +10,7 @@ const [BLUE, ORANGE, GREEN, PINK, VIOLET, YELLOW, CYAN, RED, GRAY, OLIVE] = [
 ];
 const COLORS = [BLUE, ORANGE, GREEN, PINK, VIOLET, YELLOW, CYAN, RED, GRAY, OLIVE];
 const MEANINGS = {
-  "all right": GREEN, mixed: YELLOW, "all wrong": RED, correct: GREEN, wrong: RED, "no answer": YELLOW,
+  "all correct": GREEN, mixed: YELLOW, "all wrong": RED, correct: GREEN, wrong: RED, "no answer": YELLOW,
   scored: BLUE, truncated: ORANGE, abstained: GRAY, timeout: VIOLET, error: PINK,
 };
 const colorOf = (run) => COLORS[run % COLORS.length];

@@ -122,7 +122,7 @@ class RequestRouter:
         If this call fails or is cancelled, its unfinished requests are aborted.
         """
         if self.refuses:
-            raise RolloutError("the engines sleep: wake them first")
+            raise RolloutError("the engines are asleep; wake them before sending requests")
 
         def report_response(index: int, future: asyncio.Future[Response]) -> None:
             if not future.cancelled() and not future.exception():
@@ -149,7 +149,7 @@ class RequestRouter:
         engines sleep or are all dead.
         """
         if self.refuses:
-            raise RolloutError("the engines sleep: wake them first")
+            raise RolloutError("the engines are asleep; wake them before sending requests")
         if error := self.error or self.all_dead_error():
             raise error
         return self.policy.episode(request, sampling, siblings)

@@ -135,7 +135,7 @@ class Engine:
         if the workers have not received that sync.
         """
         if not (self.update and self.update.update == update and self._update_is_received):
-            raise WeightTransferError(f"it has not received the weights of sync {update}")
+            raise WeightTransferError(f"the engine has not received the weights of sync {update}")
         self._count_interruptions()
         # Recompute running responses, or their next tokens would come from keys and values of the old weights.
         self.llm.llm_engine.reset_prefix_cache(reset_running_requests=True)
@@ -178,7 +178,7 @@ class Engine:
         unfinished requests raise RuntimeError.
         """
         if (self._running or self._waiting) and not keeps_responses:
-            raise RuntimeError("it can't sleep: responses are being generated")
+            raise RuntimeError("the engine can't sleep while responses are being generated")
         if "weights" not in self._asleep:
             self.version = None
             self._count_interruptions()

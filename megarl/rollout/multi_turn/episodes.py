@@ -124,7 +124,7 @@ class Episodes:
         turns = [turn for response in responses if response.episode for turn in response.episode["turns"]]
         if grammar_shares(turns).get("episode/forced", 0) > MAX_FORCED_SHARE:
             self._warn_once(
-                f"grammars force over {MAX_FORCED_SHARE:.0%} of the policy's tokens, and only the rest has a gradient"
+                f"grammars force over {MAX_FORCED_SHARE:.0%} of the policy's tokens, and forced tokens have no gradient"
             )
         return responses
 
@@ -164,7 +164,7 @@ class Episodes:
                     response = branches.response(self.pool.version or 0, ending)
                     if prompt.images and not response.images:
                         self._warn_once(
-                            "its own prompt has none of the row's images; build it from episode.conversation"
+                            "the episode's prompt has none of the row's images; build it from episode.conversation"
                         )
                     return response
             except WorkerDied as died:
@@ -177,7 +177,7 @@ class Episodes:
         if not self._has_reported_death:
             self._has_reported_death = True
             is_stuck = died.cause is FailureCause.STUCK
-            fix = ": await what takes time, or call it by asyncio.to_thread" if is_stuck else ""
+            fix = ": await slow calls, or run blocking code with asyncio.to_thread" if is_stuck else ""
             self._say(f"alarm: {died}; its episodes are retried in separate processes{fix}")
 
     async def _play_in_process(

@@ -383,7 +383,7 @@ def test_an_engine_that_dies_asleep_is_started_again_when_the_others_wake(pool, 
         with pytest.raises(RolloutError, match="no complete weights"):
             responses(pool)
         pool.update_weights(learner.hf_weights(), 0)
-        with pytest.raises(RolloutError, match="the engines sleep"):
+        with pytest.raises(RolloutError, match="the engines are asleep"):
             responses(pool)
         pool.wake()
         _, after = responses(pool)
