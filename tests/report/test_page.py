@@ -7,6 +7,7 @@ import sys
 import time
 
 import pytest
+from browser import CHROMIUM
 from recorded_runs import STEP, K, record
 
 from megarl.cli import main
@@ -21,7 +22,6 @@ from megarl.run.attempts import AttemptLog
 from megarl.types import UserError
 
 HOSTILE = "</script><img src=x onerror=console.error(1)> {}"
-CHROMIUM = shutil.which("chromium")
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text
     AttemptLog(other, 0, time.time(), resumes=True)
     page = tmp_path / "page.html"
     main(["report", str(run), "--out", str(page), str(other)])
-    browser = [CHROMIUM, "--headless=new", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr", "--dump-dom"]
+    browser = [*CHROMIUM, "--dump-dom"]
     browser += ["--virtual-time-budget=20000", "--window-size=1000,400", f"--user-data-dir={tmp_path / 'profile'}"]
     address = f"{page.as_uri()}#text=ONERROR&kind=step&status=wrong&tokens_from=7"
     done = subprocess.run([*browser, address], capture_output=True, text=True, timeout=300)

@@ -1,11 +1,11 @@
 """Images in the files of samples and evaluations, and in the report."""
 
 import json
-import shutil
 import subprocess
 from dataclasses import replace
 
 import pytest
+from browser import CHROMIUM
 from pictures import png
 from recorded_runs import STEP, make_group
 from transformers.image_utils import load_image
@@ -59,7 +59,7 @@ def test_the_page_has_thumbnails_up_to_its_budget_and_says_what_it_lacks(recorde
 @pytest.mark.needs("chromium")
 def test_the_browser_shows_the_images_of_the_prompt_and_of_tools(recorded, tmp_path):
     main(["report", str(recorded[0]), "--out", str(page := tmp_path / "page.html")])
-    browser = [shutil.which("chromium"), "--headless=new", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr"]
+    browser = [*CHROMIUM]
     browser += ["--dump-dom", "--virtual-time-budget=20000", f"--user-data-dir={tmp_path / 'profile'}"]
     done = subprocess.run([*browser, page.as_uri()], capture_output=True, text=True, timeout=300)
     assert [line for line in done.stderr.splitlines() if "CONSOLE" in line] == []
