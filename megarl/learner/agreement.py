@@ -148,7 +148,7 @@ class Differences:
         for engine, group in groupby(sorted(self._by_sample.values()), attrgetter("engine")):
             samples = list(group)
             tokens = sum(sample.tokens for sample in samples)
-            mean = sum(sample.total for sample in samples) / tokens
+            mean = math.fsum(sample.total for sample in samples) / tokens  # the order depends on addresses
             prompts = len({sample.prompt_id for sample in samples})
             mismatches[engine] = Mismatch(math.inf if math.isnan(mean) else mean, tokens, prompts)
         return self._mesh.broadcast(mismatches)
