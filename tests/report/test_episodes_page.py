@@ -79,8 +79,7 @@ def test_samples_and_evaluations_keep_the_turns_but_no_times(group, run):
 def test_the_page_shows_each_branch_below_its_turn_and_takes_no_text_for_html(run, tmp_path):
     page = tmp_path / "page.html"
     main(["report", str(run), "--out", str(page)])
-    browser = [*CHROMIUM]
-    browser += ["--dump-dom", "--virtual-time-budget=20000", f"--user-data-dir={tmp_path / 'profile'}"]
+    browser = [*CHROMIUM, "--dump-dom", "--virtual-time-budget=20000", f"--user-data-dir={tmp_path / 'profile'}"]
     done = subprocess.run([*browser, page.as_uri()], capture_output=True, text=True, timeout=300)
     assert [line for line in done.stderr.splitlines() if "CONSOLE" in line] == []
     shown = done.stdout.partition("<h3>Episode</h3>")[2].partition("</article>")[0]

@@ -59,8 +59,7 @@ def test_the_page_has_thumbnails_up_to_its_budget_and_says_what_it_lacks(recorde
 @pytest.mark.needs("chromium")
 def test_the_browser_shows_the_images_of_the_prompt_and_of_tools(recorded, tmp_path):
     main(["report", str(recorded[0]), "--out", str(page := tmp_path / "page.html")])
-    browser = [*CHROMIUM]
-    browser += ["--dump-dom", "--virtual-time-budget=20000", f"--user-data-dir={tmp_path / 'profile'}"]
+    browser = [*CHROMIUM, "--dump-dom", "--virtual-time-budget=20000", f"--user-data-dir={tmp_path / 'profile'}"]
     done = subprocess.run([*browser, page.as_uri()], capture_output=True, text=True, timeout=300)
     assert [line for line in done.stderr.splitlines() if "CONSOLE" in line] == []
     shown = done.stdout.partition("<h3>Prompt</h3>")[2].partition("</article>")[0]
