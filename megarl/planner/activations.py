@@ -46,11 +46,11 @@ def activations(
         of_layer = _layer_bytes(config, arch, layer, local, shares)
         kept, in_backward = kept + of_layer[0] * count / arch.num_layers, max(in_backward, of_layer[1])
     tokens = max(learner.micro_batch_tokens, 0 if shares else _unrolled(config)) / learner.context_parallel_size
-    sampled_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
+    rank_tokens = tokens / learner.tensor_model_parallel_size  # under sequence parallelism
     head = _head_bytes(config, arch, tokens, width, tile) * (behind == 0)
     head += MASK_BYTES * tokens * config.rollout.top_k * config.rollout.sampling_mask * (behind == 0)
-    in_a_layer = in_backward * sampled_tokens
-    return layers * kept * sampled_tokens + (in_a_layer + head if local else max(in_a_layer, head))
+    in_a_layer = in_backward * rank_tokens
+    return layers * kept * rank_tokens + (in_a_layer + head if local else max(in_a_layer, head))
 
 
 def _layer_bytes(config: Config, arch: Architecture, layer: int, local: bool, shares: bool) -> tuple[float, float]:

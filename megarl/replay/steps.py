@@ -98,9 +98,9 @@ class StepReplay:
             credit = credit_step(config, rollout, result.step - 1, scored)
             self._batch = SelectedSamples(rollout.groups, credit)
         annotated = learner.annotate(scatter(learner, self._batch, to_learn=True), defer_first=True)
-        shares = learner.updates(annotated, objective_arguments(learner, rollout, result.step - 1))
+        minibatches = learner.updates(annotated, objective_arguments(learner, rollout, result.step - 1))
         max_norm, updates = self._spike if skips_spikes else math.inf, []
-        for minibatch in shares:
+        for minibatch in minibatches:
             updates.append(learner.update(minibatch, result.step - 1, max_norm, self._inspect))
             if not math.isfinite(updates[-1].value_grad_norm or 0) and not result.first_non_finite:
                 result.first_non_finite = first_non_finite(learner, lambda: learner.backward_critic(minibatch))  # noqa: B023
@@ -176,9 +176,9 @@ class StepReplay:
     def _suspects(self, gradient: Gradient) -> tuple[list[str], list[int]]:
         """Return the few prompts that dominate the gradient, if that is unusual, and the numbers of their sequences."""
         shares = Counter[str]()
-        for traced, minibatch in gradient.shares.items():
-            shares[traced.prompt.id] += minibatch  # type: ignore[assignment]
-        learned = [prompt for prompt, minibatch in shares.items() if minibatch]
+        for traced, share in gradient.shares.items():
+            shares[traced.prompt.id] += share  # type: ignore[assignment]
+        learned = [prompt for prompt, share in shares.items() if share]
         chosen = [prompt for prompt in learned if not math.isfinite(shares[prompt])]
         if not chosen and math.isfinite(gradient.norm):
             for prompt, _ in shares.most_common():

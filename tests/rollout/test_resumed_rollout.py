@@ -46,7 +46,7 @@ def test_a_bitwise_run_samples_an_unfinished_batch_whole_and_others_only_the_res
         return responses
 
     def sample(run):
-        monkeypatch.setattr(sampler, "kept", Journal(run, print))
+        monkeypatch.setattr(sampler, "journal", Journal(run, print))
         groups = sampler.pool.run(sampler.sample(prompts, GROUP, training_sampling(config), ("test",), step=0))
         return np.concatenate([sample.rollout_logprobs for group in groups for sample in group.samples])
 

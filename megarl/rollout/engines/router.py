@@ -23,7 +23,8 @@ def uses_queue(config: Config, on_gpu: bool) -> bool:
     """Return whether requests wait in a queue until an engine has room, instead of being assigned by round robin.
 
     A queue makes batches, and therefore rounding, depend on timing. So rollout.load_balancing=auto keeps round robin
-    where runs are bitwise reproducible: in on-policy, single-turn runs on CPUs.
+    where runs are bitwise reproducible: in on-policy, single-turn runs on CPUs. A single-turn run with only one engine
+    needs no queue, whatever the setting.
     """
     rollout = config.rollout
     if rollout.load_balancing == "round_robin":
