@@ -195,7 +195,7 @@ class Learner(LearnerModels):
         routes = Routes(self.policy.module, self.mesh) if self.arch.experts and self.config.learner.packing else None
         began = time.perf_counter()
         logprobs, entropy, loss = self.backward(minibatch, routes)
-        seconds = self._backward_end_time - began
+        seconds = self.backward_end_time - began
         if check:
             check(Update(minibatch, logprobs, entropy, loss, math.nan, lr, value_loss))
         if self.critic:
@@ -303,8 +303,8 @@ class Learner(LearnerModels):
         has a `loss`. Images are encoded first, by the reference's vision encoder if `reference` is set.
         """
         if minibatch.batch.images:
-            assert self._vision_encoders and self.config.learner.packing, "images need data.images and learner.packing"
-            policy_vision, reference_vision = self._vision_encoders
+            assert self.vision_encoders and self.config.learner.packing, "images need data.images and learner.packing"
+            policy_vision, reference_vision = self.vision_encoders
             vision = reference_vision if reference else policy_vision
             minibatch, pass_options["images"] = vision.of_pass(minibatch)
         mesh = self.mesh

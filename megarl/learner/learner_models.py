@@ -82,7 +82,7 @@ class LearnerModels:
 
         self.no_sharing_reason = self._find_sharing_obstacle() if config.learner.share_prompts else None
         self.share_prompts: bool | str = False if self.no_sharing_reason else config.learner.share_prompts
-        self._vision_encoders = self._build_vision_encoders() if config.data.images else None
+        self.vision_encoders = self._build_vision_encoders() if config.data.images else None
         self.offload = LearnerOffload(config.learner.offload, self.policy, self.critic, self.reference)
         self._weight_stream = WeightStream(self.policy.module, self.arch, mesh, merged(self.policy.module))
         self._live_shards: dict[bool, LiveShards] = {}  # by whether adapters are sent unmerged
@@ -97,7 +97,7 @@ class LearnerModels:
             """Note the time at which this rank finished its backward passes, and reduce the gradients over ranks."""
             if self.mesh.device.type == "cuda":
                 torch.cuda.synchronize()
-            self._backward_end_time = time.perf_counter()  # from here on, ranks wait for other replicas of the model
+            self.backward_end_time = time.perf_counter()  # from here on, ranks wait for other replicas of the model
             # The loss carries its denominator, so Megatron must not divide by a token count.
             finalize_model_grads(model, None, **groups)
 

@@ -115,7 +115,7 @@ def scripted_trainer(gpus: Gpus) -> type[train.Trainer]:
         def begin(self, resume: bool) -> None:
             super().begin(resume)
             self.job.mesh.dp_size, self.job.mesh.scatter = gpus.ranks, gpus.scatter
-            self.learner.share_prompts, self.learner._backward_end_time = False, 0.0
+            self.learner.share_prompts, self.learner.backward_end_time = False, 0.0
             gpus.mark()
 
         def rollout(self, step: int) -> Any:
