@@ -61,7 +61,7 @@ def test_more_gpus_are_faster_and_too_few_are_refused_with_the_sum(tmp_path, cap
     assert seconds[1] < seconds[0] / 2
     config = load_config("qwen3_32b_lora", ["learner.lora=null", f"model.path={path}"])
     with pytest.raises(
-        UserError, match=r"doesn't fit 2 h100: an update takes \d+ GiB, 74 of a GPU's 79 can be used; use more"
+        UserError, match=r"doesn't fit 2 h100: an update takes \d+ GiB, but only 74 of a GPU's 79 can be used; use more"
     ):
         plan(argparse.Namespace(gpus=2, gpu="h100", json=False), config)
 
