@@ -78,11 +78,12 @@ def test_the_model_learns_what_an_own_reward_asks_for():
     assert Path("runs/sums/hf/model.safetensors").is_file()
 
 
-def test_the_agent_calls_its_tool_and_reads_the_sum():
+def test_the_agent_learns_to_call_its_tool_and_reads_the_sum():
     follow("tool_agent")
-    responses = "\n".join(row["response"] for row in rows_of(Path("runs/agent/samples/eval_000002.jsonl")))
+    responses = "\n".join(row["response"] for row in rows_of(Path("runs/agent/samples/eval_000030.jsonl")))
     calls = re.findall(r'"a": (\d+), "b": (\d+)}}</tool_call><\|tool\|>(\d+)<', responses)
     assert calls and all(int(a) + int(b) == int(total) for a, b, total in calls)
+    assert gain("runs/agent", "eval/avg@1") > 0.2
 
 
 def test_an_own_algorithm_trains_and_two_seeds_do_not_tell_it_from_grpo():
