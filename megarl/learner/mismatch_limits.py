@@ -43,7 +43,7 @@ MismatchCheck = Callable[[dict[int, Mismatch], float], None]
 
 
 def raise_on_mismatch(of_engines: dict[int, Mismatch], limit: float) -> None:
-    """Raise MismatchError if any engine's mismatch exceeds the limit. This default Judge never samples again."""
+    """Raise MismatchError if any engine's mismatch exceeds the limit. This default check never samples again."""
     for engine, mismatch in of_engines.items():
         if mismatch.exceeds(limit):
             raise MismatchError(f"the log-probs of rollout engine {engine} {mismatch}; {LIMIT_KEY} is {limit:g}")
@@ -72,10 +72,12 @@ def mismatch_limit(config: Config, sampling: RolloutConfig | EvalConfig | None =
 
 
 def _limit_at_temperature(limit: float, temperature: float) -> float:
-    """Widen a mismatch limit for a temperature T <= 1: divide it by sqrt(T), or by T if T is below twice the limit.
+    """Widen a mismatch limit for a temperature T <= 1: divide it by a power of T, between sqrt(T) and T.
 
     The logits' errors are divided by T, and matter only where the likeliest tokens are close. While errors are well
     below T, that is a fraction T of the tokens, so a mean varies by 1 / sqrt(T) times as much. Larger errors reorder
-    the likeliest tokens however low T is, so the mean itself grows as 1 / T.
+    the likeliest tokens however low T is, so the mean itself grows as 1 / T. The exponent rises continuously from one
+    case to the other, and is 1 where T is at most twice the limit.
     """
-    return limit / (temperature if temperature < 2 * limit else math.sqrt(temperature))
+    exponent = (1 + min(2 * limit / temperature, 1)) / 2
+    return limit / temperature**exponent

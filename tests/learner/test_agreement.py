@@ -71,9 +71,11 @@ def judged(moved, config, difference):
         # A low temperature magnifies rounding.
         ("bf16", {"temperature": 0.001}, 10.0),
         ("bf16", {"temperature": 0.1}, 1.0),
-        ("bf16", {"temperature": 0.25}, 0.2),
+        ("bf16", {"temperature": 0.199}, 0.5025),  # no jump at twice the limit
+        ("bf16", {"temperature": 0.201}, 0.4955),
+        ("bf16", {"temperature": 0.25}, 0.348),
         ("bf16", {"temperature": 2.0}, 0.1),
-        ("fp32", {"temperature": 0.01}, 0.01),
+        ("fp32", {"temperature": 0.01}, 0.01585),
         # An explicit limit may be stricter or looser.
         ("fp32", {"max_logprob_difference": 1e-4}, 1e-4),
         ("fp32", {"max_logprob_difference": 0.5}, 0.5),
