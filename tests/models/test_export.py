@@ -110,6 +110,7 @@ def test_what_transformers_loads_is_read_and_exported_as_the_same_model(models, 
     tied, change = FORMS[form]
     source = shutil.copytree(models[tied], tmp_path / "source")
     if tied and "nemotron" in (source / "config.json").read_text():
+        with_tensors(lambda t: {name: v for name, v in t.items() if name != HEAD})(source)  # transformers saved one
         with pytest.raises(UserError, match="tie_word_embeddings"):  # vLLM never ties them
             export(source, tmp_path / "export")
         return
