@@ -7,8 +7,6 @@ slices like any other rank.
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -21,16 +19,16 @@ from megarl.models.adapters import is_factor
 from megarl.models.weights import Manifest
 from megarl.resharding.boxes import Shards, Source, whole_boxes
 from megarl.resharding.checksum import Checksum, totals
-from megarl.resharding.plan import ALIGNMENT, ReshardPlan, Worker, make_plan
+from megarl.resharding.plan import ALIGNMENT, ReshardPlan
 from megarl.resharding.steps import EndpointRound, steps_of
 from megarl.rollout.engines.messages import CallWorkers
 from megarl.rollout.engines.supervisor import Receivers, Supervisor
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.group import Group, RankGroup, Rendezvous, SyncGroup
-from megarl.rollout.weight_sync.inbox import Address, Inbox
-from megarl.rollout.weight_sync.receiver import Assignment
+from megarl.rollout.weight_sync.inbox import Inbox
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.sources import FrozenShards, SingleRank, WithFrozen
+from megarl.rollout.weight_sync.topology import Topology
 from megarl.rollout.weight_sync.transfer import (
     CudaIpcError,
     Place,
@@ -114,32 +112,6 @@ class _Setup:
         The rank must give up on a silent worker before the supervisor gives up on the engines that the wait delays.
         """
         return self.config.stall_seconds / 2
-
-
-@dataclass(frozen=True)
-class _Topology:
-    """The processes that take part in a sync, and their endpoints in its all-to-all."""
-
-    rank_shards: list[Shards]  # what each rank can send
-    workers: list[WorkerLayout]  # of all engines; a worker's index in this list is its number
-    worker_numbers: dict[int, list[int]]  # engine index -> the numbers of the engine's workers
-    worker_endpoints: list[int]  # by worker number
-    endpoint_places: list[Place]  # first the ranks, then the workers that are endpoints themselves
-
-    @property
-    def rank_count(self) -> int:
-        return len(self.rank_shards)
-
-    def plan(self, tensors: Shards, dtypes: dict[str, torch.dtype], round_bytes: int) -> ReshardPlan:
-        """Plan the transfer of `tensors` from the ranks to the workers, with at most `round_bytes` for each endpoint
-        in a round."""
-        itemsizes = {name: dtype.itemsize for name, dtype in dtypes.items()}
-        engines = [
-            [Worker(self.workers[number].shards, itemsizes, self.worker_endpoints[number]) for number in numbers]
-            for numbers in self.worker_numbers.values()
-        ]
-        nodes = [place.node for place in self.endpoint_places]
-        return make_plan(tensors, self.rank_shards, engines, nodes, round_bytes)
 
 
 class WeightSync:
@@ -248,7 +220,7 @@ class WeightSync:
         self.close()
         ranks = self._ranks
         topology = self._gather_topology(source, setup)
-        dtypes = _engine_dtypes(topology.workers)
+        dtypes = topology.engine_dtypes()
         plan = topology.plan(setup.shards_to_sync(self._tensors), dtypes, setup.config.bucket_mib * 2**20)
         # Rank 0 needs the steps of all endpoints, since it tells every worker its steps.
         steps = steps_of(plan, range(len(topology.endpoint_places)) if update else [ranks.rank])
@@ -269,7 +241,7 @@ class WeightSync:
         addresses = ranks.collect(self._inbox.addresses if self._inbox else {})
         if update and addresses:
             rendezvous = self._serve_rendezvous(update, topology, setup)
-            assignments = _assignments(topology, steps, addresses, rendezvous, setup.only_adapters)
+            assignments = topology.assignments(steps, addresses, rendezvous, setup.only_adapters)
             connecting = update.call("connect", assignments)
         rendezvous = ranks.broadcast(rendezvous)
         try:
@@ -282,29 +254,20 @@ class WeightSync:
         assert self._group
         self._sender = Sender(steps[ranks.rank], dtypes, source.device, self._group, self._inbox)
 
-    def _gather_topology(self, source: Source, setup: _Setup) -> _Topology:
+    def _gather_topology(self, source: Source, setup: _Setup) -> Topology:
         """Gather the node, GPU and shards of every rank, number the engines' workers, and assign each worker an
         endpoint. This is a collective."""
         assert setup.engines is not None
-        workers: list[WorkerLayout] = []
-        worker_numbers: dict[int, list[int]] = {}
-        for index, layouts in setup.engines.items():
-            worker_numbers[index] = list(range(len(workers), len(workers) + len(layouts)))
-            workers += [replace(layout, shards=setup.shards_to_sync(layout.shards)) for layout in layouts]
-
+        engines = {
+            index: [replace(layout, shards=setup.shards_to_sync(layout.shards)) for layout in layouts]
+            for index, layouts in setup.engines.items()
+        }
         places_and_shards = self._ranks.gather((Place.of(source.device), setup.shards_to_sync(source.boxes)))
         rank_places = [place for place, _ in places_and_shards]
         rank_shards = [shards for _, shards in places_and_shards]
+        return Topology.of(rank_places, rank_shards, engines, setup.config.placement == "colocated")
 
-        worker_places = [worker.place for worker in workers]
-        worker_endpoints = assign_endpoints(rank_places, worker_places, setup.config.placement == "colocated")
-        endpoint_places = list(rank_places)
-        for place, endpoint in zip(worker_places, worker_endpoints, strict=True):
-            if endpoint >= len(rank_places):
-                endpoint_places.append(place)
-        return _Topology(rank_shards, workers, worker_numbers, worker_endpoints, endpoint_places)
-
-    def _serve_rendezvous(self, update: PausedEngines, topology: _Topology, setup: _Setup) -> Rendezvous | None:
+    def _serve_rendezvous(self, update: PausedEngines, topology: Topology, setup: _Setup) -> Rendezvous | None:
         """Start the store at which ranks and workers meet to form a process group, and return how to reach it. Return
         None if no such group is needed, because every worker reads a rank's inbox. Only rank 0 calls this."""
         group_size = len(topology.endpoint_places)
@@ -349,69 +312,6 @@ class WeightSync:
         if first_problem := self._ranks.broadcast(problems[:1]):
             raise first_problem[0].prefixed()
         return results
-
-
-def assign_endpoints(ranks: Sequence[Place], workers: Sequence[Place], colocated: bool) -> list[int]:
-    """Return each worker's endpoint: the rank whose inbox it reads, or a number of its own after those of the ranks.
-
-    NCCL refuses two members on one GPU, so a worker on a rank's GPU reads that rank's inbox. The ranks of a node also
-    take turns to serve those of its workers that share a GPU with another worker, that have a GPU while the ranks have
-    none, or that are colocated and have no GPU.
-    """
-    endpoints = []
-    next_endpoint = len(ranks)
-    inbox_turns = Counter[str]()  # node -> how many of its workers have been assigned to its ranks in turn
-    workers_per_place = Counter(workers)
-    for worker in workers:
-        node_ranks = [rank for rank, place in enumerate(ranks) if place.node == worker.node]
-        same_gpu_ranks = [rank for rank in node_ranks if worker.gpu and ranks[rank].gpu == worker.gpu]
-        if not node_ranks:
-            reads_inbox = False
-        elif worker.gpu:
-            reads_inbox = workers_per_place[worker] > 1 or not ranks[node_ranks[0]].gpu
-        else:
-            reads_inbox = colocated
-
-        if same_gpu_ranks:
-            endpoints.append(same_gpu_ranks[0])
-        elif reads_inbox:
-            endpoints.append(node_ranks[inbox_turns[worker.node] % len(node_ranks)])
-            inbox_turns[worker.node] += 1
-        else:
-            endpoints.append(next_endpoint)
-            next_endpoint += 1
-    return endpoints
-
-
-def _assignments(
-    topology: _Topology,
-    steps: dict[int, list[EndpointRound]],
-    addresses: list[dict[int, Address]],
-    rendezvous: Rendezvous | None,
-    only_adapters: bool,
-) -> dict[int, list[Assignment]]:
-    """Return, by engine index, each worker's steps and the inbox or process group that it receives from.
-
-    `steps` is indexed by endpoint, and `addresses` by rank and then by worker number.
-    """
-
-    def assignment(number: int) -> Assignment:
-        """Return the part of the plan for the worker with this number, and how that worker connects."""
-        endpoint = topology.worker_endpoints[number]
-        via = rendezvous if rendezvous and endpoint >= topology.rank_count else addresses[endpoint][number]
-        return Assignment(number, endpoint, [step.of_worker(number) for step in steps[endpoint]], via, only_adapters)
-
-    return {index: [assignment(number) for number in numbers] for index, numbers in topology.worker_numbers.items()}
-
-
-def _engine_dtypes(workers: list[WorkerLayout]) -> dict[str, torch.dtype]:
-    """Return the dtype in which the workers hold each tensor. Raises WeightTransferError if two workers disagree."""
-    dtypes: dict[str, torch.dtype] = {}
-    for worker in workers:
-        for name in worker.shards:
-            if dtypes.setdefault(name, worker.dtypes[name]) != worker.dtypes[name]:
-                raise WeightTransferError(f"engines hold {name} in different dtypes; run them on equal hardware")
-    return dtypes
 
 
 def _describe_mismatch(learner_checksums: list[Checksum], receipts: dict[int, list[Receipt]]) -> str | None:
