@@ -169,7 +169,7 @@ def _check(study: Study, pending: list[Row]) -> None:
             if row in pending:
                 check_unclaimed(row.folder, "study")
             if firsts.get((row.recipe, row.is_trial)) is row:
-                check_run(config, "train", resume=True)
+                check_run(_with_possible_rate(study, row).config, "train", resume=True)
             if is_stored(row):
                 known[read] = _check_stored(row, known.get(read))
             elif (row.folder / "inputs.json").is_file():
@@ -178,6 +178,13 @@ def _check(study: Study, pending: list[Row]) -> None:
             raise UserError(f"{row.name}: {error}") from None
     if study.trials:
         check_validation(study.trials[0], study.rows[0])
+
+
+def _with_possible_rate(study: Study, row: Row) -> Row:
+    """Return the row, with the search's highest learning rate in place of the default if it still awaits its rate."""
+    if row.is_trial or row.recipe not in study.searching:
+        return row
+    return row.changed("optim", lr=max(trial.config.optim.lr for trial in study.trials))
 
 
 def _check_stored(row: Row, now: dict[str, str] | None) -> dict[str, str] | None:

@@ -76,6 +76,14 @@ def test_each_recipe_trains_with_its_best_rate_on_the_validation_problems(tmp_pa
         study(file, None, wider, report_only=False)
 
 
+def test_rows_that_await_their_rate_are_checked_with_a_rate_of_the_search(tmp_path, made, monkeypatch):
+    """The default rate, which no row trains with, would get the warning that it is too low for LoRA."""
+    checked_rates = []
+    monkeypatch.setattr(runner, "check_run", lambda config, *_, **__: checked_rates.append(config.optim.lr))
+    study(write_config(tmp_path, model=MODEL), None, SEARCH, report_only=False)
+    assert checked_rates == [0.003, 0.003, 0.01, 0.01]  # each recipe's first trial, then its first seed
+
+
 def test_no_seed_runs_before_all_trials_of_its_recipe_have_finished(tmp_path, made):
     with pytest.raises(RowsFailed, match="raft lr 7.0: diverged\n(.*\n)*raft seed 0: not started(.*\n)*6 of 8 rows"):
         study(write_config(tmp_path, model=MODEL), None, [*SEARCH, "study.search.lrs=[0.001, 7]"], report_only=False)
