@@ -232,7 +232,7 @@ def check_staleness(rollout: Rollout, step: int, most: int) -> None:
         oldest, newest = int(sample.weight_versions.min()), int(sample.weight_versions.max())
         if not step - most <= oldest <= newest <= step:
             raise StalenessError(
-                f"step {step} got a sample of weight versions {oldest} to {newest}; schedule.max_staleness={most} "
+                f"step {step + 1} got a sample of weight versions {oldest} to {newest}; schedule.max_staleness={most} "
                 f"allows versions {step - most} to {step}"
             )
 

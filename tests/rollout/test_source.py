@@ -33,7 +33,7 @@ def test_weights_up_to_so_many_steps_behind_are_used(versions):
 def test_a_single_token_by_older_weights_or_by_later_ones_is_refused(versions, where):
     odd = sample(*versions)
     parts = {"samples": [sample(6)], where: odd if where == "greedy" else [sample(6), odd]}
-    with pytest.raises(StalenessError, match=f"step 7 .* versions {versions[0]} to {versions[-1]}; .* 5 to 7"):
+    with pytest.raises(StalenessError, match=f"step 8 .* versions {versions[0]} to {versions[-1]}; .* 5 to 7"):
         check_staleness(rollout_of(**parts), step=7, most=2)
 
 

@@ -205,7 +205,8 @@ class Supervisor:
         while True:
             cause, unfinished = await replica.listen(self.router.dispatch)
             retry_note = f"; its {len(unfinished)} unfinished responses are generated again" if unfinished else ""
-            self.say(f"{replica.last_error}{retry_note}; starting another")
+            restart_note = "; starting another" if replica.deaths < RESTARTS else ""
+            self.say(f"{replica.last_error}{retry_note}{restart_note}")
             self.router.retry(unfinished)
             while replica.engine is None:
                 replica.count_death(cause, RESTARTS)

@@ -304,13 +304,15 @@ class Engine:
         )
         assert self._images or not request.images, "this engine has no vision encoder"
         prompt = self._images(request) if self._images and request.images else tokens_input(request.prompt_ids)
+        # Whatever can refuse the request comes first: once vLLM has it, the engine must track it.
+        reasoner = self._grammars.new_reasoner(request.grammar) if request.grammar and self._grammars else None
         internal_id = self.llm.llm_engine.add_request(str(number), prompt, params, lora_request=self._adapter)
         state = self.llm.llm_engine.output_processor.request_states[internal_id]
         self._logprobs[number] = _redirect_logprobs(state, TokenLogprobs(top_logprobs))
         scheduled = self._core.scheduler.requests[internal_id]
         self._scheduled[number] = scheduled, request
         if request.grammar and self._grammars:
-            self._grammars.add(scheduled, request.grammar)
+            self._grammars.add(scheduled, reasoner)
         assert self.version is not None
         self._running[number] = [(0, self.version)]
 

@@ -37,14 +37,17 @@ class Grammars:
         patch(manager, "StructuredOutputManager._create_grammar", self._recording)
         patch(manager, "StructuredOutputManager._get_reasoner", self._reasoner)
 
-    def add(self, request: Any, grammar: Grammar) -> None:
-        """Take a request of vLLM's scheduler, before its first step."""
+    def new_reasoner(self, grammar: Grammar) -> Any:
+        """Return a vLLM parser that finds where the reasoning ends and the grammar begins, or None without one."""
         from vllm.reasoning import ReasoningParserManager
 
-        reasoner = None
-        if grammar.reasoning_parser:
-            parser = ReasoningParserManager.get_reasoning_parser(grammar.reasoning_parser)
-            reasoner = parser(tokenizer=self._manager.tokenizer, chat_template_kwargs=grammar.template_kwargs)
+        if not grammar.reasoning_parser:
+            return None
+        parser = ReasoningParserManager.get_reasoning_parser(grammar.reasoning_parser)
+        return parser(tokenizer=self._manager.tokenizer, chat_template_kwargs=grammar.template_kwargs)
+
+    def add(self, request: Any, reasoner: Any) -> None:
+        """Take a request of vLLM's scheduler and its `new_reasoner`, before the request's first step."""
         self._requests[request.request_id] = _Constrained(reasoner)
         keep_reasoning_unmasked(request.structured_output_request)
         while self._waits and not request.structured_output_request.is_grammar_ready:

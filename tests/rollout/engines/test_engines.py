@@ -18,7 +18,7 @@ from megarl.config import parse_config
 from megarl.models.weights import Manifest, manifest
 from megarl.resharding.steps import EndpointRound
 from megarl.rollout.engines.engine import SingleNodeLauncher
-from megarl.rollout.engines.messages import Request, Sampling, Start
+from megarl.rollout.engines.messages import Grammar, Request, Sampling, Start
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.pool import RolloutError, RolloutPool
 from megarl.rollout.weight_sync.transfer import WeightTransferError
@@ -148,6 +148,17 @@ def test_a_request_that_an_engine_refuses_leaves_none_of_its_batch_behind(pool, 
         pool.run(pool.generate([*requests, too_long], SAMPLING))
     _, after = responses(pool)
     assert all((a.token_ids == b.token_ids).all() for a, b in zip(before, after, strict=True))
+
+
+def test_an_engine_survives_a_reasoning_parser_that_fails_on_its_tokenizer(pool, learner):
+    pool.update_weights(learner.hf_weights(), 0)
+    (_, before), lives = responses(pool), pool.replicas[0].lives
+    without_think_tokens = Request([2, 3], seed=0, grammar=Grammar({"regex": "[0-9]+"}, "deepseek_r1"))
+    with pytest.raises(RolloutError, match="think"):
+        pool.run(pool.generate([without_think_tokens], SAMPLING))
+    _, after = responses(pool)
+    assert all((a.token_ids == b.token_ids).all() for a, b in zip(before, after, strict=True))
+    assert pool.replicas[0].lives == lives
 
 
 def test_equal_seeds_give_equal_samples_and_other_seeds_others(pool, learner):
@@ -422,6 +433,18 @@ def test_when_no_engine_can_be_started_any_more_the_run_ends_with_the_causes(con
         with pytest.raises(RolloutError, match="every engine is dead"):
             pool.update_weights(learner.hf_weights(), 20)
             pool.run(pool.generate([Request([2, 3], seed=0)], SAMPLING))
+
+
+@pytest.mark.full
+def test_the_last_death_of_an_engine_announces_no_restart(config, learner, tmp_path, monkeypatch):
+    monkeypatch.setattr("megarl.rollout.engines.supervisor.RESTARTS", 0)
+    said = []
+    with RolloutPool(config, tmp_path, manifest(learner.arch), say=said.append) as pool:
+        pool.update_weights(learner.hf_weights(), 0)
+        pool.replicas[0].engine.process.popen.kill()
+        with pytest.raises(RolloutError, match="every engine is dead"):
+            pool.run(pool.generate([Request([2, 3], seed=0)], SAMPLING))
+    assert "given up" in said[-1] and "starting another" not in "".join(said)
 
 
 @pytest.mark.parametrize("options", [{"no_such_argument": 1}, {"gpu_memory_utilization": 7}])
