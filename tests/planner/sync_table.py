@@ -1,4 +1,4 @@
-"""Print the tables of docs/results/gpu.md and memory.md: the shipped configs' plans and memory ledgers.
+"""Print the tables of docs/results/gpu.md and memory.md: the shipped configs' syncs, step times and memory ledgers.
 
 PYTHONPATH=tests/support python tests/planner/sync_table.py
 """
@@ -16,6 +16,8 @@ from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.ledger import ledger
 from megarl.planner.memory import budget
+from megarl.planner.search import Layout
+from megarl.planner.step_time import step_seconds
 from megarl.planner.sync_time import colocated_plan, sync_seconds, traffic
 from megarl.resharding.layouts import engine_shards
 from megarl.resharding.steps import steps_of
@@ -55,11 +57,22 @@ def counts(name, *overrides):
 
 
 def ledger_row(name):
-    config, _, of = shipped(name)
-    return f"| `{name}` | {' | '.join(f'{gib:.0f}' for gib in ledger(config, of).values())} |"
+    config, arch, of = shipped(name)
+    host = sum(Layout(config, of, {}, None).host(arch).values())
+    return f"| `{name}` | {' | '.join(f'{gib:.0f}' for gib in (*ledger(config, of).values(), of.nccl, host))} |"
+
+
+def step_time_row(name):
+    config, arch, of = shipped(name)
+    gpus, rollout = config.learner.world_size, config.rollout
+    layout = Layout(config, of, step_seconds(config, arch, of, gpus, H100), None)
+    step = "-".join(f"{seconds:,.0f}" for seconds in layout.step_range)
+    rollout_share = layout.seconds["generation"] / layout.step
+    return f"| `{name}` | {gpus} | {rollout.engines}x{rollout.tensor_parallel_size} | {step} | {rollout_share:.0%} |"
 
 
 if __name__ == "__main__":
     columns = [counts(name) for name in PLANNED]
     print(*(f"| {key} | {' | '.join(f'{one[key]:.4g}' for one in columns)} |" for key in columns[0]), sep="\n")
-    print(*map(ledger_row, MODELS), sep="\n")
+    print(*map(step_time_row, sorted(MODELS)), sep="\n")
+    print(*map(ledger_row, sorted(MODELS)), sep="\n")
