@@ -6,7 +6,7 @@ A running job checks the `Jump` rows at every step, and the failure rate of verd
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
@@ -77,6 +77,15 @@ def has_varied_scores(run: Run) -> bool:
     return bool(equal) and recent(np.array(equal)) <= 0.9
 
 
+def is_unrewarded(rows: Iterable[Metrics]) -> bool:
+    """Whether the last WINDOW training steps had no correct sample, and no score that differed from the others."""
+    steps = [row for row in rows if "reward/pass_rate" in row][-WINDOW:]
+    if len(steps) < WINDOW or any(step["reward/pass_rate"] or step.get("added/correct") for step in steps):
+        return False
+    mean_scores = {(step.get("reward/mean"), step.get("episode/turn_rewards")) for step in steps}
+    return len(mean_scores) == 1 and all(step.get("groups/zero_variance", 1) == 1 for step in steps)
+
+
 @dataclass(frozen=True)
 class Rule:
     """An alarm if `measure` of all values of a metric, a pattern as in charts, is above or below a limit."""
@@ -113,8 +122,19 @@ ZERO_GRADIENT = Rule(  # a running job reports this one too
     "Check that a custom objective depends on logprobs, and that entropy hasn't collapsed.",
     above=0,
 )
+NO_REWARD = Rule(  # and this one
+    "reward/pass_rate",
+    recent,
+    f"No response of the last {WINDOW} steps was correct",
+    "Their scores are all equal, so the reward teaches nothing.",
+    "If earlier steps had correct responses, the policy has collapsed: restart with a lower optim.lr, or with a recipe "
+    "that ignores all-wrong groups, such as grpo. Otherwise read the samples, and use easier problems.",
+    below=1,
+    unless=lambda run: distils(run) or not is_unrewarded(run.rows),
+)
 ALARMS = (
     ZERO_GRADIENT,
+    NO_REWARD,
     Jump("optim/loss", 0.01, "inspect the step's samples, and lower optim.lr if it persists"),
     Jump(GRAD_NORM, 0.01, "lower optim.lr if it persists; run.on_spike=skip skips such updates"),
     Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef", witness="policy/kl_k3"),

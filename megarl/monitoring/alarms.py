@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from megarl.config import Config
 from megarl.data.batches.batching import Update
 from megarl.models.storage.find_checkpoint import latest_checkpoint
-from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS, ZERO_GRADIENT
+from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS, NO_REWARD, ZERO_GRADIENT, is_unrewarded
 from megarl.monitoring.baseline import WINDOW as WINDOW
 from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
@@ -71,6 +71,7 @@ class Alarms:
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log
         self._past = Baseline(config, log.recorded())
+        self._learns_from_reward, self._was_unrewarded = config.recipe.reward_coef != 0, False
         self._work: list[list[Work]] = []
         self._patience, self._was_stuck = SLOW_STEPS, False
         self._held: dict[str, list[float]] = defaultdict(list)  # GiB held on each machine, one value per step
@@ -93,7 +94,7 @@ class Alarms:
                 self._log.say(
                     f"alarm: step {row['step']} learned nothing. {ZERO_GRADIENT.means} {ZERO_GRADIENT.try_this}"
                 )
-            for line in [*jumps, *self._slow_ranks(reports), *self._leaks(reports)]:
+            for line in [*jumps, *self._lack_of_reward(), *self._slow_ranks(reports), *self._leaks(reports)]:
                 self._log.say(f"alarm: {line}")
             found = len(jumps), self._max_norm(), bool(jumps) and self._run.on_spike == "stop"
         count, self.max_norm, stop = self._ranks.broadcast(found)
@@ -118,6 +119,12 @@ class Alarms:
             f"{go_on}, or from its model in a run with other settings: megarl convert to-hf {checkpoint} MODEL, then "
             "model.path=MODEL"
         )
+
+    def _lack_of_reward(self) -> Iterable[str]:
+        """Yield a line at the step that completes a series of steps without any reward, or first resumes one."""
+        was_unrewarded, self._was_unrewarded = self._was_unrewarded, is_unrewarded(self._past.recent)
+        if self._learns_from_reward and self._was_unrewarded and not was_unrewarded:
+            yield f"{NO_REWARD.says}. {NO_REWARD.means} {NO_REWARD.try_this}"
 
     def _slow_ranks(self, reports: list[Report]) -> Iterable[str]:
         replicas = [

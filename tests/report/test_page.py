@@ -99,6 +99,7 @@ HEALTHY |= {"mismatch/mean": 0.01, "eval/avg@8": 0.5, "experts/idle": 0.0}
 HEALTHY |= dict.fromkeys(("updates/refused", "updates/skipped", "alarms/spikes", "reward/alarm", "engines/restarts"), 0)
 ALARMING = {  # metric -> its last values, and the beginning of what is said
     "alarms/zero_gradient": (1, "Steps that learned nothing: 20"),
+    "reward/pass_rate": (0, "No response of the last 10 steps"),
     "updates/refused": (1, "Refused updates: 20"),
     "alarms/spikes": (1, "Spikes of loss, gradient norm, KL or mismatch: 20"),
     "reward/alarm": (1, "Steps in which the verifier failed on over 1% of the responses: 20"),
