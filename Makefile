@@ -13,7 +13,7 @@ INSTALL := bin/pip install -q --no-deps --ignore-requires-python
 PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env env-current test-current programs trl libraries quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation bench docs clean
+.PHONY: help env env-current test-current programs trl libraries quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -35,6 +35,7 @@ help:
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
 	@echo "make study-confirmation  test the paper's central claim on new seeds and problems, likewise (CPU, two hours)"
+	@echo "make study-regime test when that claim holds, with hard prompts and on SmolLM2, likewise (CPU, 16 hours)"
 	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"
@@ -172,6 +173,10 @@ study-chains: env
 study-confirmation: env
 	@$(VENV)/bin/python examples/chains/task.py problems data/chains
 	@$(VENV)/bin/megarl study examples/chains/confirmation.yaml $(ARGS)
+
+study-regime: env
+	@$(VENV)/bin/python examples/regime/train.py $(ARGS)
+	@$(VENV)/bin/python -m examples.regime.report runs/regime/gain.png $(ARGS)
 
 bench: env trl
 	@$(VENV)/bin/python tools/bench/step.py --trl-env $(VENV)/trl --workloads quickstart,135m,long_prompts,episodes \

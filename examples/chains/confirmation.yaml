@@ -1,4 +1,4 @@
-# The confirmatory test of the paper's central claim, as planned in docs/results/learning.md: make study-confirmation
+# The confirmatory test of the paper's central claim, as planned in docs/results/paper.md: make study-confirmation
 # Training is that of study.yaml, at the learning rate that its search chose for all four recipes.
 study:
   dir: runs/study_confirmation

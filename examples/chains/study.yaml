@@ -1,4 +1,4 @@
-# The main table and the ablations of arXiv 2504.11343 on the task of task.py: docs/results/learning.md.
+# The main table and the ablations of arXiv 2504.11343 on the task of task.py: docs/results/paper.md.
 #   make study-chains                           # runs what study.results lacks, then writes the report
 #   make study-chains ARGS=study.results=null   # runs everything again
 study:

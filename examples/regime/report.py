@@ -1,8 +1,8 @@
 """Analyse the stored runs of the regime study as plan.md says: print its tables, and draw its figure.
 
-    python -m examples.regime.report [FIGURE.png]
+    python -m examples.regime.report [FIGURE.png] [section.key=value ...]
 
-A comparison is left out until all of its planned runs are stored.
+The overrides are those that train.py was given. A comparison is left out until all of its planned runs have finished.
 """
 
 from __future__ import annotations
@@ -41,10 +41,13 @@ class Comparison:
     right: np.ndarray | None
 
 
-def stored_settings() -> Settings:
+def stored_settings(overrides: Sequence[str] = ()) -> Settings:
     """Return the results of each level, and of the pretrained model, if any of its runs is stored."""
-    studies = {name: load_study(CHAINS, scale, chosen_rates([]) if scale else []) for name, scale in LEVELS.items()}
-    studies[PRETRAINED] = load_study(STORIES, None, [])
+    with_chosen_rates = [*chosen_rates([*overrides]), *overrides]
+    studies = {
+        name: load_study(CHAINS, scale, with_chosen_rates if scale else [*overrides]) for name, scale in LEVELS.items()
+    }
+    studies[PRETRAINED] = load_study(STORIES, None, [*overrides])
     return {name: read_results(study) for name, study in studies.items() if finished_rows(with_rates(study))}
 
 
@@ -101,6 +104,13 @@ def planned_comparisons(settings: Settings) -> dict[str, list[Comparison]]:
             compare(is_better, "grpo", "greater", REINFORCE, setting=PRETRAINED),
         ],
     }
+
+
+def gain_table(points: dict[str, tuple[float, Interval]]) -> str:
+    """Return a Markdown table of the figure's points."""
+    lines = ["| Setting | All-wrong groups | Gain from dropping all-wrong prompts [95%] |", "|---|--:|--:|"]
+    lines += [f"| {setting} | {share:.0%} | {gain.shown('{:+.3f}')} |" for setting, (share, gain) in points.items()]
+    return "\n".join(lines)
 
 
 def comparison_table(comparisons: Sequence[Comparison]) -> str:
@@ -170,13 +180,12 @@ def draw(points: dict[str, tuple[float, Interval]], file: Path) -> None:
 
 
 def main() -> None:
-    figure = Path(sys.argv[1]).resolve() if sys.argv[1:] else None
+    overrides = [argument for argument in sys.argv[1:] if "=" in argument]
+    figure = next((Path(argument).resolve() for argument in sys.argv[1:] if "=" not in argument), None)
     os.chdir(Path(__file__).resolve().parents[2])
-    settings = stored_settings()
+    settings = stored_settings(overrides)
     points = gain_by_share(settings)
-    print(recipe_table(settings), end="\n\n")
-    for setting, (share, gain) in points.items():
-        print(f"Gain for {setting}, with {share:.0%} of the groups all wrong: {gain.shown('{:+.3f}')}")
+    print(recipe_table(settings), gain_table(points), sep="\n\n")
     for title, comparisons in planned_comparisons(settings).items():
         print(f"\n{title}\n\n{comparison_table(comparisons)}")
     if figure:

@@ -153,8 +153,8 @@ def test_the_published_verdicts_follow_from_the_stored_runs(monkeypatch, tmp_pat
     assert [one.verdict for one in judgements] == [one["verdict"] for one in stored["claims"]]
     assert [one.p_holm for one in judgements] == pytest.approx([one["p_holm"] for one in stored["claims"]], rel=1e-2)
     count = tally(judgements)
-    for page in ("README.md", "docs/results/learning.md"):
-        assert f"{count['supports']} supported, {count['contradicts']} contradicted" in Path(page).read_text()
+    page = Path("docs/results/paper.md").read_text()
+    assert f"{count['supports']} supported, {count['contradicts']} contradicted" in page
 
 
 @pytest.mark.slow
@@ -165,4 +165,4 @@ def test_the_confirmatory_table_follows_from_the_stored_runs(monkeypatch, tmp_pa
     assert len(tested) == 3
     for one in tested:
         interval = f"{one.observed.mean:+.3f} [{one.observed.low:+.3f}, {one.observed.high:+.3f}]"
-        assert f"| {interval} | {one.p_holm:.3f} | {one.verdict} |" in Path("docs/results/learning.md").read_text()
+        assert f"| {interval} | {one.p_holm:.3f} | {one.verdict} |" in Path("docs/results/paper.md").read_text()

@@ -50,3 +50,18 @@ def test_a_claim_that_is_significant_only_without_holms_correction_stays_open():
     comparison = report.Comparison("a gain", gains, "greater", zeros)
     assert report.comparison_table([comparison]).endswith("| 0.020 | supports |")
     assert report.comparison_table([comparison] * 3).endswith("| 0.059 | can't tell |")
+
+
+def test_the_published_tables_and_the_readmes_figure_follow_from_the_stored_runs(settings):
+    page, points = (ROOT / "docs/results/paper.md").read_text(), report.gain_by_share(settings)
+    assert report.recipe_table(settings) in page and report.gain_table(points) in page
+    for title, comparisons in report.planned_comparisons(settings).items():
+        if title != "SmolLM2" or report.PRETRAINED in settings:
+            assert report.comparison_table(comparisons) in page
+    _, gain = points[report.HARDEST]
+    assert gain.shown("{:.3f}") in (ROOT / "README.md").read_text()
+
+
+def test_with_the_override_that_trains_again_the_report_reads_no_stored_run(monkeypatch, tmp_path):
+    monkeypatch.chdir(ROOT)
+    assert report.stored_settings(["study.results=null", f"study.dir={tmp_path}"]) == {}
