@@ -67,6 +67,11 @@ def distils(run: Run) -> bool:
     return run.settings.get("recipe.reward_coef") == 0
 
 
+def may_ignore_scores(run: Run) -> bool:
+    """Whether the run can learn without any reward: from a teacher, or from a custom advantage such as confidence."""
+    return distils(run) or bool(run.settings.get("recipe.advantage"))
+
+
 def has_no_groups(run: Run) -> bool:
     return run.settings.get("schedule.samples_per_prompt") == 1 or distils(run)
 
@@ -130,7 +135,7 @@ NO_REWARD = Rule(  # and this one
     "If earlier steps had correct responses, the policy has collapsed: restart with a lower optim.lr, or with a recipe "
     "that ignores all-wrong groups, such as grpo. Otherwise read the samples, and use easier problems.",
     below=1,
-    unless=lambda run: distils(run) or not is_unrewarded(run.rows),
+    unless=lambda run: may_ignore_scores(run) or not is_unrewarded(run.rows),
 )
 ALARMS = (
     ZERO_GRADIENT,

@@ -71,7 +71,8 @@ class Alarms:
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log
         self._past = Baseline(config, log.recorded())
-        self._learns_from_reward, self._was_unrewarded = config.recipe.reward_coef != 0, False
+        self._learns_from_reward = config.recipe.reward_coef != 0 and not config.recipe.advantage
+        self._was_unrewarded = False
         self._work: list[list[Work]] = []
         self._patience, self._was_stuck = SLOW_STEPS, False
         self._held: dict[str, list[float]] = defaultdict(list)  # GiB held on each machine, one value per step

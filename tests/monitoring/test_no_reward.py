@@ -47,5 +47,6 @@ def test_a_run_that_learns_without_correct_samples_gets_no_alarm(signal):
     assert alarmed_steps([UNREWARDED | signal(step) for step in range(20)]) == []
 
 
-def test_distillation_needs_no_reward():
+def test_distillation_and_custom_advantages_need_no_reward():
+    assert alarmed_steps([UNREWARDED] * 20, "recipe=grpo", "recipe.advantage=confidence:confidence") == []
     assert alarmed_steps([UNREWARDED] * 20, "recipe=on_policy_distillation", "model.reference=teacher") == []

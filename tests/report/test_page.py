@@ -131,6 +131,8 @@ def test_what_cannot_be_otherwise_or_may_be_chance_is_no_alarm():
     assert alarms(alone) == []
     ungraded = HEALTHY | {"groups/mixed": 0, "reward/no_answer": 0.6, "response/truncated": 0.4}
     assert alarms(Run(None, {"recipe.reward_coef": 0.0}, [{"step": step, **ungraded} for step in range(9)])) == []
+    unrewarded = [{"step": step, **HEALTHY, "reward/pass_rate": 0} for step in range(12)]
+    assert alarms(Run(None, {"recipe.advantage": "confidence:confidence"}, unrewarded)) == []
     demonstrations = run_of(*[{"policy/entropy": 1.0}] * 20, *[{"policy/entropy": 0.1}] * 20)
     assert alarms(demonstrations) == []
     best, last = (
