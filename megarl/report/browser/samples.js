@@ -99,6 +99,14 @@ function choose(row) {
   showSample(row);
 }
 
+// A custom reward function grades a response without reporting an extracted answer.
+function answers(row, truth) {
+  if (row.extracted == null && ["correct", "wrong", "scored"].includes(row.status)) {
+    return [make("h3", {}, "Ground truth"), make("pre", {}, `${truth}`)];
+  }
+  return [make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${truth}`)];
+}
+
 function marked(text) {
   const term = fields.text.value.toLowerCase(), lower = text.toLowerCase(), pieces = [];
   let from = 0;
@@ -122,7 +130,7 @@ function showSample(row) {
     make("h3", {}, "Prompt"), ...pictures(images), make("pre", {}, marked(prompt)),
     ...(row.turns?.length ? conversation(row.turns) : []),
     ...(row.by_token ? shadedResponse(row) : [plainResponse(row)].flat()),
-    make("h3", {}, "Extracted answer and ground truth"), make("pre", {}, `${row.extracted ?? "none"}\n${answer}`),
+    ...answers(row, answer),
     make("h3", {}, "All responses to this prompt ", make("button", { onclick: onlyThese }, "list them")),
     make("div", { className: "responses" }, responses(row)));
 }
