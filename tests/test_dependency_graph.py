@@ -50,7 +50,16 @@ def test_a_change_selects_the_slow_tests_that_can_see_it(users, changed, selecte
 @pytest.mark.parametrize(
     ("page", "readers"),
     [
-        ("README.md", {"test_docs.py", "compat/test_api.py", "e2e/test_wheel.py", "e2e/test_published_methods.py"}),
+        (
+            "README.md",
+            {
+                "test_docs.py",
+                "compat/test_api.py",
+                "e2e/test_wheel.py",
+                "e2e/test_published_methods.py",
+                "study/test_regime.py",
+            },
+        ),
         ("docs/scaling.md", {"test_docs.py", "compat/test_api.py"}),
         ("docs/faults.md", {"test_docs.py", "compat/test_api.py", "test_fault_table.py"}),
         ("docs/tutorials/own_data.md", {"test_docs.py", "test_tutorials.py"}),
