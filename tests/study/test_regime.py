@@ -56,8 +56,8 @@ def test_the_published_tables_and_the_readmes_figure_follow_from_the_stored_runs
     page, points = (ROOT / "docs/results/paper.md").read_text(), report.gain_by_share(settings)
     assert report.recipe_table(settings) in page and report.gain_table(points) in page
     for title, comparisons in report.planned_comparisons(settings).items():
-        if title != "SmolLM2" or report.PRETRAINED in settings:
-            assert report.comparison_table(comparisons) in page
+        table = report.comparison_table(comparisons)
+        assert table in page or (title == "SmolLM2" and "missing" in table and "has no result yet" in page)
     _, gain = points[report.HARDEST]
     assert gain.shown("{:.3f}") in (ROOT / "README.md").read_text()
 
