@@ -127,7 +127,7 @@ ZERO_GRADIENT = Rule(  # a running job reports this one too
     "Check that a custom objective depends on logprobs, and that entropy hasn't collapsed.",
     above=0,
 )
-NO_REWARD = Rule(  # and this one
+NO_REWARD = Rule(  # a running job also reports this rule
     "reward/pass_rate",
     recent,
     f"No response of the last {WINDOW} steps was correct",

@@ -122,7 +122,7 @@ class Alarms:
         )
 
     def _lack_of_reward(self) -> Iterable[str]:
-        """Yield a line at the step that completes a series of steps without any reward, or first resumes one."""
+        """Yield a line when the run has gone without any reward for too long: once, and again after a resume."""
         was_unrewarded, self._was_unrewarded = self._was_unrewarded, is_unrewarded(self._past.recent)
         if self._learns_from_reward and self._was_unrewarded and not was_unrewarded:
             yield f"{NO_REWARD.says}. {NO_REWARD.means} {NO_REWARD.try_this}"
