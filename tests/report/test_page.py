@@ -55,6 +55,7 @@ def test_the_page_opens_from_disk_draws_filters_by_its_address_and_takes_no_text
     wrong = 3 * (2 + 2 + 2 + 1)  # of the last two samples of each prompt, 3 steps; 0 to 3 are right
     assert f'id="count">{wrong} of {2 * (3 + 2) * 4 * K}<' in done.stdout
     assert "Refused updates: 3" in done.stdout
+    assert "<h3>Ground truth</h3><pre>1</pre>" in done.stdout  # the samples were graded without an extracted answer
     assert ", 1 restart</summary>" in done.stdout and "from step 0: &lt;/script&gt;" in done.stdout
     assert "<img" not in done.stdout and "&lt;img src=x <mark>onerror</mark>" in done.stdout
     assert done.stdout.count('class="plot js-plotly-plot"') == done.stdout.count("<figure") > 0  # out of sight too
