@@ -186,7 +186,7 @@ ALARMS = (
         "response/truncated",
         recent,
         "{value:.0%} of the responses are truncated",
-        "They end before their answer and count as wrong: the policy learns to be brief, not to be correct.",
+        "They end before their answer and count as wrong, so the reward depends on length as well as on correctness.",
         "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask.",
         above=0.2,
         unless=distils,
