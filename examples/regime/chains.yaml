@@ -23,6 +23,13 @@ study:
       recipes: [reinforce, reinforce_drop_all_wrong]
       search: null
       set: {data.train: data/chains/train_hard_0.jsonl, run.track_kl: false}
+    token_mean: # not in the plan: the hardest level, to which train.py gives the loss aggregation of the authors' code
+      dir: runs/regime/chains_token_mean
+      results: examples/regime/results/chains_token_mean
+      seeds: [200, 201, 202]
+      recipes: [reinforce, reinforce_drop_all_wrong]
+      search: null
+      set: {run.track_kl: false}
 
 run:
   steps: 48

@@ -6,6 +6,14 @@ study:
   seeds: [200, 201, 202]
   recipes: [reinforce, reinforce_drop_all_wrong, grpo]
   search: {lrs: [1.5e-4, 5.0e-4], eval: data/stories/validation.jsonl, seed: 1200}
+  scales:
+    token_mean: # not in the plan: Reinforce's collapsed trial, to which train.py gives the authors' loss aggregation
+      dir: runs/regime/stories_token_mean
+      results: examples/regime/results/stories_token_mean
+      seeds: [1200]
+      recipes: [reinforce]
+      search: null
+      set: {optim.lr: 5.0e-4, run.evaluate_every: 0, data.eval: data/stories/validation.jsonl}
 
 run:
   steps: 32

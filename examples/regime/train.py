@@ -17,6 +17,9 @@ from megarl.study.search import with_rates
 
 CHAINS, STORIES = "examples/regime/chains.yaml", "examples/regime/stories.yaml"
 EASIER_SCALES = ("chains_25", "chains_0")
+REINFORCE, DROPPING = "reinforce", "reinforce_drop_all_wrong"
+# The overrides of the scale token_mean, which was added after the planned runs.
+TOKEN_MEAN = [f"study.overrides.{recipe}.recipe.aggregation=token_mean" for recipe in (REINFORCE, DROPPING)]
 
 
 def python(*arguments: str) -> None:
@@ -35,11 +38,13 @@ def train_chains(overrides: list[str]) -> None:
     python("-m", "megarl", "study", CHAINS, *overrides)
     for scale in EASIER_SCALES:
         python("-m", "megarl", "study", CHAINS, "--scale", scale, *chosen_rates(overrides), *overrides)
+    python("-m", "megarl", "study", CHAINS, "--scale", "token_mean", *TOKEN_MEAN, *chosen_rates(overrides), *overrides)
 
 
 def train_stories(overrides: list[str]) -> None:
     python("examples/stories/problems.py", "data/stories")
     python("-m", "megarl", "study", STORIES, *overrides)
+    python("-m", "megarl", "study", STORIES, "--scale", "token_mean", *TOKEN_MEAN, *overrides)
 
 
 if __name__ == "__main__":
