@@ -187,7 +187,8 @@ ALARMS = (
         recent,
         "{value:.0%} of the responses are truncated",
         "They end before their answer and count as wrong, so the reward depends on length as well as on correctness.",
-        "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask.",
+        "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask. If wrong "
+        "responses have grown longer under Reinforce, use recipe.aggregation=token_mean, which doesn't favour them.",
         above=0.2,
         unless=distils,
     ),
