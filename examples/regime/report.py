@@ -16,14 +16,13 @@ from pathlib import Path
 
 import numpy as np
 
-from examples.regime.train import CHAINS, STORIES, chosen_rates
+from examples.regime.train import CHAINS, DROPPING, REINFORCE, STORIES, TOKEN_MEAN, chosen_rates
 from megarl.study.claims import Relation, p_value, verdict
-from megarl.study.config import load_study
+from megarl.study.config import Study, load_study
 from megarl.study.results import Results, finished_rows, read_results
 from megarl.study.search import with_rates
 from megarl.study.statistics import CONFIDENCE, Interval, difference, holm, interval
 
-REINFORCE, DROPPING = "reinforce", "reinforce_drop_all_wrong"
 LEVELS = {"chains, 0% hard": "chains_0", "chains, 25% hard": "chains_25", "chains, 50% hard": None}  # -> its scale
 EASIEST, HARDEST, PRETRAINED = "chains, 0% hard", "chains, 50% hard", "SmolLM2, 50% hard"
 ACCURACY, KL, ENTROPY, ALL_WRONG = "accuracy", "policy/kl_k3", "policy/entropy", "groups/all_wrong"
@@ -48,6 +47,19 @@ def stored_settings(overrides: Sequence[str] = ()) -> Settings:
         name: load_study(CHAINS, scale, with_chosen_rates if scale else [*overrides]) for name, scale in LEVELS.items()
     }
     studies[PRETRAINED] = load_study(STORIES, None, [*overrides])
+    return with_results(studies)
+
+
+def unplanned_settings(overrides: Sequence[str] = ()) -> Settings:
+    """Return the results of the runs with token_mean, which were added after the planned runs had finished."""
+    with_token_mean = [*TOKEN_MEAN, *overrides]
+    chains = load_study(CHAINS, "token_mean", [*chosen_rates([*overrides]), *with_token_mean])
+    stories = load_study(STORIES, "token_mean", with_token_mean)
+    return with_results({"chains, token_mean": chains, "SmolLM2, token_mean, validation": stories})
+
+
+def with_results(studies: dict[str, Study]) -> Settings:
+    """Return the results of those studies that have a finished run."""
     return {name: read_results(study) for name, study in studies.items() if finished_rows(with_rates(study))}
 
 
@@ -160,22 +172,27 @@ def gain_by_share(settings: Settings) -> dict[str, tuple[float, Interval]]:
 
 
 def draw(points: dict[str, tuple[float, Interval]], file: Path) -> None:
-    """Plot each setting's gain, with its interval, against its share of all-wrong groups."""
+    """Plot each setting's gain, with its interval, against its share of all-wrong groups. Each model has a panel."""
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
-    figure = Figure(figsize=(6.4, 3.2), layout="constrained")
-    axes = figure.subplots()
-    axes.axhline(0, color="grey", linewidth=0.8)
+    figure = Figure(figsize=(7.2, 3.2), layout="constrained")
+    chains, pretrained = figure.subplots(ncols=2, width_ratios=(3, 2))
     for setting, (share, gain) in points.items():
         assert gain.high is not None
-        style = {"fmt": "s", "color": "tab:orange"} if setting == PRETRAINED else {"fmt": "o", "color": "tab:blue"}
-        axes.errorbar(share, gain.mean, gain.high - gain.mean, capsize=3, **style)
-        axes.annotate(setting, (share, gain.mean), xytext=(8, 3), textcoords="offset points", fontsize=9)
-    axes.set(xlim=(0, 1), xlabel="All-wrong groups during Reinforce's training", ylabel="Gain in held-out accuracy")
-    axes.set_title("What dropping all-wrong prompts adds to Reinforce (95% intervals)", fontsize=10)
-    axes.xaxis.set_major_formatter(PercentFormatter(1))
-    axes.spines[["top", "right"]].set_visible(False)
+        axes, color = (pretrained, "tab:orange") if setting == PRETRAINED else (chains, "tab:blue")
+        axes.errorbar(share, gain.mean, gain.high - gain.mean, fmt="o", color=color, capsize=3)
+        hard_share = setting.partition(", ")[2]
+        axes.annotate(hard_share, (share, gain.mean), xytext=(-8, 3), textcoords="offset points", ha="right")
+    for axes, title in ((chains, "0.3M parameters, chains"), (pretrained, "SmolLM2-135M, word problems")):
+        axes.axhline(0, color="grey", linewidth=0.8)
+        axes.set_xlim(0, 1)
+        axes.set_title(title, fontsize=10)
+        axes.xaxis.set_major_formatter(PercentFormatter(1))
+        axes.spines[["top", "right"]].set_visible(False)
+    chains.set_ylabel("Gain in held-out accuracy")
+    figure.supxlabel("All-wrong groups during Reinforce's training", fontsize=10)
+    figure.suptitle("What dropping all-wrong prompts adds to Reinforce (95% intervals; the scales differ)", fontsize=11)
     figure.savefig(file, dpi=130)
 
 
@@ -188,6 +205,8 @@ def main() -> None:
     print(recipe_table(settings), gain_table(points), sep="\n\n")
     for title, comparisons in planned_comparisons(settings).items():
         print(f"\n{title}\n\n{comparison_table(comparisons)}")
+    unplanned = unplanned_settings(overrides)
+    print("\nNot planned", recipe_table(unplanned), gain_table(gain_by_share(unplanned)), sep="\n\n")
     if figure:
         draw(points, figure)
 
