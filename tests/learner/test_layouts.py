@@ -233,13 +233,15 @@ def test_the_distributed_optimizer_moves_the_weights_alike(results, model, layou
 )
 def test_updates_go_through_the_experts_that_the_step_began_with(results, model, layout, what):
     expected, actual = results[model, "reference", what], results[model, layout, what]
+    # With these routers, transformers' fp32 gradients of gpt-oss are up to 7.7e-6 from its float64 ones.
+    rounding = 2 * 7.7e-6 if model == BIASED_EXPERTS else 0.0
     for way in ("replayed", "free"):
         same_tokens = "CP=" in layout or "unshared" in layout or family_of(model).hybrid  # others share prompts
         assert torch.equal(actual[way]["load"], expected[way]["load"]) == same_tokens
         assert len(actual[way]["load"].sum(1).unique()) == 1
         assert actual[way]["loss"] == pytest.approx(expected[way]["loss"], rel=1e-5, abs=1e-6)
         for name, reference in expected[way]["gradients"].items():
-            assert relative(actual[way]["gradients"][name], reference) <= tolerance_of(name), name
+            assert relative(actual[way]["gradients"][name], reference) <= max(tolerance_of(name), rounding), name
     before, after = (expected[way]["load"] for way in ("replayed", "free"))
     assert (before - after).abs().sum() > 0.1 * before.sum(), "the routers chose alike, so nothing was replayed"
 
