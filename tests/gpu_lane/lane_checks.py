@@ -1,6 +1,7 @@
 """What every case of the lane checks, on each of its ranks of the emulated GPU."""
 
 import json
+import re
 import signal
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -24,6 +25,9 @@ from megarl.learner.modules import packed
 from megarl.learner.scatter import scatter
 
 HANG_SECONDS = 900
+# A router's gradient is nearly of rank one, so its rounding error lies along it and counts as that of a vector.
+# In transformers' bf16 too: 0.017 of an error of 0.023, in Moonlight's first router.
+ROUTER = re.compile(r"\.(gate|router)\.weight$")
 
 
 def check_case(text, folder, scratch):
@@ -154,9 +158,9 @@ def check_against(reference, found, tolerance):
             of.norm() for other, of in reference["gradients"].items() if EXPERT.sub("", other) == EXPERT.sub("", name)
         ]
         norm, error = max(expected.norm(), sum(peers) / len(peers)), gradient - expected
-        is_small = expected.numel() <= 512
-        check("gradients", "vector" if is_small else "matrix", name, float(error.norm() / norm))
-        if not is_small:
+        is_vector = expected.numel() <= 512 or ROUTER.search(name)
+        check("gradients", "vector" if is_vector else "matrix", name, float(error.norm() / norm))
+        if not is_vector:
             check("gradients", "scale", name, abs(float((error * expected).sum() / expected.norm() / norm)))
     return errors
 
