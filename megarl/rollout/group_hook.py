@@ -105,6 +105,10 @@ class GroupHook:
                 raise TypeError("it takes a text, and a number of samples")
             if request.under_original and task.environment.has_episodes:
                 raise ValueError("an episode has its own prompts; set under_original=False")
+            if "{problem}" not in task.data.prompt_template and not _problem_columns(group.prompt):
+                raise ValueError(
+                    "the prompt doesn't show the text that it replaces; add {problem} to data.prompt_template"
+                )
         except (TypeError, ValueError) as error:
             raise UserError(f"{self._function} returned an unusable {type(request).__name__}: {error}") from None
         changed = self._with_problem(group.prompt, request.problem)
@@ -116,7 +120,8 @@ class GroupHook:
             turns[place] = turns[place] | {"content": text}
         fields = {name: value for name, value in vars(prompt).items() if name != "token_ids"}
         whole = "\n".join(str(turn["content"]) for turn in turns) if turns else text
-        problem = Problem(**fields | {"text": whole, "turns": tuple(turns)})
+        columns = prompt.fields | dict.fromkeys(_problem_columns(prompt), text)
+        problem = Problem(**fields | {"text": whole, "turns": tuple(turns), "fields": columns})
         return problem.as_prompt(encode_prompts(self._tasks[prompt.task].data, [problem], self._tokenizer)[0])
 
     def _response(self, prompt: Prompt, given: Given, step: int) -> Response:
@@ -151,6 +156,11 @@ class GroupHook:
         if addition.response and len(addition.response.token_ids) > task.rollout.max_response_tokens:
             return f"rollout.max_response_tokens={task.rollout.max_response_tokens}"
         return None
+
+
+def _problem_columns(prompt: Prompt) -> list[str]:
+    """Return the columns through which the templates show the problem, as {row.question} does."""
+    return [column for column, text in prompt.fields.items() if text.strip() == problem_of(prompt).strip()]
 
 
 def problem_of(prompt: Prompt) -> str:

@@ -1,6 +1,7 @@
 """recipe.group_hook: where its samples go, what they count in, and its limits."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -68,6 +69,26 @@ def test_a_resampled_response_is_trained_under_the_prompt_that_the_hook_chooses(
     batch = SelectedSamples(rollout.groups, credit_step(config, rollout, 0)).select(np.array([4])).batch()
     assert batch.tokens[:-2].tolist() == ([0] if under_original else tokenizer("1+2=")["input_ids"])
     assert batch.mask.sum() == 2 and batch.drawn_mask.sum() == 0
+
+
+def resampled_under(tokenizer, template, fields):
+    """The tokens from which Resample('3+1+2=') samples for the problem 1+2=."""
+    config = config_of(
+        PLAIN | {"data": DATA | {"prompt_template": template}}, group_hook=hook("lambda: Resample('3+1+2=')")
+    )
+    group = SampleGroup(replace(prompt(), text="1+2=", fields=fields), [sample("wrong")])
+    (addition,) = GroupHook(config, tokenizer).additions(group, 0, {})
+    return addition.prompt.token_ids.tolist()
+
+
+def test_a_resample_reaches_a_template_that_shows_the_problem_by_its_column(tokenizer):
+    tokens = resampled_under(tokenizer, "{row.level}+{row.question}", {"level": "7", "question": "1+2="})
+    assert tokens == tokenizer("7+3+1+2=")["input_ids"]
+
+
+def test_a_resample_that_the_template_would_not_show_is_refused(tokenizer):
+    with pytest.raises(UserError, match=r"unusable Resample.*add \{problem\} to data.prompt_template"):
+        resampled_under(tokenizer, "{row.level}", {"level": "7"})
 
 
 def test_the_hook_sees_the_whole_pools_pass_rate_after_adaptive_sampling(tokenizer):
