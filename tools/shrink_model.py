@@ -42,9 +42,18 @@ def shrunken(published: dict[str, Any], layers: int) -> dict[str, Any]:
         sizes |= _gemma4_layers(published, layers)
     if published["model_type"] == "nemotron_h":
         pattern = "layers_block_type" if "layers_block_type" in published else "hybrid_override_pattern"
-        sizes |= {pattern: published[pattern][:layers], "head_dim": HEAD}
+        sizes |= {pattern: _with_every_kind(published[pattern], layers), "head_dim": HEAD}
         sizes |= {"attention_head_dim": HEAD} if "attention_head_dim" in published else {}
     return published | sizes | ({"head_dim": HEAD} if free and "kv_lora_rank" not in published else {})
+
+
+def _with_every_kind(pattern: str | list[str], layers: int) -> str | list[str]:
+    """Return so many of the pattern's layers, in their order: the first of each kind, and the earliest others."""
+    if layers < (kinds := len(set(pattern))):
+        raise UserError(f"the model has {kinds} kinds of layers; use --layers {kinds} or more")
+    firsts_first = sorted(range(len(pattern)), key=lambda index: pattern.index(pattern[index]) != index)
+    kept = [pattern[index] for index in sorted(firsts_first[:layers])]
+    return "".join(kept) if isinstance(pattern, str) else kept
 
 
 def _gemma4_layers(published: dict[str, Any], layers: int) -> dict[str, Any]:
