@@ -15,6 +15,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -67,6 +68,7 @@ class ScriptedEngine(Engine):
         self._script, self.slots, self.busy, self._model = script, slots, 0.0, EngineModel(RATES, slots)
         self.version, self.update, self._images = None, None, None
         self._asleep, self._waiting, self._running = set(), [], {}
+        self._core = SimpleNamespace(batch_queue=None)  # no batch is ever in flight
         self._plans: dict[int, tuple[Job, Request, np.ndarray]] = {}  # with the tokens of each response
 
     def settle(self) -> None:
