@@ -431,15 +431,21 @@ def check_config(config: Config, weights: bool = True) -> dict[str, Finding]:
 
 
 def checkpoints_gib(config: Config) -> float:
-    """Return the size of all checkpoints kept and the one being written: weights, their float32 copy, two moments."""
+    """Return the disk space that the run's checkpoints will take, beyond those that are in its folder already.
+
+    A checkpoint holds the weights, their float32 copy and two moments.
+    """
     from megarl.models.family import architecture, read_hf_config
+    from megarl.models.storage.find_checkpoint import complete_checkpoints
     from megarl.planner.memory import adapter_parameters, parameters
     from megarl.run.retention import most_checkpoints
 
     arch, lora = architecture(read_hf_config(config.model.path)), config.learner.lora
     trained = adapter_parameters(arch, lora.rank, tuple(lora.targets)) if lora else parameters(arch).all
     width = 4 if config.model.precision == "fp32" else 2
-    return most_checkpoints(config.run) * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
+    existing = len(complete_checkpoints(Path(config.run.dir) / "checkpoints"))
+    new_checkpoints = max(most_checkpoints(config.run) - existing, 1)
+    return new_checkpoints * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
 
 
 def disk(folder: Path, needed: float) -> Finding:
@@ -447,7 +453,10 @@ def disk(folder: Path, needed: float) -> Finding:
     place = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
     if not os.access(place, os.W_OK | os.X_OK):
         return Finding(f"{place} can't be written", "fails", "name another run.dir")
-    free = shutil.disk_usage(place).free / GIB
+    usage = shutil.disk_usage(place)
+    if not usage.total:  # as on some FUSE mounts
+        return Finding(f"{place}: its file system doesn't report its free space")
+    free = usage.free / GIB
     if free < needed:
         fix = "make room, or name another run.dir; run.keep_checkpoints=1 needs the least space"
         return Finding(f"{place}: {free:.1f} GiB free, a run takes {needed:.1f} or more", "fails", fix)

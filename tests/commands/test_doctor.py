@@ -3,6 +3,7 @@
 import json
 import mmap
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -172,6 +173,23 @@ def test_a_run_needs_room_for_the_checkpoints_that_it_writes():
         for every in (0, 60, 10)
     ]
     assert sizes == pytest.approx([sizes[0] * count for count in (1, 2, 3)])
+
+
+def test_a_run_that_is_resumed_needs_no_more_room_for_the_checkpoints_that_it_has(tmp_path):
+    config = load_config("quickstart", [f"run.dir={tmp_path}", "run.checkpoint_every=10", "run.keep_checkpoints=2"])
+    size = doctor.checkpoints_gib(config) / 3
+    for step, still_to_write in ((10, 2), (20, 1), (30, 1)):
+        checkpoint = tmp_path / f"checkpoints/step_{step:06}"
+        checkpoint.mkdir(parents=True)
+        (checkpoint / "metadata.json").write_text("{}")
+        (checkpoint / "state.json").write_text(json.dumps({"step": step}))
+        assert doctor.checkpoints_gib(config) == pytest.approx(still_to_write * size)
+
+
+def test_a_file_system_that_reports_no_size_is_not_full(monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((0,) * 10))
+    assert shutil.disk_usage(tmp_path) == (0, 0, 0)
+    assert doctor.disk(tmp_path, needed=1e9).severity == "ok"
 
 
 @pytest.mark.fresh
