@@ -17,7 +17,8 @@ from waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 NEEDS = pytest.mark.needs("ip", "unshare", "nsenter", "cc", root=True)
-OF_A_LAUNCHER = re.compile("NNODES|NODE_RANK|NPROC_PER_NODE|MASTER_.*|RANK|WORLD_SIZE|SLURM_.*")
+# A test that has built a mesh in its own process leaves the interfaces set to loopback.
+OF_A_LAUNCHER = re.compile("NNODES|NODE_RANK|NPROC_PER_NODE|MASTER_.*|RANK|WORLD_SIZE|SLURM_.*|.*_SOCKET_IFNAME")
 INIT = "while :; do sleep 3600 & wait; done"  # reaps orphans
 
 
