@@ -14,7 +14,7 @@ from megarl.algorithms.recipes import RECIPES
 from megarl.learner.checkpoints.checkpoint import CheckpointStore
 from megarl.learner.learner import Learner
 from megarl.models.family import read_hf_config
-from megarl.runtime import storage
+from megarl.runtime import guarded_folders, storage
 from megarl.runtime.storage import StorageError
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -46,6 +46,7 @@ def run(mesh, tmp_path, monkeypatch):
     """A store that keeps one checkpoint, its models, and a function that saves a step."""
     monkeypatch.setattr(storage, "FIRST_PAUSE_SECONDS", 0.001)
     monkeypatch.setattr(storage, "RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(guarded_folders, "_folders", set())  # an earlier test's guard would repeat the reads first
     model = make_model(tmp_path / "model", "qwen2", num_hidden_layers=1)
     config = config_for(str(model), LAYOUT)
     learner = Learner(config, RECIPES["reinforce"], read_hf_config(model), mesh)
