@@ -71,6 +71,7 @@ WITH_STATE = [
     "hook=resampling,advantage=scoring,kl=tracked,layout=DP,recipe=resample,staleness=drain,seed=1",
     "hook=given,environment=with_state,layout=PP,updates=mini_batches,interruption=SIGKILL_in_update,seed=2",
     "hook=under_original,advantage=scoring,layout=CP,correction=rejection,interruption=SIGTERM_in_update,seed=3",
+    "hook=under_original,recipe=sft,seed=4",  # sft calls no hook
 ]
 SAMPLE += [
     pytest.param(f"callbacks=own,objective=with_state,{levels}", marks=pytest.mark.full, id=f"hook and state {i}")

@@ -11,7 +11,7 @@ from oracle.prompts import Prompts, rows_in, sources_of, stable_hash
 from oracle.report import Unreplayable
 
 OFF = "overlong group_filter backfill sample_filter baseline scale ratio clip mismatch rejection proximal"
-UNSET = "samples_per_round filter advantage advantage_clip token_objective off_policy_limit kl_target"
+UNSET = "samples_per_round group_hook filter advantage advantage_clip token_objective off_policy_limit kl_target"
 LIKELIHOOD = dict.fromkeys(OFF.split(), "none") | dict.fromkeys(UNSET.split())
 LIKELIHOOD |= dict.fromkeys(("length_penalty", "covariance_clip", "kl_coef", "entropy_coef"), 0.0)
 LIKELIHOOD |= dict.fromkeys(("reward_coef", "entropy_share", "proximal_share"), 1.0)
