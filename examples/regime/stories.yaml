@@ -14,6 +14,13 @@ study:
       recipes: [reinforce]
       search: null
       set: {optim.lr: 5.0e-4, run.evaluate_every: 0, data.eval: data/stories/validation.jsonl}
+    token_mean_seeds: # planned in plan_token_mean.md; train.py sets the aggregation
+      dir: runs/regime/stories_token_mean_seeds
+      results: examples/regime/results/stories_token_mean_seeds
+      seeds: [300, 301, 302, 303]
+      recipes: [reinforce, reinforce_drop_all_wrong]
+      search: null
+      set: {optim.lr: 5.0e-4}
 
 run:
   steps: 32

@@ -18,7 +18,7 @@ from megarl.study.search import with_rates
 CHAINS, STORIES = "examples/regime/chains.yaml", "examples/regime/stories.yaml"
 EASIER_SCALES = ("chains_25", "chains_0")
 REINFORCE, DROPPING = "reinforce", "reinforce_drop_all_wrong"
-# The overrides of the scale token_mean, which was added after the planned runs.
+# The overrides of the scales with the loss aggregation of the authors' code.
 TOKEN_MEAN = [f"study.overrides.{recipe}.recipe.aggregation=token_mean" for recipe in (REINFORCE, DROPPING)]
 
 
@@ -44,7 +44,8 @@ def train_chains(overrides: list[str]) -> None:
 def train_stories(overrides: list[str]) -> None:
     python("examples/stories/problems.py", "data/stories")
     python("-m", "megarl", "study", STORIES, *overrides)
-    python("-m", "megarl", "study", STORIES, "--scale", "token_mean", *TOKEN_MEAN, *overrides)
+    for scale in ("token_mean", "token_mean_seeds"):
+        python("-m", "megarl", "study", STORIES, "--scale", scale, *TOKEN_MEAN, *overrides)
 
 
 if __name__ == "__main__":
