@@ -16,12 +16,11 @@ import select
 import signal
 import sys
 import traceback
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from megarl.commands.help import HelpFormatter
 from megarl.commands.table import COMMANDS
 from megarl.run.stopping import Stopped, got_sigterm
-from megarl.runtime import guarded_folders
 from megarl.runtime.distributed.rank import (
     LOST_A_RANK,
     USER_ERROR,
@@ -31,6 +30,7 @@ from megarl.runtime.distributed.rank import (
     report_error,
 )
 from megarl.runtime.files import is_storage_failure, refusal
+from megarl.runtime.guarded_folders import storage_policy
 from megarl.types import GuardError, UserError
 
 
@@ -49,7 +49,6 @@ def main(arguments: list[str] | None = None) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):  # its encoding may lack characters of a response or a path
         sys.stdout.reconfigure(errors="backslashreplace")
     options = argparse.Namespace()
-    guarded_folders.install()
     try:
         command = COMMANDS.get(arguments[0]) if arguments else None
         if command and not command.on_ranks:
@@ -57,7 +56,8 @@ def main(arguments: list[str] | None = None) -> None:
         if command and isinstance(command.run, str):
             return importlib.import_module(command.run).main(arguments[1:], f"megarl {arguments[0]}")
         options = _parse(arguments)
-        options.execute(options)
+        with storage_policy() if COMMANDS[options.command].is_run else nullcontext():
+            options.execute(options)
     except UserError as error:
         if is_storage_failure(error):
             _fail(str(error), 1)

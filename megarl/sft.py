@@ -15,6 +15,7 @@ from megarl.loop.job import Job, checked, resolved
 from megarl.models.family import read_hf_config
 from megarl.monitoring.metrics import update_metrics
 from megarl.run.data_order import in_order
+from megarl.runtime.guarded_folders import storage_policy
 from megarl.types import Metrics
 
 
@@ -23,6 +24,7 @@ def _without_reference(config: Config) -> Config:
     return config.model_copy(update={"run": config.run.model_copy(update={"track_kl": False})})
 
 
+@storage_policy()
 def sft(config: Config, problems: Splits | None = None, resume: bool = False) -> None:
     """Maximise the log-likelihood of data.train's responses; prompts_per_step demonstrations a step. Collective.
 
@@ -48,6 +50,8 @@ def sft(config: Config, problems: Splits | None = None, resume: bool = False) ->
 
         for step in job.steps(save):
             batch = _batch(chosen.at_step(step)) if chosen else None
+            mesh.barrier()  # the other ranks look at their writers only once rank 0 has the batch
+            job.store.commit()  # the previous step's checkpoint, if it has been written meanwhile
             with log.phase("update"):
                 shares = learner.updates(scatter(learner, batch))
                 updates = [learner.update(share, step, job.alarms.max_norm) for share in shares]

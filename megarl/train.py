@@ -39,9 +39,11 @@ from megarl.rollout.journal import Journal
 from megarl.rollout.sampler import Sampler
 from megarl.rollout.selection import credit_step
 from megarl.rollout.source import RolloutSource
+from megarl.runtime.guarded_folders import storage_policy
 from megarl.types import Metrics, Rollout
 
 
+@storage_policy()
 def train(config: Config, problems: Splits | bool | None = None, resume: bool = False) -> None:
     """Run RL training to the config's last step, on rank 0's `problems` or else on the config's data. Collective.
 
@@ -144,6 +146,7 @@ class Trainer:
         if self.learner.no_sharing_reason:
             self.log.say(f"prefixes are not shared: {self.learner.no_sharing_reason}")
         self.source.should_stop = job.stop.now
+        self.source.while_waiting = job.store.commit
         self.source.on_outage = job.stop.for_outage
         if resume and not job.checkpoint and not job.origin:
             self.log.say(f"no checkpoint in {job.store.folder} yet: starting at the first step")
@@ -198,7 +201,10 @@ class Trainer:
             with self.log.phase("update"):
                 minibatches = learner.updates(annotated, objective_arguments(learner, rollout, step))
                 check = partial(self._check_before_optimizer_step, probe)
-                updates = [learner.update(minibatch, step, alarms.max_norm, check) for minibatch in minibatches]
+                updates = []
+                for minibatch in minibatches:
+                    self.job.store.commit()  # the previous step's checkpoint, if it has been written meanwhile
+                    updates.append(learner.update(minibatch, step, alarms.max_norm, check))
                 probe.complete()
             if step == self.job.start and scattered.plan.tokens:
                 self.log.say(f"learner.share_prompts={config.learner.share_prompts}: {scattered.plan.saving}")

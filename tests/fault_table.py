@@ -197,6 +197,16 @@ GROUPS = {
             "tests/e2e/test_storage_faults.py",
         ),
         Fault(
+            "an export's write, flush or close fails",
+            "it is written again or fails loudly, and the earlier export stays",
+            "tests/runtime/test_publishing.py::test_no_failed_write_fsync_or_close_of_the_c_library_publishes_a_damaged_file",
+        ),
+        Fault(
+            "the log can't be written, or an old checkpoint can't be read",
+            "the run continues",
+            "tests/run/test_recovery.py::test_a_run_of_the_python_api_and_its_resume_finish",
+        ),
+        Fault(
             "the file system hangs",
             "the watchdog still ends the run, and prints its stack traces",
             "tests/runtime/test_watchdog.py::test_a_hung_file_system_does_not_keep_the_watchdog_from_ending_the_run",

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from huggingface_hub import snapshot_download
 
+from megarl.runtime.outputs import publish
+
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PARTS = ["config.json", "generation_config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
 
@@ -29,7 +31,7 @@ def main() -> None:
             snapshot_download(MODEL, local_dir=folder, allow_patterns=PARTS)
         except OSError as error:
             raise SystemExit(f"{MODEL} can't be downloaded: {str(error).splitlines()[0]}") from None
-        folder.rename(out)
+        publish(folder, out)
     print(f"{out}: {MODEL}")
 
 

@@ -20,6 +20,7 @@ from typing import Any
 from megarl.models.family import FAMILIES, config_corrections, read_hf_config
 from megarl.models.storage.hugging_face import copy_model_files
 from megarl.models.wrappers import wrapper_of
+from megarl.runtime.outputs import new_folder
 from megarl.types import UserError
 
 HEAD = 32  # the smallest head size that vLLM serves on a CPU
@@ -74,10 +75,11 @@ def write(model: Path, out: Path, layers: int) -> None:
     if wrapper := wrapper_of(model):
         keys = wrapper.text_keys(keys | config_corrections(model))
     small = shrunken(keys | {"num_attention_heads": heads}, layers)
-    copy_model_files(model, out)
     kind = small.pop("model_type")
     made = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **small))
-    made.save_pretrained(out)
+    with new_folder(out) as new:
+        copy_model_files(model, new)
+        made.save_pretrained(new)
     print(f"{out}: {sum(p.numel() for p in made.parameters()) / 1e6:.1f}M random parameters, {layers} layers")
 
 

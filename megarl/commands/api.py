@@ -18,6 +18,7 @@ from megarl.run import launcher
 from megarl.run.metrics_file import read_metrics
 from megarl.run.models import with_models
 from megarl.runtime.distributed.rank import leave_launcher
+from megarl.runtime.guarded_folders import storage_policy
 from megarl.runtime.machine import raise_file_limit
 from megarl.types import Metrics, UserError
 
@@ -28,6 +29,7 @@ class RunResult:
     metrics: list[Metrics]  # the rows of metrics.jsonl
 
 
+@storage_policy()
 def launch(
     config: Config | dict[str, Any] | str | Path,
     overrides: Sequence[str] = (),

@@ -40,6 +40,7 @@ class Command:
     arguments: Callable[[Parser], None] = lambda parser: None
     examples: tuple[str, ...] = ()
     on_ranks: bool = False  # else it is one process, even inside a torchrun or Slurm job
+    is_run: bool = False  # its result is a folder, not what it prints, and `storage_policy` applies
 
 
 def _config(options: argparse.Namespace) -> Config:
@@ -282,6 +283,7 @@ COMMANDS = {
         _training_arguments,
         ("megarl train quickstart recipe=grpo optim.lr=2e-4 run.dir=runs/grpo", "megarl train my.yaml --resume"),
         on_ranks=True,
+        is_run=True,
     ),
     "sft": Command(
         "supervised fine-tuning on the demonstrations of data.train",
@@ -289,12 +291,14 @@ COMMANDS = {
         _training_arguments,
         ("megarl sft mine.yaml data.train=solved.jsonl data.answer_key=solution",),
         on_ranks=True,
+        is_run=True,
     ),
     "eval": Command(
         "avg@k and pass@k of model.path (Hugging Face model or checkpoint) on data.eval; resumable",
         _eval,
         _config_arguments,
         ("megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval",),
+        is_run=True,
     ),
     "plan": Command(
         "find the parallel layouts that fit a number of GPUs, and estimate their step time; needs no GPU",
@@ -308,6 +312,7 @@ COMMANDS = {
         _rehearsal_arguments,
         ("megarl rehearse quickstart", "megarl rehearse my.yaml learner.micro_batch_tokens=8192"),
         on_ranks=True,
+        is_run=True,
     ),
     "replay": Command(
         "recompute a run's steps since a checkpoint from its journal, and name the cause of NaN, a spike or a mismatch",
@@ -315,12 +320,14 @@ COMMANDS = {
         _replay_arguments,
         ("megarl replay runs/x", "megarl replay runs/x --step 42 learner.world_size=1"),
         on_ranks=True,
+        is_run=True,
     ),
     "study": Command(
         "train every recipe of a study with every seed, then write its report; resumable",
         _study,
         _study_arguments,
         ("megarl study study_minimal --scale smoke", "megarl study my_study.yaml study.recipes='[grpo, raft_pp]'"),
+        is_run=True,
     ),
     "doctor": Command(
         "check this machine's hardware and packages; with a config, also run the checks of train",

@@ -46,7 +46,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.data.unusable import FIRST_ROWS, recorded
 from megarl.models.storage.hub import download, is_hub_id
 from megarl.runtime.files import sha256, writing
-from megarl.runtime.outputs import parents
+from megarl.runtime.outputs import parents, publish
 from megarl.runtime.terminal import findings_of, warn
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
@@ -329,15 +329,16 @@ class _Output:
         """Finish the file on disk; return the hash of all its rows."""
         with writing(self.path, ELSEWHERE):
             self._file.flush()
-            os.fsync(self._file.fileno())
+            os.fsync(self._file.fileno())  # before it is read back, and before any of the files is published
         return self._hash.hexdigest()
 
     def commit(self) -> None:
         if os.path.lexists(self.path):
             raise UserError(f"{self.path} exists; name another --out")
         with writing(self.path, ELSEWHERE):
-            self._partial.replace(self.path)
-        self._committed = True
+            self._file.close()
+            self._committed = True
+            publish(self._partial, self.path, replace=True)
 
     def __enter__(self) -> _Output:
         with writing(self.path, ELSEWHERE):

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from megarl.runtime.files import read_json, refuse_pointer, write_whole
-from megarl.runtime.outputs import keep_beside, scratch
+from megarl.runtime.files import read_json, refuse_pointer
+from megarl.runtime.outputs import keep_beside, publish, scratch
 from megarl.runtime.patches import patch
 from megarl.types import UserError
 
@@ -44,13 +44,8 @@ def convert_tokenizer(folder: Path) -> str:
     except Exception as error:  # the tokenizers library raises plain Exception
         raise UserError(f"{folder}: the tokenizer can't be converted ({error!r:.200}); download it again") from None
     settings["tokenizer_class"] = "PreTrainedTokenizerFast"
-    if (folder / "tokenizer.json").exists():
-        keep_beside(folder / "tokenizer.json")
-    write_whole(folder / "tokenizer.json", tokenizer.to_str())
-    with scratch(folder, SETTINGS) as new:  # last, and written before the old one moves: until then a rerun works
-        write_whole(new / SETTINGS, json.dumps(settings, indent=2, ensure_ascii=False) + "\n")
-        keep_beside(folder / SETTINGS)
-        (new / SETTINGS).replace(folder / SETTINGS)
+    _replace(folder / "tokenizer.json", tokenizer.to_str())
+    _replace(folder / SETTINGS, json.dumps(settings, indent=2, ensure_ascii=False) + "\n")  # until now a rerun works
     return f"{folder / 'tokenizer.json'}: {tokenizer.get_vocab_size():,} tokens"
 
 
@@ -95,3 +90,10 @@ def _tokenizer(ranks: dict[bytes, int], pattern: str, settings: dict[str, Any]) 
     if any(tokenizer.token_to_id(token["content"]) != number for number, token in added.items()):
         raise ValueError("added_tokens_decoder repeats a token")
     return tokenizer
+
+
+def _replace(file: Path, text: str) -> None:
+    """Write a file, and keep the one that it replaces as a backup."""
+    with scratch(file.parent, file.name) as new:
+        (new / file.name).write_text(text, encoding="utf-8")
+        publish(new / file.name, file, replace=True, make_way=lambda: file.exists() and keep_beside(file))

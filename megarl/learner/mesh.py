@@ -15,6 +15,7 @@ from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 
 from megarl.config import LearnerConfig
 from megarl.learner import megatron_patches
+from megarl.runtime.compile_caches import use_local_triton_cache
 from megarl.runtime.distributed.rendezvous import init_process_group
 from megarl.types import UserError
 
@@ -56,6 +57,7 @@ class Mesh:
                 "them equal"
             )
         config.data_parallel_size(self.world_size)
+        use_local_triton_cache()
         on_gpu = torch.cuda.is_available()
         # cuDNN builds a plan for each new shape, and can give NaN gradients under a mask (pytorch#196678). Transformer
         # Engine calls it directly, with padded shapes.

@@ -37,6 +37,7 @@ from megarl.run.stages import find_origin, inherited, record_origin
 from megarl.run.stopping import Reason, Stop
 from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.runtime.garbage import full_collections_deferred
+from megarl.runtime.guarded_folders import guard
 from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
 from megarl.types import Metrics, Rollout, UserError
 
@@ -45,6 +46,7 @@ QUICK_WRITE_SECONDS = 3.0  # the step after a checkpoint waits for its write unt
 
 def resolved(config: Config, command: str, resume: bool) -> Config:
     """Return the config with its models' folders and, on rank 0, the steps of run.epochs."""
+    guard(Path(config.run.dir))
     config = with_models(config, resume)
     return counted_epochs(config, command) if os.environ.get("RANK", "0") == "0" else config
 

@@ -17,7 +17,7 @@ from megarl.monitoring.progress import RECENT, span
 from megarl.report.eval_status import read_eval_status
 from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
-from megarl.run.attempts import Restart, read_attempts
+from megarl.run.attempts import Restart, last_attempt, read_attempts
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import holder
 from megarl.runtime.records import config_file
@@ -97,7 +97,11 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
     saved = step_of(checkpoint) if checkpoint else 0
     attempts = read_attempts(folder)
     if state != "running":
-        cut_short = (folder / "hf/config.json").exists() and not any(folder.glob("hf/model*.safetensors"))
+        weights = [*folder.glob("hf/model*.safetensors")]
+        cut_short = (folder / "hf/config.json").exists() and not weights
+        if weights and checkpoint and last_attempt(folder) and attempts.ended != "finished":
+            # A failed export leaves that of an earlier step in place.
+            cut_short = weights[0].stat().st_mtime < (checkpoint / "state.json").stat().st_mtime
         exported = ((folder / "hf").is_dir() and not cut_short) or not run.settings.get("run.export")
         never_saves = (folder / "hf").is_dir() and not (folder / "checkpoints").exists()  # sft of format 1
         ended_early = attempts.ended == "finished" and saved == step  # by a callback

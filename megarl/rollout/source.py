@@ -43,6 +43,7 @@ class RolloutSource:
         self.should_stop: Callable[[], bool] = lambda: False
         # `on_outage` is called if a service stays down. Unless it makes `should_stop` true, rank 0 raises ServiceDown.
         self.on_outage: Callable[[str], None] = lambda outage: None
+        self.while_waiting: Callable[[], None] = lambda: None  # collective; called at each poll for samples
         self._closed = False
         leaders: list[int] = []  # the first rank of each node that has engines; none under Ray
         if config.rollout.placement != "ray":
@@ -133,6 +134,7 @@ class RolloutSource:
             while not self.placement.stop_engines:
                 status = self._on_rank_0(lambda controller: controller.poll(task, advance))
                 needs_weights, done = self.ranks.broadcast(status)
+                self.while_waiting()
                 if done:
                     outage: str = self.ranks.broadcast(task.outage if task else None)
                     if outage:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from megarl.models.storage.find_checkpoint import STEP, complete_checkpoints
+from megarl.models.storage.find_checkpoint import STEP, complete_checkpoints, unless_unreadable
 from megarl.runtime.files import write_whole
 from megarl.runtime.outputs import remove_own
 from megarl.types import Metrics
@@ -64,7 +64,9 @@ def spared_for_replay(run: Path, steps: Collection[int]) -> set[int]:
     first = next((one.checkpoint for one in incidents_of(run) if one.spares_checkpoint and one.checkpoint in steps), 0)
     if not first:
         return set()
-    size = sum(file.stat().st_size for file in checkpoint_of(run, first).rglob("*") if file.is_file())
+    size, checkpoint = 0, checkpoint_of(run, first)
+    with unless_unreadable(checkpoint):
+        size = sum(file.stat().st_size for file in checkpoint.rglob("*") if file.is_file())
     return {first} if shutil.disk_usage(run).free > 2 * size else set()
 
 
@@ -72,7 +74,9 @@ def forget_incidents(run: Path) -> None:
     """Remove those whose checkpoint is gone, and likewise those before the first checkpoint that spare none."""
     is_past = len(complete_checkpoints(run / "checkpoints")) > 1
     for incident in incidents_of(run):
-        is_there = (checkpoint_of(run, incident.checkpoint) / "metadata.json").exists()
+        is_there, checkpoint = True, checkpoint_of(run, incident.checkpoint)
+        with unless_unreadable(checkpoint):
+            is_there = (checkpoint / "metadata.json").exists()
         if not is_there if incident.checkpoint else is_past and not incident.spares_checkpoint:
             incident.remove(run)
 

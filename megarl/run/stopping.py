@@ -18,6 +18,7 @@ import torch
 
 from megarl.models.storage.find_checkpoint import step_folders
 from megarl.runtime.shared import refresh
+from megarl.runtime.storage import best_effort
 from megarl.types import Metrics, ServiceDown
 
 STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line
@@ -190,7 +191,7 @@ def write_seconds(checkpoints: Path) -> float | None:
 
     Saves run in the background, so this is the time from the checkpoint's first file to its last shard.
     """
-    with suppress(OSError, IndexError, ValueError):
+    with best_effort(), suppress(IndexError, ValueError):
         newest = step_folders(checkpoints)[-1]
         last = max(shard.stat().st_mtime for shard in newest.rglob("*.distcp"))
         return max(last - (newest / "state.json").stat().st_mtime, 0.0)

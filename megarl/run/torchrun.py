@@ -34,6 +34,7 @@ from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
 from megarl.runtime.distributed.watchdog import STALLED
 from megarl.runtime.fork.standby import standby_pids, take_standby
 from megarl.runtime.processes import describe_exit
+from megarl.runtime.streams import lossy_output
 from megarl.runtime.threads import in_thread
 
 INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
@@ -154,6 +155,7 @@ def first_cause(failures: Mapping[int, ProcessFailure]) -> tuple[int, int]:
     return rank, failures[rank].exitcode
 
 
+@lossy_output()
 def main() -> None:
     if supervisor := os.environ.pop(SUPERVISOR, None):
         end_with_parent()

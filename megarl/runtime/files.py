@@ -17,8 +17,8 @@ from typing import IO, Any
 
 from megarl.runtime.guarded_folders import guard
 from megarl.runtime.holders import this_process
-from megarl.runtime.lease import LEASE, accounts_for_flock, fence, leased, live_holder
-from megarl.runtime.outputs import is_own, scratch, without_scratch
+from megarl.runtime.lease import LEASE, accounts_for_flock, leased, live_holder
+from megarl.runtime.outputs import is_own, publish, scratch, without_scratch
 from megarl.runtime.shared import refresh
 from megarl.runtime.storage import StorageError, error_number, is_transient, with_retries
 from megarl.types import UserError
@@ -61,15 +61,11 @@ def write_whole(path: Path, text: str) -> None:
     """Replace a file atomically: it holds the old or the new text, even if this process or the machine crashes."""
 
     def write(new: Path) -> None:
-        with new.open("w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())  # before the rename: some file systems don't keep the order of the two
+        new.write_text(text, encoding="utf-8")
+        publish(new, path, replace=True)
 
     with scratch(path.parent, path.name) as folder:
         with_retries(lambda: write(folder / path.name), path)
-        fence()
-        (folder / path.name).replace(path)
 
 
 def sha256(path: Path) -> str:

@@ -12,14 +12,15 @@ import builtins
 import io
 import os
 import shutil
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cache, wraps
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import wraps
 from inspect import ismodule
 from pathlib import Path
 from typing import Any
 
 from megarl.runtime.storage import is_transient, with_retries
+from megarl.runtime.streams import lossy_output
 
 # A server may have done what it reports as failed. Function -> the error by which a retry then shows that.
 ALREADY_DONE: dict[str, type[OSError]] = {
@@ -33,24 +34,56 @@ WRAPPED: tuple[tuple[Any, tuple[str, ...]], ...] = (
     (Path, ("read_bytes", "read_text", "write_bytes", "write_text")),
 )
 _folders: set[str] = set()
+_installed: list[tuple[Any, str, Any]] = []  # owner, name, wrapper
+_blocks = 0  # of `storage_policy` that are running
+_CAPABILITIES = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks)  # shutil looks functions up there
+
+
+@contextmanager
+def storage_policy() -> Iterator[None]:
+    """Within the block, retry I/O errors in the folders that are given to `guard`, and let no print raise.
+
+    Blocks may be nested. When the last one ends, the standard library is as it was.
+    """
+    global _blocks
+    _blocks += 1
+    try:
+        install()
+        with lossy_output():
+            yield
+    finally:
+        _blocks -= 1
+        if not _blocks:
+            _uninstall()
 
 
 def guard(folder: Path) -> None:
-    """Count a folder among those to which the policy applies, in a process that has called `install`."""
+    """Count a folder among those to which `storage_policy` applies."""
     with suppress(ValueError):  # no valid path, which the config's check reports
         _folders.update((os.path.abspath(folder), os.path.realpath(folder)))
 
 
-@cache
 def install() -> None:
-    for owner, names in WRAPPED:
+    if _installed:
+        return
+    for owner, names in (*WRAPPED, (builtins, ("open",))):
         for name in names:
             function = getattr(owner, name)
             setattr(owner, name, wrapper := _retrying(function, name))
             wrapper.__module__ = owner.__name__ if ismodule(owner) else function.__module__  # where pickle finds it
-            for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):  # shutil looks there
+            _installed.append((owner, name, wrapper))
+            for capable in _CAPABILITIES:
                 capable.update([wrapper] if function in capable else [])
-    builtins.open = io.open
+
+
+def _uninstall() -> None:
+    _folders.clear()  # a wrapper that some module has imported by name then retries nothing
+    while _installed:
+        owner, name, wrapper = _installed.pop()
+        if getattr(owner, name) is wrapper:  # else other code has wrapped it in turn
+            setattr(owner, name, wrapper.__wrapped__)
+        for capable in _CAPABILITIES:
+            capable.discard(wrapper)
 
 
 def _retrying(function: Callable[..., Any], name: str) -> Callable[..., Any]:
@@ -75,4 +108,4 @@ def _guarded(argument: object) -> str | None:
     if not isinstance(argument, str | os.PathLike):
         return None
     path = os.path.abspath(os.fsdecode(argument))
-    return path if any(os.path.commonpath([path, folder]) in (path, folder) for folder in _folders) else None
+    return path if any(os.path.commonpath([path, folder]) in (path, folder) for folder in [*_folders]) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 import time
@@ -14,6 +15,7 @@ from megarl.runtime.storage import best_effort, with_retries
 
 FIRST_BYTES = 1 << 17
 QUICK_SECONDS = 2.0
+_NO_FSYNC = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # as for folders on some FUSE and SMB mounts
 
 
 class Pace:
@@ -37,7 +39,8 @@ def fsync(path: Path) -> None:
     """Flush a file or a folder. Only a folder's flush is retried: after a file's has failed, the kernel may have
     dropped the data, and would report success."""
     if path.is_dir():
-        with_retries(lambda: _fsync(path), path)
+        with suppress(PermissionError):  # a folder that may be written to, but not read
+            with_retries(lambda: _fsync(path), path)
     else:
         _fsync(path)
 
@@ -46,6 +49,9 @@ def _fsync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _NO_FSYNC:
+            raise OSError(error.errno, error.strerror, str(path)) from None
     finally:
         os.close(descriptor)
 

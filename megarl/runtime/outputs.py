@@ -4,6 +4,9 @@ Work in progress lives in a `scratch` folder, the only kind that is removed whol
 recognised one by one, by name (`remove_own`) or by content (`check_own`). No marker is needed, so this also holds for
 folders that were moved, copied or written by an earlier version. A superseded job (lease.py) can't use these
 functions.
+
+Every output leaves its scratch folder through `publish`, which flushes it first: NFS may report a failed write only at
+fsync or close.
 """
 
 from __future__ import annotations
@@ -15,7 +18,6 @@ import re
 import secrets
 import shutil
 import socket
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -23,9 +25,11 @@ from itertools import count
 from pathlib import Path
 
 from megarl.runtime.holders import kernel_lock
+from megarl.runtime.io_progress import fsync
 from megarl.runtime.lease import fence, is_leased
 from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import append, best_effort, with_retries
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 # A reader takes a folder with one of these for a complete model, so they are moved into place last.
@@ -126,13 +130,33 @@ def new_folder(out: Path) -> Iterator[Path]:
     real = check_new_folder(out)
     with scratch_for(real) as partial:
         yield partial
-        move_into(partial, real)
+        publish(partial, real)
 
 
 def scratch_for(folder: Path) -> AbstractContextManager[Path]:
     """Return a scratch folder from which files can be renamed into `folder`, a real path that need not exist."""
     _sweep(folder.parent, folder.name)
     return scratch(folder if folder.is_dir() else folder.parent, folder.name)
+
+
+def publish(source: Path, target: Path, replace: bool = False, make_way: Callable[[], object] = lambda: None) -> None:
+    """Flush a finished file or folder to disk, move it to `target`, and flush its new name.
+
+    With `replace`, a file replaces `target` atomically. `make_way` may remove what is in the way: it is called only
+    once the new copy is on disk.
+    """
+    for entry in [*source.rglob("*"), source]:
+        fsync(entry)
+        report_progress()
+    fence()
+    make_way()
+    if replace:
+        source.replace(target)
+    else:
+        move_into(source, target)
+    if target.is_dir():
+        fsync(target)
+    fsync(target.parent)
 
 
 def move_into(source: Path, target: Path) -> None:
@@ -230,5 +254,5 @@ def keep_beside(file: Path) -> Path:
     kept = next(path for i in count(1) if not os.path.lexists(path := file.with_name(f"{file.name}.{i}.bak")))
     fence()
     file.rename(kept)
-    print(f"megarl: {file} is replaced; its former contents are in {kept.name}", file=sys.stderr)
+    note(f"{file} is replaced; its former contents are in {kept.name}")
     return kept

@@ -10,7 +10,6 @@ import errno
 import math
 import os
 import re
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from megarl.runtime.phases import report_progress
+from megarl.runtime.terminal import warn
 
 T = TypeVar("T")
 RETRY_SECONDS = 120.0
@@ -31,7 +31,7 @@ TRANSIENT = frozenset(
         *("ECONNABORTED", "ECONNRESET", "EHOSTDOWN", "EHOSTUNREACH", "ENETDOWN", "ENETUNREACH"),
     )
 )
-_thread = threading.local()  # `is_single_try`: within `best_effort`
+_thread = threading.local()  # `tries`: within `best_effort`
 _gave_up = -math.inf  # when this process last did; the clean-up that follows doesn't wait again
 
 
@@ -57,7 +57,10 @@ def with_retries(operation: Callable[[], T], path: Path | str, advice: str = "")
     Raises StorageError, with the `advice`, once it has failed for RETRY_SECONDS.
     """
     global _gave_up
-    if getattr(_thread, "is_single_try", False):
+    if tries := getattr(_thread, "tries", 0):
+        for _ in range(tries - 1):
+            with suppress(OSError):
+                return operation()
         return operation()
     deadline, pause = None, FIRST_PAUSE_SECONDS
     while True:
@@ -70,7 +73,7 @@ def with_retries(operation: Callable[[], T], path: Path | str, advice: str = "")
         now = time.monotonic()
         if deadline is None and now - _gave_up > RETRY_SECONDS:
             deadline = now + RETRY_SECONDS
-            print(f"megarl: warning: {failure}; retrying for up to {RETRY_SECONDS:.0f} s", file=sys.stderr)
+            warn(f"{failure}; retrying for up to {RETRY_SECONDS:.0f} s")
         if deadline is None or deadline <= now:
             _gave_up = now if deadline else _gave_up
             raise StorageError(f"{failure}, for {RETRY_SECONDS:.0f} s; check the file system, then resume{advice}")
@@ -80,14 +83,17 @@ def with_retries(operation: Callable[[], T], path: Path | str, advice: str = "")
 
 
 @contextmanager
-def best_effort() -> Iterator[None]:
-    """Leave the block at its first I/O error, without a retry: for records and clean-ups that a run can do without."""
-    before, _thread.is_single_try = getattr(_thread, "is_single_try", False), True
+def best_effort(tries: int = 1) -> Iterator[None]:
+    """Leave the block at an I/O error, without waiting: for records and clean-ups that a run can do without.
+
+    An operation that would be retried gets so many `tries`, without a pause.
+    """
+    before, _thread.tries = getattr(_thread, "tries", 0), tries
     try:
         with suppress(OSError):
             yield
     finally:
-        _thread.is_single_try = before
+        _thread.tries = before
 
 
 def read_bytes(file: Path) -> bytes:

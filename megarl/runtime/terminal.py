@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from typing import Literal
 
 from megarl._compat.arguments import also_verdict
@@ -52,6 +54,11 @@ def warn(message: str, key: str = "") -> None:
     _report(Finding(message, "warning", key=key))
 
 
+@cache
+def warn_once(message: str, key: str = "") -> None:
+    warn(message, key)
+
+
 def note(message: str, key: str = "") -> None:
     _report(Finding(message, "note", key=key))
 
@@ -70,4 +77,5 @@ def _report(finding: Finding) -> None:
     if _collecting:
         _collecting[-1].append(finding)
     else:
-        print(f"megarl: {finding}", file=sys.stderr)
+        with suppress(OSError):
+            print(f"megarl: {finding}", file=sys.stderr, flush=True)

@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from megarl.models.storage.find_checkpoint import OWN_FILES, step_folders, step_of
+from megarl.models.storage.find_checkpoint import OWN_FILES, step_folders, step_of, unless_unreadable
 from megarl.runtime.files import holder, read_json
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.terminal import note
@@ -35,10 +35,11 @@ def drop_optimizer(study: Study, row: Row) -> None:
         return note(f"study.drop_optimizer: {row.name} keeps its checkpoints ({reason})", "study.drop_optimizer")
     (folder / "LATEST").unlink(missing_ok=True)
     for checkpoint in step_folders(folder):
-        own = "|".join([f"((critic|reference)/)?({OWN_FILES})", *map(re.escape, _listed(checkpoint))])
-        remove_own(checkpoint, r"metadata\.json")  # from here on it counts as incomplete
-        remove_own(checkpoint, rf"(?!files\.json$)({own})")
-        remove_own(checkpoint, r"files\.json")
+        with unless_unreadable(checkpoint):
+            own = "|".join([f"((critic|reference)/)?({OWN_FILES})", *map(re.escape, _listed(checkpoint))])
+            remove_own(checkpoint, r"metadata\.json")  # from here on it counts as incomplete
+            remove_own(checkpoint, rf"(?!files\.json$)({own})")
+            remove_own(checkpoint, r"files\.json")
     with suppress(OSError):
         folder.rmdir()
 

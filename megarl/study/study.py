@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 
 from megarl.runtime.console import PlainConsole
+from megarl.runtime.guarded_folders import storage_policy
 from megarl.study.config import load_study
 from megarl.study.fetch import fetched
 from megarl.study.records import store
@@ -18,6 +19,7 @@ class RowsFailed(RuntimeError):
     """Some rows failed; the others have run and are in the report."""
 
 
+@storage_policy()
 def study(path: str, scale: str | None, overrides: list[str], report_only: bool, prepare_only: bool = False) -> None:
     """Run a study, then report. Raises UserError before anything runs, RowsFailed after the report if rows failed."""
     if importlib.util.find_spec("matplotlib") is None:

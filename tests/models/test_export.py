@@ -212,14 +212,14 @@ def test_an_export_replaces_the_last_one_and_keeps_what_the_user_added_or_change
     assert contents(folder) == contents(export(source, tmp_path / "fresh")) | mine and folder.is_symlink()
 
 
-def test_a_failed_export_leaves_neither_scratch_files_nor_an_older_model(qwen2, tmp_path):
+def test_a_failed_export_leaves_the_earlier_one_and_no_scratch_files(qwen2, tmp_path):
     def tensors():
         yield HEAD, torch.ones(2)
         raise OSError("the disk is full")
 
     folder = export(qwen2, tmp_path / "hf")
     before = contents(folder)
-    for write, left in ((save_hf_model, before.keys()), (export_model, before.keys() - {SINGLE})):
+    for write in (save_hf_model, export_model):
         with pytest.raises(OSError, match="full"):
             write(folder, qwen2, tensors())
-        assert {file.name for file in folder.iterdir()} == left
+        assert {file.name for file in folder.iterdir()} == before.keys() and contents(folder) == before

@@ -41,23 +41,25 @@ from megarl.learner.trainable import Trainable
 from megarl.models.storage.carried import CARRIED, save_carried
 from megarl.models.storage.find_checkpoint import (
     OWN_FILES,
-    candidates,
     complete_checkpoints,
     instead_of,
+    iter_candidates,
     passed_over,
     step_folders,
     step_of,
+    unless_unreadable,
 )
 from megarl.models.storage.hugging_face import copy_model_files, model_files
 from megarl.models.weights import FLOAT32
 from megarl.runtime.cgroups import memory_left
 from megarl.runtime.files import NotWritten, write_whole
-from megarl.runtime.io_progress import fsync, writes_are_progress
+from megarl.runtime.io_progress import writes_are_progress
 from megarl.runtime.lease import fence
-from megarl.runtime.outputs import move_into, remove_own
+from megarl.runtime.outputs import publish, remove_own
 from megarl.runtime.phases import phase, report_progress
 from megarl.runtime.shared import catch_up, listing
 from megarl.runtime.storage import read_bytes
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 T = TypeVar("T")
@@ -90,17 +92,19 @@ class CheckpointStore:
     def latest(self) -> Path | None:
         """Return the best of `candidates` whose files are as they were written, and print which others are passed over.
         Collective. Raises UserError if all are damaged."""
-        found = self.mesh.broadcast(candidates(self.folder) if self.mesh.rank == 0 else None)
-        if found and self.mesh.rank == 0 and (words := passed_over(found[0])):
-            print(f"megarl: {words}", file=sys.stderr)
-        for path in found:
+        remaining = iter_candidates(self.folder)
+        best = path = self.mesh.broadcast(next(remaining, None) if self.mesh.rank == 0 else None)
+        if best and self.mesh.rank == 0 and (words := passed_over(best)):
+            note(words)
+        while path:
             damage = find_damage(path, self.mesh)
             if damage is None:
                 return path
             if self.mesh.rank == 0:
-                print(f"megarl: {path} is damaged ({damage}): it is skipped", file=sys.stderr)
-        if found:
-            raise UserError(f"{found[0]} is damaged, like all earlier checkpoints: restore one, or start another run")
+                note(f"{path} is damaged ({damage}): it is skipped")
+            path = self.mesh.broadcast(next(remaining, None) if self.mesh.rank == 0 else None)
+        if best:
+            raise UserError(f"{best} is damaged, like all earlier checkpoints: restore one, or start another run")
         return None
 
     def write(
@@ -134,8 +138,6 @@ class CheckpointStore:
 
         def complete(advance: Callable[[], None]) -> dict[Path, list[Any]]:
             carried = save_carried(hf_folder, partial / "hf") if self.mesh.rank == 0 and not needs_base else []
-            for file in carried:
-                fsync(file)
             return {file: digest(file, advance) for file in (*partial.rglob(shards), *carried)}
 
         self._writing = step, partial, Saving(states, complete, format=format)
@@ -188,7 +190,8 @@ class CheckpointStore:
                 self._hf_files = [f"hf/{name}" for name in names]
                 for left in self.folder.glob("step_*.partial"):
                     if PARTIAL.fullmatch(left.name):
-                        self._remove(left)
+                        with unless_unreadable(left):
+                            self._remove(left)
 
     def size_of(self, models: Models) -> int:
         """Return the bytes of a checkpoint of these models, or a little less."""
@@ -204,7 +207,9 @@ class CheckpointStore:
         needed, refusal = self.size_of(models), None
         if self.mesh.rank == 0:
             last = next(iter(complete_checkpoints(self.folder)[::-1]), None)
-            needed = max(needed, sum(size for size, _ in (last and recorded(last) or {}).values()))
+            if last:
+                with unless_unreadable(last):
+                    needed = max(needed, sum(size for size, _ in (recorded(last) or {}).values()))
             while (free := free_bytes(self.folder)) < needed and time.monotonic() - self._removed < FREEING_SECONDS:
                 time.sleep(1)
                 report_progress()
@@ -257,7 +262,7 @@ class CheckpointStore:
                 saving.wait()
             fence()
             with writes_are_progress(partial) if self.mesh.rank == 0 else nullcontext():  # of .metadata
-                found, seconds = zip(*self.mesh.gather((saving.finish(), saving.seconds)), strict=True)
+                found, seconds = zip(*self.mesh.gather((saving.finish(self.mesh.control), saving.seconds)), strict=True)
             self.write_seconds = max(seconds)
             with shared_progress(self.mesh):
                 if self.mesh.rank == 0:
@@ -269,19 +274,20 @@ class CheckpointStore:
         target = self.folder / f"step_{step:06d}"
         fence()
         record(partial, digests)
-        _make_durable(partial)
-        move_into(partial, target)
-        fsync(self.folder)  # before LATEST, which might otherwise outlive the renaming
+        publish(partial, target)
         write_whole(self.folder / "LATEST", target.name + "\n")
-        fsync(self.folder)
         self._remove(partial)
         complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
-        kept, spared = complete[-self.keep :], self.spared([step_of(path) for path in complete])
+        kept, spared = (
+            sorted({*complete, target}, key=step_of)[-self.keep :],
+            self.spared([step_of(path) for path in complete]),
+        )
         for other in step_folders(self.folder):
-            half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
-            is_old = step_of(other) < step_of(kept[0]) and step_of(other) not in spared
-            if is_old and (other in complete or half_removed):
-                self._remove(other)
+            if step_of(other) < step_of(kept[0]) and step_of(other) not in spared:
+                with unless_unreadable(other):
+                    half_removed = not (other / "metadata.json").exists() and any(other.glob("__*.distcp"))
+                    if other in complete or half_removed:
+                        self._remove(other)
 
     def load(self, path: Path, models: Models) -> dict[str, Any]:
         """Restore models and optimizers in place from a checkpoint that `latest` has verified; return the saved state.
@@ -414,10 +420,3 @@ def _fixed_layout(model: Trainable) -> dict[str, int]:
     config = model.module.config
     names = ["tensor_model_parallel_size"] + ["expert_tensor_parallel_size"] * bool(config.num_moe_experts)
     return {f"learner.{name}": getattr(config, name) for name in names}
-
-
-def _make_durable(path: Path) -> None:
-    """Flush a file, or a folder with all it holds, to disk."""
-    for entry in [path, *path.rglob("*"), path.parent]:
-        fsync(entry)
-        report_progress()

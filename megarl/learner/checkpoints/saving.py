@@ -90,10 +90,11 @@ class Saving:
             if self.has_advanced():
                 report_progress()
 
-    def finish(self) -> Any:
+    def finish(self, group: dist.ProcessGroup | None = None) -> Any:
+        """`group` has all ranks, and carries their results. With gloo's, they need no GPU memory."""
         found = self._written.result()
         for save, outcome in zip(self._saves, self._outcomes, strict=True):
-            _complete(save, outcome)
+            _complete(save, outcome, group)
         return found
 
     def _write(self, then: Callable[[Callable[[], None]], Any]) -> Any:
@@ -111,10 +112,10 @@ class Saving:
         self._advances += 1
 
 
-def _complete(save: DeferredSave, outcome: list[WriteResult] | str) -> None:
+def _complete(save: DeferredSave, outcome: list[WriteResult] | str, group: dist.ProcessGroup | None) -> None:
     """Write a checkpoint's index from all ranks' outcomes. Collective; raises the first failure on all ranks."""
     gathered: Any = [None] * dist.get_world_size() if dist.get_rank() == 0 else None
-    dist.gather_object((save.plan, outcome), gathered)
+    dist.gather_object((save.plan, outcome), gathered, dst=0, group=group)
     failures: list[str | None] = [None]
     if gathered:
         plans, outcomes = map(list, zip(*gathered, strict=True))
@@ -124,7 +125,7 @@ def _complete(save: DeferredSave, outcome: list[WriteResult] | str) -> None:
                 save.write_index(plans, outcomes)
             except Exception as error:
                 failures[0] = _failure(error, save.folder)
-    dist.broadcast_object_list(failures)
+    dist.broadcast_object_list(failures, src=0, group=group)
     if failures[0]:
         raise NotWritten(failures[0])
     for finalize in save.finalize_fns:

@@ -59,6 +59,8 @@ def _on_disk(model: Any, place: Path) -> Iterator[None]:
             # Not views of one tensor: the checkpoint's writer would copy those into memory.
             param.data = torch.frombuffer(mapped, dtype=param.dtype, count=param.numel(), offset=offset).view_as(param)
         yield
+        if params:
+            mapped.flush()  # raises if a write-back has failed, after which parameters may have been read as zeros
 
 
 def to_megatron(source: Path, out: Path, precision: Precision | None, mesh: Mesh, certify: bool = False) -> str:

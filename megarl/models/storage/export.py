@@ -10,12 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from safetensors.torch import save_file
-from torch import Tensor
-
-from megarl.runtime.io_progress import writes_are_progress
-from megarl.runtime.lease import fence
-from megarl.runtime.outputs import is_own, keep_beside, move_into, scratch_for
+from megarl.models.storage.safetensors_writer import save_tensors as save_tensors
+from megarl.runtime.outputs import is_own, keep_beside, publish, scratch_for
 from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import with_retries
 
@@ -28,16 +24,6 @@ class PolicyFiles(NamedTuple):
 
     of_model: Mapping[str, str]
     of_adapter: Mapping[str, str]
-
-
-def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
-    """Write a new safetensors file with the permissions of any new file; the library ignores the umask."""
-    file.touch(exist_ok=False)
-    mode = file.stat().st_mode
-    with writes_are_progress(file.parent):
-        with_retries(lambda: save_file(dict(tensors), file, metadata={"format": "pt"}), file)
-    if file.stat().st_mode != mode:
-        file.chmod(mode)
 
 
 def remove_weights(folder: Path, stem: str = "model") -> None:
@@ -59,21 +45,25 @@ def exporting(folder: Path, stem: str = "model") -> Iterator[Path]:
     """Yield an empty folder to write an export into, whose files then replace the export in `folder`.
 
     The user's files stay, including an edited model card. An edited file that defines the model is kept as a backup.
+    The earlier export stays whole until the new one is on disk.
     """
     real = Path(os.path.realpath(folder))
     with scratch_for(real) as new:
         yield new
-        fence()
-        remove_weights(real, stem)
-        for file in [path for path in new.rglob("*") if path.is_file()]:
-            old = real / file.relative_to(new)
-            if not os.path.lexists(old):
-                continue
-            if not file.name.endswith(LOADED) or (old.is_file() and _are_equal(file, old)):
-                file.unlink()
-            else:
-                keep_beside(old)
-        move_into(new, real)
+        publish(new, real, make_way=lambda: _remove_replaced(new, real, stem))
+
+
+def _remove_replaced(new: Path, folder: Path, stem: str) -> None:
+    """Leave each name in only one of the new export and the folder that gets it."""
+    remove_weights(folder, stem)
+    for file in [path for path in new.rglob("*") if path.is_file()]:
+        old = folder / file.relative_to(new)
+        if not os.path.lexists(old):
+            continue
+        if not file.name.endswith(LOADED) or (old.is_file() and _are_equal(file, old)):
+            file.unlink()
+        else:
+            keep_beside(old)
 
 
 def _are_equal(file: Path, other: Path) -> bool:

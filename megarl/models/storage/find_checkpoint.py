@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from megarl.runtime.storage import read_bytes, with_retries
-from megarl.runtime.terminal import note
+from megarl.runtime.storage import best_effort, read_bytes, with_retries
+from megarl.runtime.terminal import note, warn_once
 from megarl.types import UserError
 
 STEP = re.compile(r"step_\d+")
 OWN_FILES = r"__\d+_\d+\.distcp|\.metadata(\.tmp)?|(metadata|state|files|buckets)\.json"  # of one model's shards
+_PARSED_BYTES = 1 << 16
 
 
 def step_of(checkpoint: Path) -> int:
@@ -26,33 +29,60 @@ def step_folders(folder: Path) -> list[Path]:
 
 def _is_the_users(folder: Path) -> bool:
     """Return whether a folder holds only files that megarl didn't write, as it does after its checkpoint is removed."""
-    try:
-        names = with_retries(lambda: [path.name for path in folder.iterdir()], folder)
-    except OSError:
-        return False
-    return bool(names) and not any(re.fullmatch(OWN_FILES, name) for name in names)
+    with best_effort(tries=2):
+        names = [path.name for path in folder.iterdir()]
+        return bool(names) and not any(re.fullmatch(OWN_FILES, name) for name in names)
+    return False
+
+
+@contextmanager
+def unless_unreadable(checkpoint: Path) -> Iterator[None]:
+    """Leave the block at a repeated I/O error, with a warning: for work on a checkpoint that the run doesn't load."""
+    with best_effort(tries=2):
+        try:
+            yield
+        except OSError as error:
+            warn_once(f"{checkpoint} can't be read ({error.strerror}), and is left alone while that lasts")
 
 
 def complete_checkpoints(folder: Path) -> list[Path]:
-    """Return the complete checkpoints, in the order of their steps."""
-    return [path for path in step_folders(folder) if _lacks(path) is None]
+    """Return the checkpoints that are complete and can be read now, in the order of their steps.
+
+    This waits for none of them. To choose one to load, use `latest_checkpoint`.
+    """
+    complete = []
+    for path in step_folders(folder):
+        with unless_unreadable(path):
+            if _lacks(path) is None:
+                complete.append(path)
+    return complete
 
 
-def candidates(folder: Path) -> list[Path]:
-    """Return the checkpoints that a run may resume from, the best first.
+def iter_candidates(folder: Path) -> Iterator[Path]:
+    """Yield the checkpoints that a run may resume from, the best first. Each is read only when its turn comes.
 
     They are the complete checkpoint that `folder`/LATEST names and those before it, or all complete ones if it names
     none. Raises UserError if there are checkpoints but none is complete.
     """
-    complete, named = complete_checkpoints(folder)[::-1], _named(folder)
-    if not complete and (broken := step_folders(folder)):
-        raise UserError(f"{broken[-1]} is not a complete checkpoint ({_lacks(broken[-1])}); {_none_left(folder)}")
-    return complete[complete.index(named) :] if named in complete else complete
+    newest_first, named = step_folders(folder)[::-1], _named(folder)
+    if named and named in newest_first and _lacks(named) is None:
+        newest_first = newest_first[newest_first.index(named) :]
+    complete = (path for path in newest_first if _lacks(path) is None)
+    if best := next(complete, None):
+        yield best
+        yield from complete
+    elif newest_first:
+        newest = newest_first[0]
+        raise UserError(f"{newest} is not a complete checkpoint ({_lacks(newest)}); {_none_left(folder)}")
+
+
+def candidates(folder: Path) -> list[Path]:
+    return [*iter_candidates(folder)]
 
 
 def latest_checkpoint(folder: Path) -> Path | None:
     """Return the best checkpoint to resume from."""
-    return next(iter(candidates(folder)), None)
+    return next(iter_candidates(folder), None)
 
 
 def passed_over(chosen: Path) -> str | None:
@@ -104,12 +134,22 @@ def _lacks(checkpoint: Path) -> str | None:
     if not with_retries((checkpoint / "metadata.json").is_file, checkpoint):
         return "it has no metadata.json"
     try:
-        state = json.loads(read_bytes(checkpoint / "state.json"))
+        step = with_retries(lambda: _recorded_step(checkpoint), checkpoint / "state.json")
     except FileNotFoundError:
         return "it has no state.json"
     except (IsADirectoryError, ValueError) as error:
         return f"its state.json can't be read: {str(error).splitlines()[0]}"
-    return None if isinstance(state, dict) and state.get("step") == step_of(checkpoint) else "its state.json is damaged"
+    return None if step == step_of(checkpoint) else "its state.json is damaged"
+
+
+def _recorded_step(checkpoint: Path) -> object:
+    """Return the step in state.json. Of a large file, only the start is read; a resume verifies its checksum."""
+    with (checkpoint / "state.json").open("rb") as file:
+        head = file.read(_PARSED_BYTES)
+        if len(head) == _PARSED_BYTES and (start := re.match(rb'\{\s*"step": (\d+),', head)):
+            return int(start[1])
+        state = json.loads(head + file.read())
+    return state.get("step") if isinstance(state, dict) else None
 
 
 def _choose(complete: list[Path]) -> str:

@@ -16,7 +16,7 @@ from torch import Tensor
 from megarl.models.buckets import bucketfuls
 from megarl.models.family import Architecture, architecture, config_corrections, family_of, read_hf_config
 from megarl.models.storage.carried import carried_tensors
-from megarl.models.storage.export import exporting, remove_weights, save_tensors
+from megarl.models.storage.export import exporting, save_tensors
 from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.models.storage.peft import PeftAdapter
 from megarl.models.storage.quantization import FP8, how_to_dequantize
@@ -270,8 +270,7 @@ def export_model(
     ends: Iterable[int] = (),
     texts: Mapping[str, str] | None = None,
 ) -> None:
-    """Write a run's model. Earlier weights are removed first, so that a failed export never leaves an older model."""
-    remove_weights(target)
+    """Write a run's model. If that fails, an earlier export in `target` stays as it was."""
     save_hf_model(target, source, tensors, ends, texts=texts)
 
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import os
-import stat
 import sys
-import tempfile
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -15,14 +12,14 @@ from typing import Any, Protocol
 import torch
 
 from megarl.config import Config
+from megarl.runtime.compile_caches import CACHES as CACHES
+from megarl.runtime.compile_caches import local_caches
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.phases import PROCESS
 from megarl.types import UserError
 from megarl.workers.failures import WorkerDied
 from megarl.workers.process import HERE, Node, WorkerHandle, WorkerSpec
-
-CACHES = {"VLLM_CACHE_ROOT": "vllm", "FLASHINFER_WORKSPACE_BASE": "flashinfer", "TRITON_CACHE_DIR": "triton"}
 
 
 class Engine(Protocol):
@@ -101,18 +98,6 @@ def check_node_count(config: Config, nodes: int) -> None:
             f"rollout.nodes_per_engine={each} does not divide the {nodes} node(s) of this run; change it, or use "
             "rollout.placement=ray"
         )
-
-
-def local_caches() -> dict[str, str]:
-    """Return the variables that keep compiled kernels on this node, unless the user has set them. By default they go
-    to the home folder, which all nodes of a cluster would compile into at once."""
-    folder = Path(tempfile.gettempdir()) / f"megarl-kernels-{os.getuid()}"
-    with suppress(OSError):
-        folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-        if stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o022:  # it holds code
-            return {name: str(folder / part) for name, part in CACHES.items() if name not in os.environ}
-    return {}
 
 
 def engine_environment(config: Config, index: int) -> dict[str, str]:

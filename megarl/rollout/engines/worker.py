@@ -36,6 +36,7 @@ from megarl.rollout.engines.vllm_process import run_follower, use_node_address
 from megarl.rollout.weight_sync.transfer import WeightTransferError
 from megarl.runtime.libraries import ENGINES, check_libraries
 from megarl.runtime.memory import SPARE_BYTES, give_back
+from megarl.runtime.streams import lossy_output
 from megarl.types import UserError
 from megarl.workers.failures import FailureCause, WorkerDied
 from megarl.workers.process import parent_connection
@@ -137,6 +138,7 @@ class Worker:
         self._said = time.monotonic()
 
 
+@lossy_output()
 def main() -> None:
     connection = parent_connection()
     hung_up = select.poll()

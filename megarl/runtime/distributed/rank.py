@@ -9,6 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -213,15 +214,18 @@ def report_error(message: str, details: str, status: int = 1, is_final: bool = F
     A supervisor also learns the exit `status` that follows, and whether a restart is ruled out.
     """
     if "RANK" in os.environ:
-        record_outcome(Outcome(status, f"rank {os.environ['RANK']}: {message}".splitlines()[0], is_final))
+        first, *others = f"rank {os.environ['RANK']}: {message}".splitlines()
+        cause = " ".join([first, *(line for line in others if "out of memory" in line)])  # NCCL says that last
+        record_outcome(Outcome(status, cause, is_final))
     folder = os.environ.get(LAST_WORDS)
-    if folder and "RANK" in os.environ:
-        (Path(folder) / f"{os.environ['RANK']}.details").write_text(printable(details))
-        (Path(folder) / os.environ["RANK"]).write_text(message)
-    elif _speaks_first():
-        sys.stderr.write(printable(details))
-        for line in error_lines(message):
-            print(f"megarl: error: {line}", file=sys.stderr)
+    with suppress(OSError):  # the exit status must still follow
+        if folder and "RANK" in os.environ:
+            (Path(folder) / f"{os.environ['RANK']}.details").write_text(printable(details))
+            (Path(folder) / os.environ["RANK"]).write_text(message)
+        elif _speaks_first():
+            sys.stderr.write(printable(details))
+            for line in error_lines(message):
+                print(f"megarl: error: {line}", file=sys.stderr)
 
 
 def _speaks_first() -> bool:

@@ -1,0 +1,67 @@
+"""Writes safetensors files, byte for byte as the library does.
+
+The library's writer never flushes and ignores the result of close, which is where NFS reports a full quota. It sets the
+file's length first, so the tensors that weren't written would load as zeros.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save
+from torch import Tensor
+
+from megarl.runtime.io_progress import Pace
+from megarl.runtime.phases import report_progress
+from megarl.runtime.storage import with_retries
+
+_UNFLUSHED_BYTES = 1 << 30  # at most
+
+
+def save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
+    """Write a new safetensors file and flush it. After a transient error, the whole file is written again."""
+    file.touch(exist_ok=False)
+    dtype_names = _dtype_names({tensor.dtype for tensor in tensors.values()})
+    names = sorted(tensors, key=lambda name: ([*dtype_names].index(tensors[name].dtype), name))
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    end = 0
+    for name in names:
+        tensor = tensors[name]
+        start, end = end, end + tensor.nbytes
+        header[name] = {"dtype": dtype_names[tensor.dtype], "shape": [*tensor.shape], "data_offsets": [start, end]}
+    encoded = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    encoded += b" " * (-len(encoded) % 8)
+    parts = [memoryview(len(encoded).to_bytes(8, "little") + encoded)]
+    for name in names:
+        if tensors[name].numel():
+            parts.append(tensors[name].detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+    with_retries(lambda: _write(parts, file), file)
+
+
+def _dtype_names(dtypes: set[torch.dtype]) -> dict[torch.dtype, str]:
+    """Ask the library for its names of these dtypes, in the order in which it stores them to keep tensors aligned."""
+    by_text = {str(dtype): dtype for dtype in dtypes}
+    example = save({text: torch.zeros(1, dtype=dtype) for text, dtype in by_text.items()})
+    header = json.loads(example[8 : 8 + int.from_bytes(example[:8], "little")])
+    return {by_text[text]: entry["dtype"] for text, entry in header.items()}
+
+
+def _write(parts: list[memoryview], file: Path) -> None:
+    """Flush every few seconds: one fsync of the whole file would show the watchdog no progress."""
+    pace, unflushed = Pace(_UNFLUSHED_BYTES), 0
+    with file.open("wb", buffering=0) as opened:
+        for part in parts:
+            while part:
+                written = opened.write(part[: min(pace.size - unflushed, 1 << 24)])
+                part, unflushed = part[written:], unflushed + written
+                if unflushed == pace.size:
+                    with pace.timed():
+                        os.fsync(opened.fileno())
+                    unflushed = 0
+                report_progress()
+        os.fsync(opened.fileno())
