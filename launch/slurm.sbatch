@@ -40,10 +40,10 @@
 set -euo pipefail
 
 fail() {
-    echo "slurm.sbatch: $*" >&2
+    echo "slurm.sbatch: $*" >&2 || true
     exit 2
 }
-log() { echo "$(date -Is) $*"; }
+log() { echo "$(date -Is) $*" || true; } # the log may be on storage that is failing
 [[ -n ${SLURM_JOB_ID:-} ]] || fail "submit it with sbatch"
 (($# > 0)) || fail "no command; try: sbatch launch/slurm.sbatch train configs/x.yaml"
 export SLURM_EXPORT_ENV=ALL # after sbatch --export=..., srun would not pass on what is exported below
@@ -99,9 +99,15 @@ requeue() {
     if ! $requeued && is_running; then
         requeued=true
         log "$1"
+        local excluded
+        excluded=$(nodes_to_exclude) || true
+        if [[ -z $excluded ]] && compgen -G "$MEGARL_FAULTY_NODES*" >/dev/null; then
+            log "the faulty node is not excluded: the job names its nodes, or its partition has too few others"
+        fi
+        trap '' TERM # a requeue sends it to all of this script's processes, and only then can nodes be excluded
         for ((tries = 1; ; tries++)); do # the controller may be restarting, or failing over
             if scontrol requeue "$job"; then
-                exclude_faulty_nodes
+                [[ -z $excluded ]] || exclude "$excluded"
                 break
             fi
             ((tries < 60)) || { log "not requeued: submit the job again to continue" && exit 1; }
@@ -110,7 +116,7 @@ requeue() {
         done
     fi
 }
-exclude_faulty_nodes() { # unless the job asks for certain nodes, or the partition would have too few others
+nodes_to_exclude() { # none if the job asks for certain nodes, or the partition would have too few others
     local faulty excluded nodes
     faulty=$(compgen -G "$MEGARL_FAULTY_NODES*" | sed 's/.*-faulty-//' | paste -sd ,) || true
     [[ $faulty && $(job_word ReqNodeList) == "(null)" ]] || return 0
@@ -118,8 +124,18 @@ exclude_faulty_nodes() { # unless the job asks for certain nodes, or the partiti
     excluded=${excluded:+$excluded,}$faulty
     nodes=$(sinfo -h -N -r -p "$(job_word Partition)" -t idle,alloc,mix,comp -o %N | sort -u) || return 0
     if (($(grep -cvxFf <(scontrol show hostnames "$excluded") <<<"$nodes") >= SLURM_JOB_NUM_NODES)); then
-        ! scontrol update JobId="$job" ExcNodeList="$excluded" || log "the job now excludes $excluded"
+        echo "$excluded"
     fi
+}
+exclude() {
+    for _ in 1 2 3 4 5; do
+        if scontrol update JobId="$job" ExcNodeList="$1"; then
+            log "the job now excludes $1"
+            return
+        fi
+        sleep 2
+    done
+    log "the job may get a faulty node again; run: scontrol update JobId=$job ExcNodeList=$1"
 }
 saved() { stat -c %s "$run_dir/problems.jsonl" 2>/dev/null || echo 0; } # size of what an evaluation has saved
 saved_before=$(saved)
@@ -225,7 +241,7 @@ wait "$srun" && status=0 || status=$?
 
 [[ $command != rehearse ]] || exit "$status"
 remove_own_stop
-ls "$run_dir" >/dev/null # makes NFS show another node's new file
+ls "$run_dir" >/dev/null || true # makes NFS show another node's new file
 unavailable=69 # the run can continue, but not on these nodes
 [[ ! -e $ended ]] || status=$(<"$ended")
 if [[ $command =~ ^(train|sft)$ && ${status:-137} =~ ^(69|13[2-9])$ ]]; then # also if its launcher was killed
@@ -239,8 +255,10 @@ if ((status == 75 || status == 130 || status == 143)) || { ((status == 0)) && $t
 fi
 if ((status == unavailable)) && [[ ! -e $stop_file ]]; then
     progress="$job $(cat "$run_dir/checkpoints/LATEST" 2>/dev/null || true)"
-    echo "$progress" >>"$run_dir/.requeues"
-    if (($(grep -cxF "$progress" "$run_dir/.requeues") <= 3)); then
+    # If the run folder is failing, all of the job's requeues count.
+    requeues=$(echo "$progress" >>"$run_dir/.requeues" && grep -cxF "$progress" "$run_dir/.requeues") ||
+        requeues=$((${SLURM_RESTART_COUNT:-0} + 1))
+    if ((requeues <= 3)); then
         requeue "the run can't continue on these nodes; requeueing"
     else
         log "not requeued: three requeues made no new checkpoint"

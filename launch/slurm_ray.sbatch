@@ -21,7 +21,7 @@
 set -euo pipefail
 
 refuse() {
-    echo "slurm_ray.sbatch: $*" >&2
+    echo "slurm_ray.sbatch: $*" >&2 || true
     exit 2
 }
 [[ -n ${SLURM_JOB_ID:-} ]] || refuse "submit it with sbatch"

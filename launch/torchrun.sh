@@ -20,7 +20,7 @@ set -euo pipefail
 export PYTHONUTF8=1  # models' files and those of torch are UTF-8, whatever the node's locale is
 
 fail() {
-    echo "torchrun.sh: $*" >&2
+    echo "torchrun.sh: $*" >&2 || true
     exit 2
 }
 check_number() { # arguments: variable, smallest, largest
@@ -63,6 +63,7 @@ check_number NNODES 1 100000
 check_number SPARE_NODES 0 100000
 check_number MAX_RESTARTS 0 100000
 check_number JOIN_SECONDS 1 1000000
+bash -n -c "${HEALTH_CHECK:-}" 2>/dev/null || fail "HEALTH_CHECK has a syntax error; correct the command"
 [[ $1 != rehearse ]] || MAX_RESTARTS=0 # its failure is its result
 
 rendezvous=()
@@ -77,7 +78,7 @@ if ((NNODES + SPARE_NODES > 1)); then
     for ((waited = 0; ; waited += 5)); do # Kubernetes knows a pod's name once it has started
         getent ahosts "$MASTER_ADDR" >/dev/null && break
         ((waited < 300)) || fail "MASTER_ADDR=$MASTER_ADDR is not a host this node can find"
-        ((waited > 0)) || echo "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=$MASTER_ADDR to resolve" >&2
+        ((waited > 0)) || echo "torchrun.sh: waiting up to 5 minutes for MASTER_ADDR=$MASTER_ADDR to resolve" >&2 || true
         sleep 5
     done
     if ((NODE_RANK == 0)); then

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -13,11 +14,33 @@ from functools import partial
 
 from megarl.runtime.machine import check_shared_memory, usable_gpus
 from megarl.runtime.processes import describe_exit, python_command
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 SECONDS = 120  # for each program
 RETRY_SECONDS = 15  # for killed engines to free their GPUs
 SIZE = 2048
+_NOT_RUN = (126, 127)  # bash's statuses for a command that isn't executable, or isn't found
+
+
+def fault_of_install() -> str | None:
+    """Return why this torch can use no GPU with this driver, however healthy the GPUs are; None if it could."""
+    import torch
+
+    if torch.version.cuda is None:
+        return (
+            f"the job has GPUs, but torch {torch.__version__} in {sys.prefix} is a CPU-only build; activate an "
+            "environment with the GPU build (docs/install.md)"
+        )
+    version = ctypes.c_int()
+    with suppress(OSError):  # no driver
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+    if 0 < version.value // 1000 < int(torch.version.cuda.partition(".")[0]):
+        return (
+            f"the NVIDIA driver supports CUDA {version.value // 1000}, but torch is built for {torch.version.cuda}; "
+            "run megarl doctor on this node to see what to install"
+        )
+    return None
 
 
 def fault_of_node(gpus: int, command: str) -> str | None:
@@ -50,6 +73,9 @@ def _fault_of(name: str, command: list[str]) -> str | None:
             return f"{name} took over {SECONDS} s"
         output.seek(0)
         said = "".join(f": {line}" for line in output.read().strip().splitlines()[-1:])
+    if status in _NOT_RUN:
+        warn(f"{name} can't be run, and is skipped{said}; correct the command")
+        return None
     return f"{name} {describe_exit(status)}{said}" if status else None
 
 

@@ -12,7 +12,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 import time
 import uuid
 from collections.abc import Callable, Sequence
@@ -21,7 +20,7 @@ from typing import NamedTuple
 
 from torch.distributed import DistError, TCPStore
 
-from megarl.run.health import fault_of_node
+from megarl.run.health import fault_of_install, fault_of_node
 from megarl.run.membership import (
     FOR_EVER,
     ControlStore,
@@ -39,7 +38,8 @@ from megarl.run.suspects import Suspects, mark_faulty
 from megarl.runtime.distributed.outcomes import Outcome
 from megarl.runtime.distributed.rank import USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, LOST_SECONDS, loopback_store
-from megarl.runtime.terminal import printable
+from megarl.runtime.streams import lossy_output
+from megarl.runtime.terminal import note
 
 LAUNCH, ATTEMPT = "MEGARL_LAUNCH", "MEGARL_ATTEMPT"  # variables of the ranks
 POLL_SECONDS = 0.25
@@ -72,6 +72,9 @@ class Supervisor:
         self.ranks: NodeRanks | None = None
         self.is_stopping = False
         self._variables = dict(os.environ)
+        self.install_fault = fault_of_install() if options.allocated_gpus and not options.gpus else None
+        # After a requeue, the same install has worked on other nodes.
+        self.is_requeued = int(os.environ.get("SLURM_RESTART_COUNT") or 0) > 0
 
     def on_signal(self, number: int, _: object) -> None:
         self.is_stopping = True
@@ -91,7 +94,9 @@ class Supervisor:
         options, fault = self.options, None
         if options.gpus < options.allocated_gpus:
             fault = f"only {options.gpus} of its {options.allocated_gpus} allocated GPUs are usable"
-        elif self.order.attempt or is_spare or int(os.environ.get("SLURM_RESTART_COUNT") or 0):
+            if not options.gpus:
+                fault += f"; {self.install_fault or 'check its NVIDIA driver, and that a container gets the GPUs'}"
+        elif self.order.attempt or is_spare or self.is_requeued:
             fault = fault_of_node(options.gpus, options.health_check)
         if fault:
             mark_faulty()
@@ -137,6 +142,8 @@ class Supervisor:
 class FirstNode(Supervisor):
     def run(self) -> Outcome:
         options, restarts = self.options, Restarts(self.options.max_restarts)
+        if self.install_fault and not self.is_requeued:
+            return Outcome(USER_ERROR, self.install_fault, is_final=True)
         host, port = (LOOPBACK, 0) if options.master_addr is None else (options.master_addr, options.master_port)
         try:
             served = TCPStore(host, port, is_master=True, wait_for_workers=False) if port else loopback_store()
@@ -144,7 +151,7 @@ class FirstNode(Supervisor):
             return Outcome(USER_ERROR, f"MASTER_PORT={port} can't be opened on this node (taken?); set another", True)
         served.set_timeout(FOR_EVER)
         self.store = ControlStore(LOOPBACK, served.port)
-        self._suspects = suspects = Suspects()
+        self._suspects = suspects = Suspects(options.nnodes)
         self.order = Order(uuid.uuid4().hex, options.nnodes, own_address(host))
         while True:
             self.store.set("order", self.order)
@@ -158,7 +165,7 @@ class FirstNode(Supervisor):
                 break
             attempt, resume = self.order.attempt + 1, restarts.run_folder is not None
             say(f"restart {attempt}, after {failure.cause}")
-            is_vacant |= len(suspects.benched) > len(self.order.benched)
+            is_vacant |= suspects.benched != [*self.order.benched]
             self.order = self.order._replace(
                 attempt=attempt, resume=resume, is_vacant=is_vacant, benched=[*suspects.benched]
             )
@@ -223,7 +230,8 @@ class OtherNode(Supervisor):
     def run(self) -> Outcome:
         self._launch, self._attempt = "", -1  # the last that this node has dealt with
         self._has_place = self.node < self.options.nnodes
-        seconds = START_SECONDS
+        # If the install is at fault, the first node has ended too. If that one answers, only this node lacks GPUs.
+        seconds = END_SECONDS if self.install_fault and not self.is_requeued else START_SECONDS
         while self._connect(seconds):
             try:
                 return self._follow()
@@ -234,6 +242,8 @@ class OtherNode(Supervisor):
                     seconds = self.options.join_seconds
         if self.is_stopping:
             return Outcome(TERMINATED, "", is_final=True)
+        if self.install_fault and not self.is_requeued:
+            return Outcome(USER_ERROR, f"{self.name}: {self.install_fault}", is_final=True)
         return Outcome(
             UNAVAILABLE, f"no launcher answers at {self.options.master_addr}:{self.options.master_port}", True
         )
@@ -299,10 +309,14 @@ class OtherNode(Supervisor):
         def is_decided() -> bool:
             return meeting.look().is_complete or (not is_benched and bool(self.store.get(self.key("vacant"))))
 
-        if (is_benched := self.node in order.benched) or not (had_place or order.is_vacant):
+        # A benched node that has been recalled keeps its place, until it is the latest to have failed again.
+        is_benched = self.node in (order.benched[-1:] if had_place else order.benched)
+        if is_benched or not (had_place or order.is_vacant):
             patience = SPARE_SECONDS if order.attempt else self.options.join_seconds
             if is_benched and not self.options.spares:
                 patience = 0
+            elif is_benched:  # if the spares have failed too, the node that failed longest ago gets the place
+                patience += SPARE_SECONDS * order.benched.index(self.node) / len(order.benched)
             if not is_waiting_for(is_decided, patience) or meeting.is_complete:
                 return None
         if fault := self.fault(is_spare=not had_place):
@@ -321,7 +335,7 @@ class OtherNode(Supervisor):
 
 
 def say(message: str) -> None:
-    print(f"megarl: {printable(message)}", file=sys.stderr, flush=True)
+    note(message)
 
 
 def _parse() -> argparse.Namespace:
@@ -338,6 +352,7 @@ def _parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
+@lossy_output()
 def main() -> None:
     options = _parse()
     logging.getLogger("torch.distributed").setLevel(logging.CRITICAL)

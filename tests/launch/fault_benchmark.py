@@ -4,6 +4,8 @@
 
 Fails unless the run finishes by itself, with the prompts and weights of an undisturbed run, and the oracle accepts it.
 Prints the times to detect each kind of fault and to resume, and writes them to FOLDER/faults.json.
+
+With --bad-nodes N, the only faults are N nodes that fail from a weight sync on, until the spare has replaced them.
 """
 
 import argparse
@@ -79,7 +81,7 @@ class Run:
             cluster.slow_writes.touch()
         if kind.endswith("storage error"):
             (cluster.folder / "storage_fails").touch()
-        if kind == "bad node":  # it stays so
+        if kind == "bad node":  # it stays so until it is replaced
             (cluster.folder / f"bad_node{second}").touch()
         sprung.unlink()
         time.sleep(rng.uniform(0, 0.02))  # into the phase
@@ -103,6 +105,7 @@ class Run:
             cluster.reconnect(second)
         resumed = self.wait(lambda: self.said("\nstep ") > steps) - began
         cluster.reconnect(second)  # it becomes the spare
+        (cluster.folder / f"bad_node{second}").unlink(missing_ok=True)
         assert self.said("megarl: restart") == restarts + (kind in RESTARTING) + (kind == "bad node"), (
             f"see {self.nodes[0].log}"
         )
@@ -114,10 +117,10 @@ def prompts_of(run):
     return [[(row["prompt_id"], row["sample"]) for row in rows_of(file)] for file in files]
 
 
-def benchmark(folder, seed, count):
+def benchmark(folder, seed, count, bad_nodes=0):
     rng, kinds = random.Random(seed), list(islice(cycle(KINDS), count))
     rng.shuffle(kinds)
-    kinds += LAST_KINDS
+    kinds, phases = (["bad node"] * bad_nodes, ["weight_sync"]) if bad_nodes else (kinds + LAST_KINDS, PHASES)
     steps = STEPS_BETWEEN * (len(kinds) + 2) + 8 * kinds.count("slow writes")  # the run goes on during those
     with Cluster(folder, 3) as cluster:
         (cluster.shared / "config.yaml").write_text(CONFIG)
@@ -125,7 +128,7 @@ def benchmark(folder, seed, count):
         start = plain.wait(lambda: plain.said("step 1/")) - plain.began
         plain.finish()
         run, faults = Run(cluster, "faulty", steps), []
-        for kind, phase in zip(kinds, cycle(PHASES)):
+        for kind, phase in zip(kinds, cycle(phases)):
             faults.append(run.inject(kind, phase, (run.steps() if faults else 0) + STEPS_BETWEEN - 1, rng))
             print(faults[-1], flush=True)
         run.finish()
@@ -148,5 +151,6 @@ if __name__ == "__main__":
     parser.add_argument("folder", type=Path)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--faults", type=int, default=20)
+    parser.add_argument("--bad-nodes", type=int, default=0)
     options = parser.parse_args()
-    benchmark(options.folder.absolute(), options.seed, options.faults)
+    benchmark(options.folder.absolute(), options.seed, options.faults, options.bad_nodes)

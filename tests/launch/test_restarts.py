@@ -92,6 +92,20 @@ def test_a_spare_replaces_a_node_that_keeps_failing(cluster):
     assert starts(cluster)[4:] == [(2, 0, 0, False), (2, 2, 1, False)]
 
 
+def test_a_spare_that_has_failed_earlier_replaces_a_node_that_fails_now(cluster):
+    script = dict.fromkeys(("0 1", "1 1", "2 2", "3 2"), "crash")
+    assert statuses(cluster, scripted(cluster, script, MAX_RESTARTS=4), 600) == [0, 0, 0]
+    assert [node for _, node, rank, _ in starts(cluster) if rank] == [1, 1, 2, 2, 1]
+
+
+@pytest.mark.skipif(torch.version.cuda is not None, reason="needs torch's CPU build")
+def test_a_gpu_job_with_torchs_cpu_build_ends_with_that_cause_and_marks_no_node(cluster):
+    marks = {"MEGARL_FAULTY_NODES": cluster.shared / "faulty-", "SLURMD_NODENAME": "name"}
+    nodes = scripted(cluster, {}, (0, 1), SLURM_GPUS_ON_NODE=2, CUDA_VISIBLE_DEVICES="0,1", **marks)
+    assert statuses(cluster, nodes) == [2, 2] and not (cluster.shared / "faulty-name").exists()
+    assert said(cluster).count("is a CPU-only build") == 2
+
+
 def test_without_a_spare_a_node_that_keeps_failing_is_marked_and_the_launch_asks_for_others(cluster):
     marks = {"MEGARL_FAULTY_NODES": cluster.shared / "faulty-", "SLURMD_NODENAME": "name"}
     nodes = scripted(cluster, {"0 1": "crash", "1 1": "crash"}, (0, 1), SPARE_NODES=0, MAX_RESTARTS=1, **marks)

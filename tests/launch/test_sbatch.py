@@ -210,3 +210,11 @@ def test_only_rays_head_gets_another_home_and_it_makes_no_request(job, tmp_path)
     assert head["PYTHONUSERBASE"] == os.environ.get("PYTHONUSERBASE", f"{home}/.local")
     assert requests_of_head(head) == [] and len(requests_of_head(node)) > 1
     assert requests_of_head(node | head_variables(home)) == []
+
+
+@pytest.mark.parametrize("status", ["69", "75"])
+def test_a_job_is_requeued_although_its_log_and_its_count_of_requeues_cannot_be_written(job, tmp_path, status):
+    (tmp_path / "run/.requeues").mkdir(parents=True)
+    (tmp_path / "full.sh").write_text(f'exec bash {ROOT / "launch/slurm.sbatch"} "$@" &>/dev/full')
+    job("train", "quickstart", script=tmp_path / "full.sh", STATUS=status).communicate(timeout=60)
+    assert (tmp_path / "scontrol").read_text() == "requeue 7\n"

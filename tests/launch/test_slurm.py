@@ -380,7 +380,9 @@ def test_a_requeue_waits_for_a_controller_that_is_away(gpu_cluster, tmp_path):
     assert "start 2," in gpu_cluster.log(job)
 
 
-def test_a_job_is_requeued_without_its_faulty_node(gpu_cluster, tmp_path):
+@pytest.mark.parametrize("trial", range(10))
+def test_a_job_is_requeued_without_its_faulty_node(gpu_cluster, tmp_path, trial):
+    """The exclusion races with the SIGTERM of the requeue."""
     gpu_cluster.finish(job := submit_stand_in(gpu_cluster, tmp_path, 69))
     first, second = re.findall(r"^on (\S+):", gpu_cluster.log(job), re.MULTILINE)
     assert first != second and f"the job now excludes {first}" in gpu_cluster.log(job)

@@ -15,10 +15,21 @@ from megarl.run.restarts import UNAVAILABLE, Restarts
 from megarl.run.stopping import END_TIME
 from megarl.run.suspects import Suspects
 from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, read_outcomes
-from megarl.runtime.distributed.rank import LOST_A_RANK, RanksMissing
+from megarl.runtime.distributed.rank import LOST_A_RANK, RanksMissing, report_error
 from megarl.types import UserError
 
 CRASH = Outcome(1, "a crash", is_final=False)
+OF_THE_PROGRAM = [
+    ": OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
+    ": AcceleratorError: CUDA error: out of memory",
+    ": RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling cublasCreate(handle)",
+    ": AcceleratorError: CUDA error: device-side assert triggered",
+    ": RuntimeError: CUDA error: no kernel image is available for execution on the device",
+    ": ModuleNotFoundError: No module named 'flash_attn'",
+    ": KeyError: 'logits'",
+    " was killed by SIGKILL, probably out of memory (of 512.0 GiB)",
+    " was killed by SIGSEGV",
+]
 
 
 @pytest.fixture
@@ -110,6 +121,9 @@ def test_no_restart_begins_without_time_for_a_step(restarts, monkeypatch, step_m
         ([[0, 1], [0, 1]], "a crash", [], None),
         ([[0], [0]], "KeyError", [], None),
         ([[0], [0]], "CUDA error: uncorrectable NVLink error", [0], 0),
+        ([[1], [1], [2], [2], [1], [1]], "a crash", [2, 1], None),
+        ([[1], [1]], "rank 8: DistBackendError: NCCL error in: a.cpp, unhandled system error", [1], 1),
+        *(([[node], [node]], f"rank {node}{cause}", [], None) for cause in OF_THE_PROGRAM for node in (0, 1)),
     ],
 )
 def test_a_node_is_blamed_only_for_failures_that_no_other_has(failed_nodes, cause, benched, faulty):
@@ -117,3 +131,28 @@ def test_a_node_is_blamed_only_for_failures_that_no_other_has(failed_nodes, caus
     for failed in failed_nodes:
         suspects.record({node: Outcome(1 if node in failed else LOST_A_RANK, cause, False) for node in range(3)})
     assert (suspects.benched, suspects.faulty) == (benched, faulty)
+
+
+def test_an_oom_that_nccl_names_in_its_last_line_is_not_the_nodes_fault(tmp_path, monkeypatch):
+    monkeypatch.setenv(OUTCOMES, str(tmp_path))
+    monkeypatch.setenv("RANK", "8")
+    report_error("DistBackendError: NCCL error, unhandled cuda error\nLast error:\nCuda failure 2 'out of memory'", "")
+    suspects = Suspects()
+    for _ in range(4):
+        suspects.record({1: read_outcomes(tmp_path)[0]})
+    assert suspects.benched == []
+
+
+@pytest.mark.processes
+def test_a_health_check_that_is_not_installed_blames_no_node(capsys):
+    assert fault_of_node(0, "no-such-diagnosis -r 1") is None and "command not found" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "effect", ["rank 0: the process group of ranks and engines failed", "rank 0 was killed by SIGABRT"]
+)
+def test_a_killed_rank_counts_against_its_node_however_the_others_end(effect):
+    suspects = Suspects()
+    suspects.record({0: Outcome(1, effect, False), 1: Outcome(1, "rank 1 was killed by SIGKILL", False)})
+    suspects.record({1: CRASH})
+    assert suspects.benched == [1]
