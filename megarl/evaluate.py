@@ -37,6 +37,7 @@ from megarl.preflight import (
 )
 from megarl.preflight.data import check_services
 from megarl.preflight.machine import check_packages
+from megarl.preflight.services import check_secrets
 from megarl.rewards.unscored import score_evaluation
 from megarl.rollout.engines.adapters import served
 from megarl.rollout.sampler import Sampler
@@ -44,18 +45,22 @@ from megarl.run.data_record import record_data
 from megarl.run.eval_store import GO_ON, EvaluationFolder, Row, check_continues, scores_of
 from megarl.run.models import pinned_models, with_base
 from megarl.runtime.files import writing
+from megarl.runtime.guarded_folders import guard, storage_policy
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 
 
+@storage_policy()
 def evaluate(config: Config) -> None:
     """Evaluate model.path on data.eval into run.dir, continuing after the results already there, and print a table."""
     if not config.eval_sets:
         raise UserError("data.eval is required: what to evaluate on, e.g. data.eval=arithmetic or data.eval=[math500]")
+    guard(Path(config.run.dir))
     check_packages(config, "eval")
     names = pinned_models(config)
     found = with_base(config.model.model_copy(update={"path": str(find_model(names.path)), "base": names.base}))
     config = _with_room(config.model_copy(update={"model": found}))
     check_continues(config)
+    check_secrets(config)
     check_machine(config.model_copy(update={"learner": type(config.learner)(world_size=1)}))  # nothing is trained here
     problems = check_data(config, "eval")
     check_reward(config, "eval", problems)

@@ -81,6 +81,7 @@ ADAPTERS = "megarl._compat.adapters"
 ALIASES = "megarl._compat.aliases"
 # Module -> names, or "Class.member", that it no longer defines -> the module that does, or "module:other_name".
 RESTORED = {
+    "megarl.algorithms.credit": {"Groups.excess": ALIASES},
     "megarl.algorithms.custom": dict.fromkeys(("TOKENS", "own_advantages", "own_objective"), "megarl._compat.custom")
     | dict.fromkeys(("TRIED_LENGTHS", "check_own"), "megarl.algorithms.trial")
     | {f"own_{name}": f"megarl.algorithms.custom:custom_{name}" for name in ("function", "functions")},
@@ -112,13 +113,15 @@ RESTORED = {
         "Deal": "megarl.data.batches.batching:RankBatch",
         "Share": "megarl.data.batches.batching:RankMinibatch",
     },
+    "megarl.data.batches.samples": {"SelectedSamples.teaches": ALIASES},
     "megarl.data.columns": {"turns_of": ADAPTERS},
+    "megarl.data.loading": {"read_problems": ADAPTERS},
     "megarl.data.templates": dict.fromkeys(
         ("CALL_ID", "OPENINGS", "Frame", "frame", "closing_tokens", "role_tokens")
         + ("probe_call", "ends_of_turn", "messages_behind", "check_opens_turn", "special_ids"),
         "megarl.data.turn_frame",
     ),
-    "megarl.learner.agreement": dict.fromkeys(("probe_agreement", "check_agreement"), ADAPTERS)
+    "megarl.learner.agreement": dict.fromkeys(("probe_agreement", "check_agreement", "step_agreement"), ADAPTERS)
     | dict.fromkeys(("LIMITS", "LIMIT_KEY"), "megarl.learner.mismatch_limits"),
     "megarl.learner.checkpoints.checkpoint": dict.fromkeys(
         ("FILES", "READ_BYTES"), "megarl.learner.checkpoints.integrity"
@@ -128,6 +131,7 @@ RESTORED = {
         "Loss": "megarl.learner.passes",
         "Outputs": "megarl.learner.passes",
         "Learner.deal": "megarl.learner.scatter:scatter",
+        "Learner.renew_reference": ALIASES,
     }
     | dict.fromkeys(("Learner.at_rest", "Learner.lent_bytes"), ADAPTERS),
     "megarl.learner.model": dict.fromkeys(("can_share_prompts", "prefix_sharing"), ADAPTERS),
@@ -153,17 +157,21 @@ RESTORED = {
     )
     | {"EngineDied": "megarl.workers.failures:WorkerDied", "Here": "megarl.rollout.engines.engine:SingleNodeLauncher"},
     "megarl.rollout.engines.nodes": {"Host": f"{ADAPTERS}:node_agent"},
-    "megarl.rollout.engines.pool": {"RolloutPool.members": ADAPTERS},
+    "megarl.rollout.engines.pool": {"RolloutPool.members": ADAPTERS, "RolloutPool.has_news": ALIASES},
     "megarl.rollout.engines.supervisor": {"START_SECONDS": "megarl.config.rollout"},
     "megarl.rollout.journal": {"KeptResponses": "megarl.rollout.journal:Journal"},
     "megarl.rollout.source": dict.fromkeys(("StalenessError", "check_staleness"), "megarl.rollout.controller")
     | {f"RolloutSource.{name}": ADAPTERS for name in ("update_weights", "next_rollout", "evaluate", "wait_ready")}
     | {f"RolloutSource.{name}": ADAPTERS for name in ("claim_memory", "sampler", "sync")}
-    | {f"RolloutSource.{name}": ADAPTERS for name in ("train_prompts", "eval_prompts")},
+    | {f"RolloutSource.{name}": ADAPTERS for name in ("train_prompts", "eval_prompts")}
+    | {"RolloutSource.go_on": ALIASES},
     "megarl.run.eval_store": {"MODEL_FILES": "megarl.run.fingerprints"},
     "megarl.run.launcher": dict.fromkeys(("join_launcher", "launched_by_megarl"), "megarl.runtime.distributed.rank"),
     "megarl.runtime.phases": {"get_on": "megarl.runtime.phases:report_progress"},
     "megarl.runtime.processes": dict.fromkeys(("cores", "memory_left"), "megarl.runtime.cgroups"),
+    "megarl.services.secrets": dict.fromkeys(
+        ("HIDDEN", "PLAIN", "SHORTEST", "URL", "Secrets", "public"), "megarl.runtime.secrets"
+    ),
     "megarl.sft": {"load_demonstrations": ADAPTERS},
     "megarl.study.config": {"Scale": "megarl.study.section"},
     "megarl.study.runner": {"read_metrics": f"{ADAPTERS}:metrics_of_row"},
@@ -176,3 +184,26 @@ RESTORED = {
     "megarl.workers.process": {"ProcessLost": "megarl.workers.failures:WorkerDied"}
     | dict.fromkeys(("join_parent", "waited_for_core"), "megarl.workers.user_code"),
 }
+# Module -> old name -> today's name in the same module.
+_RENAMED = {
+    "algorithms.credit": {"ROUNDING": "ROUNDING_STD", "EQUAL": "ROUNDING_RTOL"},
+    "batch": {"OF_SEQUENCE": "PER_SEQUENCE_FIELDS"},
+    "learner.agreement": {
+        "Judge": "MismatchCheck",
+        "refuse": "raise_on_mismatch",
+        "probed_evaluation": "evaluation_groups_to_score",
+    },
+    "learner.heads": {f"{kind}_loss_of": f"make_{kind}_loss" for kind in ("policy", "token", "value")},
+    "learner.modules.routing": {"weigh_balance": "set_aux_loss_coeff"},
+    "learner.weights": {"own_weights": "unique_weights"},
+    "rewards.pool": {"MOST_WORKERS": "MAX_WORKERS"},
+    "rollout.rounds": {
+        "MOST_TIMES": "MAX_EVEN_SHARES",
+        "sample_on": "sample_adaptively",
+        "spend": "sample_within_budget",
+    },
+    "rollout.sampler": {"all_of": "gather_draws", "at_once": "gather_or_cancel"},
+    "rollout.selection": {"make_up_terms": "fill_reward_terms"},
+}
+for _module, _names in _RENAMED.items():
+    RESTORED.setdefault(f"megarl.{_module}", {}).update({old: f"megarl.{_module}:{new}" for old, new in _names.items()})

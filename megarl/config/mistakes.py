@@ -9,7 +9,7 @@ from typing import Any, TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 
 from megarl.algorithms.recipe import nearest
-from megarl.services.secrets import public
+from megarl.runtime.secrets import public
 from megarl.types import UserError
 
 Model = TypeVar("Model", bound=BaseModel)

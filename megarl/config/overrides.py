@@ -23,6 +23,7 @@ from megarl.config.sections import DEFAULT_RECIPE, Config
 from megarl.config.tasks import SECTIONS as OF_TASKS
 from megarl.config.tasks import TaskConfig
 from megarl.runtime.distributed.rank import warn_for_job
+from megarl.runtime.secrets import public
 from megarl.types import UserError
 
 LENGTHS = {"steps": "epochs", "epochs": "steps"}  # an override of one key of `run` replaces the other
@@ -64,14 +65,16 @@ def keep_texts(values: dict[str, Any], overrides: Iterable[str], begun: dict[str
             is_free = declared(Config, key.split(".")) in (Any, JsonValue)
             if is_free and reduce(getitem, parents, begun)[last] == text != node[last]:
                 node[last] = text
-                warn_for_job([f"{key}: this run began with the text {text!r}, and keeps it"])
+                warn_for_job([f"{key}: this run began with the text {public(text, key)!r}, and keeps it"])
 
 
 def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> None:
     key, equals, text = override.partition("=")
     if not equals or not key:
         raise UserError(f"override '{override}': expected section.key=value, e.g. optim.lr=2e-4")
-    if not yaml12.is_text(override):
+    shown = public(text, key)
+    is_text, override = yaml12.is_text(override), f"{key}={shown}"
+    if not is_text:
         raise UserError(f"override {override!r}: not UTF-8 text")
     *parents, last = key.split(".")
     node = values
@@ -89,7 +92,7 @@ def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> Non
     try:
         value = _read(text, declared(model, [*parents, last]))
     except yaml12.InvalidYAML:
-        raise UserError(f"override '{override}': '{text}' is not a YAML value") from None
+        raise UserError(f"override '{override}': '{shown}' is not a YAML value") from None
     if parents == ["recipe"] and last in BOUNDS_OF:
         base = RECIPES.get(str(node.get("base", node.get("name"))), Recipe())
         if value != node.get(last, getattr(base, last)):

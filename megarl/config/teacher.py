@@ -7,8 +7,8 @@ import re
 from pydantic import Field, model_validator
 
 from megarl.config.section import Runtime, Section
+from megarl.runtime.secrets import VARIABLE
 from megarl.services.policy import WAIT_MINUTES
-from megarl.services.secrets import VARIABLE
 from megarl.types import UserError
 
 

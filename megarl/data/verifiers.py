@@ -14,6 +14,8 @@ from megarl.config.environment import EnvironmentConfig
 from megarl.data.problems import Problem
 from megarl.environments.verifiers.adapter import COLUMN
 from megarl.runtime.processes import OTHER_PYTHON, describe_exit
+from megarl.runtime.secrets import VARIABLE, secrets_in, without_secrets
+from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 
@@ -25,6 +27,11 @@ def problems(
     if environment is None or environment.verifiers is None:
         raise UserError(f"{where} needs a task set; set environment.verifiers.taskset")
     start, stop, options = _parsed(source, where)
+    if not all(map(VARIABLE.fullmatch, secrets_in(options, "environment.verifiers.env"))):
+        warn(
+            f"data.{split} holds a secret, and a source's name appears in samples, reports and trackers; move the "
+            "secret to environment.verifiers.env.taskset"
+        )
     if limit:
         stop = min(start + limit, stop or start + limit)
     settings = environment.verifiers.model_dump()
@@ -38,7 +45,7 @@ def problems(
             raise UserError(f"environment.python={python} can't be run ({error}); name an interpreter") from None
         if done.returncode:
             said = done.stderr.strip().splitlines() or [f"{python} {describe_exit(done.returncode)}"]
-            raise UserError(f"{where}: {said[-1]}")
+            raise UserError(without_secrets(f"{where}: {said[-1]}", settings, "environment.verifiers"))
         index = -1
         for index, task in enumerate(map(json.loads, file), start):
             text = task["text"] or task["data"]["name"] or f"task {index}"  # some environments write their own prompts

@@ -21,8 +21,8 @@ from megarl.data.prompts import stable_hash
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
 from megarl.plugins.loader import first_line
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
+from megarl.runtime.secrets import public
 from megarl.runtime.threads import in_thread
-from megarl.services.secrets import public
 from megarl.types import Metrics
 
 Event = Metrics | str | int  # a step's metrics with its number; a line of the console; last, the exit code

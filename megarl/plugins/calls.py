@@ -6,7 +6,6 @@ import math
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from functools import cache
 from inspect import Parameter, signature
 from statistics import fmean
 from typing import Any
@@ -14,7 +13,9 @@ from typing import Any
 from megarl.plugins.arguments import NAMES, bind, by_name, has_kind, misspelled, positional
 from megarl.plugins.earlier_calls import OFFERED_BY_46BA7B60, earlier_bindings
 from megarl.plugins.loader import Unusable, first_line, load_function, own_line
+from megarl.runtime.secrets import public, with_variables, without_secrets
 from megarl.runtime.terminal import note, shortened, warn
+from megarl.runtime.terminal import warn_once as warn_once
 from megarl.types import Metrics, UserError
 
 Offered = Mapping[str, Callable[[], Any]]  # argument -> what computes it, if a function asks for it
@@ -55,6 +56,7 @@ class UserFunction:
         self.settings = {
             k: v for k, v in ChainMap(*self.sections.values(), shared).items() if takes_any or k in self.parameters
         }
+        self._passed_settings = with_variables(self.settings, _settings_key(key))
         self._earlier = earlier_bindings(key, parameters, ordered, self.settings)
         self._binding = self._earlier.get(convention) or bind(parameters, known, ordered, self.settings)
         self._all_parameters, self._convention = parameters, convention
@@ -76,7 +78,9 @@ class UserFunction:
         pairs = {parameter: argument for parameter, argument in pairs.items() if argument not in lacking}
         shown = [name if name == argument else f"{name}={argument}" for name, argument in pairs.items()]
         shown += [f"*{name}" for name in self._binding.placed[len(positional(self._all_parameters)) :]]
-        shown += [f"{name}={shortened(repr(value))}" for name, value in self.settings.items()]
+        shown += [
+            f"{name}={shortened(repr(value))}" for name, value in public(self.settings, _settings_key(self.key)).items()
+        ]
         shown += ["**all other arguments"] if self._binding.rest else []
         as_before = f", as in release {self._convention}" if self._convention in self._earlier else ""
         note(f"{self} is called with ({', '.join(shown)}){as_before}", self.key)
@@ -113,7 +117,7 @@ class UserFunction:
         placed = [offered[name]() for name in self._binding.placed]
         named = {name: offered[name]() for name in (*self._binding.named, *self._binding.rest) if name in offered}
         try:
-            return self.function(*placed, **named, **deepcopy(self.settings))
+            return self.function(*placed, **named, **deepcopy(self._passed_settings))
         except (Exception, SystemExit) as error:
             hint = (
                 "; the state is empty at first, so use state.get"
@@ -121,7 +125,8 @@ class UserFunction:
                 else ""
             )
             where = f"{type(error).__name__}{own_line(error)}"
-            raise UserError(f"{self} fails: {where}: {first_line(error)}{hint}") from error
+            reason = without_secrets(first_line(error), self.settings, _settings_key(self.key))
+            raise UserError(f"{self} fails: {where}: {reason}{hint}") from error
 
     def metrics(self, returned: Any) -> Metrics:
         """Return what the function gave as metrics, under the names that they are logged by."""
@@ -190,8 +195,3 @@ def _check_setting(key: str, name: str, functions: Sequence[UserFunction]) -> No
 
 def _settings_key(key: str) -> str:
     return "run.callback_arguments" if key == "run.callbacks" else "recipe.arguments"
-
-
-@cache
-def warn_once(message: str, key: str) -> None:
-    warn(message, key)

@@ -13,7 +13,7 @@ from megarl.preflight.functions import check_functions
 from megarl.preflight.machine import check_machine, check_packages, check_precision
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
-from megarl.preflight.services import check_trackers
+from megarl.preflight.services import check_secrets, check_trackers
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
@@ -31,6 +31,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_precision(config)
     check_machine(config, generates=command != "sft")
     check_trackers(config)
+    check_secrets(config)
     check_model(config, command, weights=weights)
     if weights:
         find_origin(config)

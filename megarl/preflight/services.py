@@ -9,8 +9,9 @@ from pathlib import Path
 
 from megarl.config import Config, RewardConfig
 from megarl.monitoring.wandb_run import check_wandb
-from megarl.run.resume import held_by
-from megarl.runtime.terminal import warn
+from megarl.run.resume import held_by, keys_of
+from megarl.runtime.secrets import VARIABLE, secrets_in
+from megarl.runtime.terminal import note, warn
 from megarl.services.policy import CHECK_MINUTES
 from megarl.types import ServiceDown, UserError
 
@@ -41,6 +42,20 @@ def check_trackers(config: Config) -> None:
         from megarl.monitoring.prometheus import Exporter
 
         Exporter(run.prometheus_port, run.prometheus_address).close()
+
+
+def check_secrets(config: Config) -> None:
+    """Say where a secret that is written into the config stays, and warn of a variable for one that isn't set."""
+    for key, value in keys_of(config).items():
+        secrets = secrets_in(value, key)
+        if secrets and key.endswith("chat_template_kwargs"):
+            warn(f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
+            continue
+        if not all("$" in secret for secret in secrets):
+            note(f"{key} holds a secret, which stays in the run's config.yaml; write ${{NAME}} and export NAME", key)
+        for name in VARIABLE.findall(" ".join(secrets)):
+            if not os.environ.get(name):
+                warn(f"{key}: no environment variable {name}, so ${{{name}}} is not filled in; export it", key)
 
 
 def _has_begun(config: Config) -> bool:

@@ -15,8 +15,8 @@ from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
+from megarl.runtime.secrets import public
 from megarl.runtime.versions import package_versions
-from megarl.services.secrets import public
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
 

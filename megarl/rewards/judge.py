@@ -18,6 +18,7 @@ from megarl.plugins.images import IMAGE_FILES, UNSEEN, in_parts, placed, url_par
 from megarl.plugins.loader import Unusable
 from megarl.rewards.reasoning import OPENINGS, after_reasoning
 from megarl.rewards.scoring import Batch, Limits, Score, Scorer, Settings, columns_of
+from megarl.runtime.secrets import with_variables
 from megarl.services.errors import CallFailed
 from megarl.services.model_server import ModelServer
 from megarl.services.policy import WAIT_MINUTES, Service
@@ -66,7 +67,7 @@ def _section(settings: Settings) -> Settings:
 
 class Judge:
     def __init__(self, settings: Settings) -> None:
-        self._settings, self._classifies = settings, settings["api"] == "classify"
+        self._settings, self._classifies = with_variables(dict(settings), "reward.judge"), settings["api"] == "classify"
         self._wants_raw = not settings.get("probabilities")
         self._server = ModelServer("reward.judge", settings, at_root=self._classifies)
         minutes = settings.get("wait_minutes", WAIT_MINUTES)

@@ -32,8 +32,8 @@ from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.lease import fence
 from megarl.runtime.records import config_name
+from megarl.runtime.secrets import is_same_setting, public
 from megarl.runtime.versions import package_versions
-from megarl.services.secrets import public
 from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 
 GO_ON = "then run the same command again: it loses nothing"
@@ -274,7 +274,7 @@ def check_continues(config: Config) -> None:
 
 
 def _check_same(folder: Path, name: str, now: object, before: object) -> None:
-    if now != before:
+    if not is_same_setting(now, before, name):
         now, before = public(now, name), public(before, name)
         raise UserError(
             f"{name}={now!r}, but the evaluation in run.dir={folder} has {before!r}; keep it, or name another folder"

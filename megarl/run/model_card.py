@@ -23,6 +23,7 @@ from megarl.models.storage.peft import PeftAdapter
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.models.wrappers import wrapper_of
 from megarl.runtime.files import read_json
+from megarl.runtime.secrets import public, secrets_in
 
 # vLLM's tool parser -> how a chat template writes the calls that it reads. Ranks can't import vLLM to try them.
 CALL_FORMATS = {
@@ -39,9 +40,10 @@ Options = dict[str, Any]  # of vllm serve; True: a flag without a value; None, F
 
 
 def template_arguments(config: Config) -> dict[str, Any]:
-    """Return the data.chat_template_kwargs that all tasks share."""
+    """Return the data.chat_template_kwargs that all tasks share, without secrets."""
     first, *others = (task.data.chat_template_kwargs for task in config.of_tasks.values())
-    return {name: value for name, value in first.items() if all(other.get(name) == value for other in others)}
+    shared = {name: value for name, value in first.items() if all(other.get(name) == value for other in others)}
+    return {name: value for name, value in shared.items() if not secrets_in(value, f"data.chat_template_kwargs.{name}")}
 
 
 def tool_parser(config: Config, tokenizer: Any) -> str | None:
@@ -148,7 +150,7 @@ class ModelCard:
             name: task.data.model_dump(include=keys, exclude_defaults=True) for name, task in config.of_tasks.items()
         }
         facts |= {"prompts": inputs.get("", inputs), "stop": [] if is_sft else [*config.rollout.stop]}
-        return {key: value for key, value in facts.items() if value}
+        return {key: value for key, value in public(facts).items() if value}
 
     def _notes(self) -> Iterator[str]:
         data = self._config.data

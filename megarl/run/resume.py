@@ -34,8 +34,8 @@ from megarl.runtime.lease import fence
 from megarl.runtime.outputs import check_file_system
 from megarl.runtime.phases import report_progress
 from megarl.runtime.records import CONFIG, check_records, config_file, config_name
+from megarl.runtime.secrets import is_same_setting, public
 from megarl.runtime.shared import refresh
-from megarl.services.secrets import public
 from megarl.types import UserError
 
 CHANGEABLE = tuple(marked(Config, Changeable))
@@ -244,7 +244,7 @@ def differing(now: Config, before: Config, free: Iterable[str]) -> list[tuple[st
     return [
         (key, public(value, key), public(old.get(key), key))
         for key, value in keys_of(now).items()
-        if value != old.get(key) and without_task(key) not in free
+        if not is_same_setting(value, old.get(key), key) and without_task(key) not in free
     ]
 
 

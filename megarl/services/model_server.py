@@ -10,8 +10,9 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from megarl.plugins.loader import Unusable
+from megarl.runtime.secrets import Secrets, public, secrets_in
 from megarl.services.errors import CallFailed, Refused, failure_of
-from megarl.services.secrets import Secrets, expanded, public
+from megarl.services.secrets import expanded
 
 SHOWN = 200  # characters of a server's words, in the reason of an error
 
@@ -25,7 +26,7 @@ class ModelServer:
         self.name = f"{section}.url={public(settings['url'], 'url')}"
         self._model, self._seconds = settings["model"], settings["timeout_seconds"]
         url, key = expanded(f"{section}.url", settings["url"]), os.environ.get(settings["api_key_variable"], "").strip()
-        self.secrets = Secrets(url, [key])
+        self.secrets = Secrets(url, [key, *secrets_in(dict(settings), section)])
         base, _, query = url.partition("?")
         try:
             self._client = openai.AsyncOpenAI(

@@ -1,25 +1,13 @@
-"""Keys in a service's settings: taking them from the environment, and keeping them out of messages and records."""
+"""Fills in the environment variables of a service's URL."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
-from typing import Any
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from megarl.plugins.loader import Unusable
-
-HIDDEN = "***"
-VARIABLE = re.compile(r"\$\{([A-Za-z_]\w*)\}")
-URL = re.compile(
-    r"(?P<scheme>\w+://)?(?:(?P<user>[^?]*)@(?=[^@]))?(?P<host>[^/?#]*)(?P<path>[^?#]*)(?P<query>.*)", re.DOTALL
-)
-# Some servers take their key as a part of the path, so only these parts are shown.
-PLAIN = re.compile(rf"(?:v\d\w{{0,6}}|api|mcp|sse|openai|(?:Bearer )?{VARIABLE.pattern}|)")
-SHORTEST = 6  # characters of a value that is looked for in a server's words
-_URL_KEY = re.compile(r"(^|[._])url$")
-_VALUE_KEY = re.compile(r"\bmcp_servers\..+\.(headers|env|args)\b")
+from megarl.runtime.secrets import VARIABLE
 
 
 def expanded(key: str, url: str) -> str:
@@ -36,52 +24,3 @@ def expanded(key: str, url: str) -> str:
     if not re.match(r"https?://[^/?#\s]", whole):
         raise Unusable(f"{key} is not a URL once its variables are filled in; begin it with http:// or https://")
     return whole
-
-
-def public(value: Any, key: str = "") -> Any:
-    """Return a config's plain values, or the value of one dotted key, without what may be a key or a password."""
-    if isinstance(value, dict):
-        return {name: public(inner, f"{key}.{name}") for name, inner in value.items()}
-    if isinstance(value, list):
-        return [public(inner, key) for inner in value]
-    if isinstance(value, str) and _VALUE_KEY.search(key):
-        return _shown(value)
-    return _public_url(value) if isinstance(value, str) and _URL_KEY.search(key) else value
-
-
-class Secrets:
-    """What a server's words, or a client's, must not repeat: the parts of its expanded URL, and other `values`."""
-
-    def __init__(self, url: str, values: Iterable[str] = ()) -> None:
-        parts = _parts(url)
-        found = [*parts["user"].split(":"), *(word for value in values for word in value.split())]
-        found += [part for part in parts["path"].split("/") if not re.fullmatch(r"[a-z_-]{,15}", part)]  # not "search"
-        found += [pair.split("=", 1)[-1] for pair in re.split(r"[?&#]", parts["query"])]
-        long = {form for one in found for form in (one, unquote(one)) if len(form) >= SHORTEST and one != "Bearer"}
-        self._url, self._values = url, sorted((one for one in long if not PLAIN.fullmatch(one)), key=len, reverse=True)
-
-    def hide(self, text: str) -> str:
-        text = text.replace(self._url, _public_url(self._url))
-        for value in self._values:
-            text = text.replace(value, HIDDEN)
-        return text
-
-    def line(self, words: object) -> str:
-        return " ".join(self.hide(str(words)).split())
-
-
-def _parts(url: str) -> dict[str, str]:
-    found = URL.fullmatch(url)
-    assert found, "every part is optional"
-    return found.groupdict("")
-
-
-def _shown(part: str) -> str:
-    return part if PLAIN.fullmatch(part) else HIDDEN
-
-
-def _public_url(url: str) -> str:
-    parts = _parts(url)
-    user = parts["user"] and ":".join(map(_shown, parts["user"].split(":"))) + "@"
-    query = re.sub(r"([?&#](?:\w+=(?=[^=&]))?)([^&#]*)", lambda pair: pair[1] + _shown(pair[2]), parts["query"])
-    return parts["scheme"] + user + parts["host"] + "/".join(map(_shown, parts["path"].split("/"))) + query

@@ -27,6 +27,7 @@ from megarl.run.models import same_commits
 from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, keys_of, recorded_config
 from megarl.runtime.files import read_json
 from megarl.runtime.formats import migrate_config
+from megarl.runtime.secrets import public
 from megarl.study.published import SETS
 from megarl.study.records import begun_with
 from megarl.study.row import Row as Row
@@ -257,8 +258,9 @@ def _check_comparable(rows: list[Row]) -> None:
         for key, value in _measured_by(row).items():
             if value != expected[key]:
                 raise UserError(
-                    f"{key}={value!r} for {row.recipe}, but {expected[key]!r} for {first.recipe}: rows are compared "
-                    "under equal conditions; take it out of study.overrides, and set it beside study for all recipes"
+                    f"{key}={public(value, key)!r} for {row.recipe}, but {public(expected[key], key)!r} for "
+                    f"{first.recipe}: rows are compared under equal conditions; take it out of study.overrides, and "
+                    "set it beside study for all recipes"
                 )
         for key, is_set in (
             ("tasks", config.tasks),

@@ -6,8 +6,8 @@ import numpy as np
 
 from megarl.algorithms import RECIPES, Recipe
 from megarl.data.origins import commits_in
+from megarl.runtime.secrets import public
 from megarl.runtime.versions import package_versions
-from megarl.services.secrets import public
 from megarl.study.config import OF_THE_ROW, Settings, flatten
 from megarl.study.results import Results
 
@@ -74,7 +74,7 @@ def _exceptions(results: Results, usual: Settings) -> str:
     for recipe in results.runs:
         settings = _settings(results, recipe)
         changed = {key: settings.get(key) for key, value in usual.items() if settings.get(key) != value}
-        fields = results.runs[recipe][0].row.config.recipe.model_dump(exclude={"name"})
+        fields = public(results.runs[recipe][0].row.config.recipe.model_dump(exclude={"name"}), "recipe")
         shipped = RECIPES.get(recipe, Recipe()).model_dump()
         changed |= {f"recipe.{key}": value for key, value in fields.items() if value != shipped[key]}
         if changed:

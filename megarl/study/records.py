@@ -20,7 +20,7 @@ from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.files import read_json, write_whole
 from megarl.runtime.formats import FORMAT_VERSION, KEY, migrate_sample
 from megarl.runtime.records import config_file
-from megarl.services.secrets import public
+from megarl.runtime.secrets import public
 from megarl.study.flops import Sizes, model_sizes
 from megarl.study.regrading import Accuracies, accuracies
 from megarl.study.row import Row

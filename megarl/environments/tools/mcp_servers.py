@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from megarl.environments.tools.tool import Illustrated, Tool, ToolFailed, ToolUnavailable
 from megarl.plugins.loader import Unusable
+from megarl.runtime.secrets import Secrets, secrets_in, with_variables
 from megarl.services.errors import CallFailed, Refused
 from megarl.services.policy import CHECK_MINUTES, WAIT_MINUTES, Service
-from megarl.services.secrets import Secrets, expanded
+from megarl.services.secrets import expanded
 from megarl.types import ServiceDown
 
 if TYPE_CHECKING:
@@ -44,8 +45,10 @@ class Server:
                     f"{self._key}.{part}: no environment variable {error}; export it, or write $$ for $"
                 ) from None
         self._settings["url"] = url = expanded(f"{self._key}.url", settings["url"]) if settings["url"] else ""
+        self._settings["args"] = with_variables(settings["args"], f"{self._key}.args")
         named = [*self._settings["headers"].items(), *self._settings["env"].items(), *pairwise(settings["args"])]
-        self._secrets = Secrets(url, [value for name, value in named if KEY_NAME.search(name)])
+        keys = [value for name, value in named if KEY_NAME.search(name)]
+        self._secrets = Secrets(url, [*keys, *secrets_in(settings, self._key)])
         self._connect = partial(Connection, self._settings, seconds, self._secrets)
         self._connection: Connection | None = None
         self._replacing = asyncio.Lock()

@@ -12,6 +12,7 @@ from megarl.environments.slots import slot
 from megarl.environments.tools.tool import Offer
 from megarl.environments.verifiers.loading import KEY, load, reason, tool_servers
 from megarl.plugins.loader import Unusable
+from megarl.runtime.secrets import Secrets, secrets_in
 
 COLUMN = "verifiers_task"  # of a problem's row: the task's data
 SOME_TOOL = {"type": "function", "function": {"name": "tool", "description": "A tool.", "parameters": {}}}
@@ -24,6 +25,7 @@ class Adapter:
         own = settings["verifiers"]
         self._environment = environment = load(own)
         self._agent, self._seconds = _trained_agent(environment.config, own["agent"]), settings["seconds"]
+        self._hide = Secrets("", secrets_in(own, KEY)).hide
         self._slots = asyncio.Semaphore(own["concurrency"])
         self._task_type = environment.taskset.task_type()
         if self._task_type.NEEDS_CONTAINER and getattr(environment.config, self._agent).runtime.type == "subprocess":
@@ -37,7 +39,7 @@ class Adapter:
         try:
             await self._serving.__aenter__()
         except Exception as error:  # of verifiers, or of the task set's code
-            raise Unusable(f"{KEY}: the task set's servers don't start: {reason(error)}") from None
+            raise Unusable(f"{KEY}: the task set's servers don't start: {self._hide(reason(error))}") from None
 
     async def __call__(self, episode: Episode) -> float:
         from verifiers.v1.clients import EvalClientConfig, ModelContext
@@ -51,8 +53,9 @@ class Adapter:
         if not played.ok or not traces:
             errors = [*played.errors, *(error for trace in played.traces for error in trace.errors)]
             for error in errors:
-                print(error.traceback or error.message)
-            raise RuntimeError(f"{errors[0].type}: {errors[0].message}" if errors else f"{self._agent} didn't play")
+                print(self._hide(error.traceback or error.message))
+            cause = f"{errors[0].type}: {errors[0].message}" if errors else f"{self._agent} didn't play"
+            raise RuntimeError(self._hide(cause))
         if not any(trace.rewards for trace in traces):
             raise RuntimeError(f"verifiers gave {self._agent} no reward")
         return statistics.fmean(trace.reward for trace in traces)

@@ -16,6 +16,7 @@ from importlib.machinery import PathFinder
 from typing import Any
 
 from megarl.plugins.loader import Unusable, first_line
+from megarl.runtime.secrets import with_variables, without_secrets
 
 KEY = "environment.verifiers"
 RELEASE = "0.4."
@@ -34,7 +35,8 @@ def load(settings: dict[str, Any]) -> Any:
     except Unusable:
         raise
     except Exception as error:  # the task set's own code may raise anything
-        raise Unusable(f"{KEY}.taskset={settings['taskset']} can't be loaded: {reason(error)}") from None
+        cause = without_secrets(reason(error), settings, KEY)
+        raise Unusable(f"{KEY}.taskset={settings['taskset']} can't be loaded: {cause}") from None
     return environment
 
 
@@ -87,7 +89,7 @@ def _config(settings: dict[str, Any]) -> Any:
     from verifiers.v1.runtimes import runtime_is_local
     from verifiers.v1.utils.loaders import default_harness_id, resolve_env_config
 
-    given = deepcopy(settings["env"])
+    given = with_variables(settings["env"], f"{KEY}.env")
     given["taskset"] = given.get("taskset", {}) | {"id": settings["taskset"]}
     for name, agent in agent_config_fields(resolve_env_config(deepcopy(given))).items():
         own = given.setdefault(name, {})

@@ -25,6 +25,7 @@ from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
+from megarl.runtime.secrets import with_variables
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -104,7 +105,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         if is_recurrent(model):  # vLLM caches recurrent states only with chunked prefill
             options["enable_prefix_caching"] = False
     ignored = OF_PIXELS if on_gpu else OF_PIXELS + WRONG_ON_CPUS
-    given = {name: value for name, value in rollout.vllm.items() if name not in ignored}
+    given = {name: value for name, value in with_variables(rollout.vllm, "rollout.vllm").items() if name not in ignored}
     if rollout.sampling_mask:
         given["max_logprobs"] = listed_tokens(rollout.top_k)
     overrides = changes if config.data.images else engine_overrides(model, changes)

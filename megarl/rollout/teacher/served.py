@@ -22,8 +22,8 @@ from megarl.rewards.scoring import Limits
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.teacher.client import Question
 from megarl.runtime.cgroups import cores
+from megarl.runtime.secrets import public
 from megarl.services.policy import CHECK_MINUTES
-from megarl.services.secrets import public
 from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.background import Background
 
