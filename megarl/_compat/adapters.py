@@ -18,13 +18,17 @@ from megarl.algorithms import Credit, Recipe, mismatch
 from megarl.algorithms.loss import sequence_weights
 from megarl.algorithms.reductions import Sums
 from megarl.commands.table import COMMANDS
-from megarl.config import Config, RewardConfig, published
+from megarl.config import Config, DataConfig, RewardConfig, published
 from megarl.config.attention import has_fused_layers
+from megarl.config.environment import EnvironmentConfig
 from megarl.config.load import validated
 from megarl.config.overrides import apply_overrides
 from megarl.config.sharing import layout_obstacle
 from megarl.data.batches.samples import SelectedSamples
 from megarl.data.conversations import BadMessage, Turn, messages_of
+from megarl.data.loading import Loader, Split
+from megarl.data.origins import Origins
+from megarl.data.problems import Problem
 from megarl.data.prompts import PromptSet, load_problems
 from megarl.models.family import layers_of_stages, rotary
 from megarl.monitoring.alarm_rules import JUMPS
@@ -240,3 +244,30 @@ def _awake(source: Any, *request: Any) -> Any:
     result = source._wait(*request)
     source.placement.sleep()
     return result
+
+
+def step_agreement(
+    config: Config, ranks: Any, step: int, sampled: Any, learned: Any, updates: list[Any], check: bool = True
+) -> Metrics:
+    """Return a step's mismatch/* metrics. With `check`, apply `check_agreement` unless some tokens are stale."""
+    from megarl.learner.agreement import step_mismatch_metrics
+
+    metrics = step_mismatch_metrics(config, ranks, step, sampled, learned, updates)
+    if check and metrics and not any(name.startswith("mismatch/lag_") for name in metrics):
+        return check_agreement(config, metrics)
+    return metrics
+
+
+def read_problems(
+    data: DataConfig,
+    split: Split,
+    whole_rows: bool,
+    strict: bool,
+    revisions: dict[str, str],
+    environment: EnvironmentConfig | None = None,
+    begun: Origins | None = None,
+    origins: dict[str, str] | None = None,
+) -> Iterator[Problem]:
+    """Yield what `load_problems` returns, and fill in its `revisions` and `origins`."""
+    origins = {} if origins is None else origins
+    return Loader(data, split, whole_rows, strict, environment, begun, revisions=revisions, origins=origins).problems()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from megarl._compat.arguments import formerly
 from megarl.data.batches.batching import RankMinibatch, Update
 from megarl.data.batches.packing import segments_of
 from megarl.data.batches.prefix_tree import before
@@ -64,6 +65,7 @@ def speed_metrics(learner: Learner, updates: list[Update], seconds: float) -> Me
     return {"speed/tflops": flops / 1e12} | ({"speed/mfu": flops / gpu.flops} if gpu else {})
 
 
+@formerly(minibatch="share")
 def update_flop(arch: Architecture, minibatch: RankMinibatch, frozen: bool = False, critic: bool = False) -> float:
     """Return the operations that learning from a share needs, forward and backward.
 

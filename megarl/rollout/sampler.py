@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from megarl._compat.arguments import formerly
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
@@ -110,6 +111,7 @@ class Sampler:
         """Replace the object that plays the first task's multi-turn episodes."""
         self._first_task.episodes = episodes
 
+    @formerly(step="due")
     async def sample(
         self,
         prompts: Sequence[Prompt],

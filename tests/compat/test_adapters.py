@@ -217,3 +217,13 @@ def test_the_superseded_checks_of_the_learner_still_answer():
         check_agreement(config, {"mismatch/mean": 0.11})
     assert prefix_sharing(LearnerConfig(), "fp32", None) == "auto"
     assert not can_share_prompts(LearnerConfig(packing=False), "fp32")
+
+
+def test_read_problems_yields_what_load_problems_returns():
+    from megarl.config import DataConfig
+    from megarl.data.loading import load_problems, read_problems
+
+    data, origins = DataConfig(train="arithmetic", train_limit=5), {}
+    loaded = load_problems(data, "train")
+    assert [*read_problems(data, "train", True, True, {}, origins=origins)] == [*loaded] and len(loaded) == 5
+    assert origins == loaded.origins
