@@ -4,10 +4,11 @@ from megarl.algorithms import Given
 
 
 def reference(*, rows, answer, correct, all_wrong_only=False):
-    """Add the row's column `solution`, or else the boxed answer. The run's reward grades it."""
+    """Add the row's column `solution`. Most published solutions have no box, which the run's reward needs."""
     if all_wrong_only and correct.any():
         return None
-    return Given(rows[0].get("solution") or f"\\boxed{{{answer}}}")
+    solution = rows[0].get("solution") or ""
+    return Given(solution if "\\boxed" in solution else f"{solution}\n\\boxed{{{answer}}}".lstrip())
 
 
 def shaped(*, logprobs, log_ratio, advantages, off_policy, gamma=0.1):

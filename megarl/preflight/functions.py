@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,12 +18,19 @@ from megarl.data.prompts import Splits, checked_prompts
 from megarl.data.tokenizer import load_tokenizer
 from megarl.plugins.calls import Offered
 from megarl.plugins.loader import terms
+from megarl.preflight.services import impatient, unless_down
+from megarl.rewards.pool import Group
 from megarl.rewards.references import CHECKED
+from megarl.rewards.scoring import Completion, TrainerState
 from megarl.rollout.callbacks import Callbacks, RunControl
-from megarl.rollout.group_hook import GroupHook
+from megarl.rollout.decoding import Reader
+from megarl.rollout.group_hook import Addition, GroupHook, warn_if_rejected
 from megarl.rollout.selection import credit_step, fill_reward_terms, sample_arguments
+from megarl.rollout.task import reward_pool
 from megarl.runtime.terminal import warn
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+
+_GRADED = 32  # given responses of each task
 
 
 def check_functions(config: Config, command: str, problems: Splits) -> None:
@@ -56,6 +64,7 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
     callbacks.check()
     hook = GroupHook(config, tokenizer) if config.recipe.group_hook else None
     has_reference = config.run.track_kl or config.recipe.needs_reference
+    given = defaultdict[str, list[Addition]](list)  # by task
     try:
         with TemporaryDirectory(prefix="megarl-callbacks-") as folder:
             callbacks.after_evaluation(RunControl(Path(folder), is_trial=True), 0, {"eval/score": 0.5})
@@ -64,6 +73,8 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
                 rollout = Rollout(groups, requested_states=dict(states), states=dict(states))
                 fill_reward_terms(config, groups)
                 for addition in (each for group in groups if hook for each in hook.additions(group, step, states)):
+                    if addition.needs_grading and not step:  # a later one may be a made-up response from the state
+                        given[addition.prompt.task].append(addition)
                     sample = addition.group.samples[0]
                     sample = addition.response.as_sample(0) if addition.response else sample
                     addition.group.samples.append(addition.as_added(replace(sample, status=RewardStatus.CORRECT)))
@@ -76,6 +87,25 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
                     raise UserError(callbacks.failure)
     except UserError as error:
         raise UserError(f"{error} (in a trial with made-up responses)") from None
+    if given and not {"responses", "token_ids"}.intersection(custom_function(config.recipe, "group_hook").asks):
+        for additions in given.values():
+            _grade_given(config, additions[:_GRADED], tokenizer)
+
+
+def _grade_given(config: Config, additions: list[Addition], tokenizer: Any) -> None:
+    """Grade the responses that the hook has given for real rows of one task, and warn if most are rejected."""
+    task = config.of_tasks[additions[0].prompt.task]
+    given = [(addition.prompt, addition.response.as_sample(0)) for addition in additions if addition.response]
+    texts = Reader(task, tokenizer).read(sample.response_ids for _, sample in given)
+    state = TrainerState(max_steps=config.run.steps)
+    with unless_down(config), reward_pool(impatient(task.reward)) as pool:
+        verdicts = [
+            pool.submit(Group(prompt, 1, state), 0, Completion(text, token_ids=sample.response_ids))
+            for (prompt, sample), text in zip(given, texts, strict=True)
+        ]
+        for (_, sample), verdict in zip(given, verdicts, strict=True):
+            sample.status, sample.score = verdict.result().status, verdict.result().score
+        warn_if_rejected(config, given)
 
 
 def _made_up_scores(config: Config, rollout: Rollout, has_reference: bool) -> Offered:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
+from collections import Counter
 from collections.abc import Iterable
-from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -15,10 +15,12 @@ from megarl.config import Config
 from megarl.plugins.arguments import OF_CALLBACKS
 from megarl.plugins.calls import Offered, UserFunction, check_settings, warn_once
 from megarl.plugins.module_variables import variables_read_by
-from megarl.rollout.selection import sample_arguments
+from megarl.rollout.selection import journaled_arguments, sample_arguments
 from megarl.types import Metrics, Rollout, SampleGroup, UserError
 
 ARGUMENTS = OF_CALLBACKS
+_MANY_VALUES, _MANY_CHARACTERS = 1_000_000, 32 << 20  # in a state that slows a step by about a second
+_IMMUTABLE = {str, int, bool, type(None)}
 
 
 @dataclass
@@ -85,7 +87,7 @@ class Callbacks:
         return metrics
 
     def _call_one(self, function: UserFunction, run: RunControl, offered: Offered) -> Metrics:
-        state, own = deepcopy(self._states.get(function.name, {})), RunControl(run.folder, run.is_trial)
+        state, own = _json_copy(self._states.get(function.name, {}), Counter()), RunControl(run.folder, run.is_trial)
         before = [variables_read_by(other.function) for other in self._others]
         metrics = function.metrics(function({**offered, "run": lambda: own, "state": lambda: state}))
         for other, values in zip(self._others, before, strict=True):
@@ -99,18 +101,54 @@ class Callbacks:
             raise UserError(
                 f"{function} retires prompts after an evaluation; do that in a callback that runs after a step"
             )
-        with suppress(TypeError, ValueError):
-            # The next call gets what a resumed run would read: no defaultdict, no list that two keys share.
-            if (stored := json.loads(json.dumps(state))) == state:
-                self._states[function.name] = stored
-                run.saves |= own.saves
-                run.stops |= own.stops
-                run.retired |= own.retired
-                return metrics
-        raise UserError(
-            f"{function} left something in its state that a checkpoint can't hold; use lists, dicts with string keys, "
-            "strings, and Python numbers other than NaN"
-        )
+        size = Counter[str]()
+        try:
+            self._states[function.name] = _json_copy(state, size)
+        except (TypeError, ValueError, RecursionError):
+            raise UserError(
+                f"{function} left something in its state that a checkpoint can't hold; use lists, dicts with string "
+                "keys, strings, and Python numbers other than NaN"
+            ) from None
+        self._warn_if_large(function, size)
+        run.saves |= own.saves
+        run.stops |= own.stops
+        run.retired |= own.retired
+        return metrics
+
+    def _warn_if_large(self, function: UserFunction, size: Counter[str]) -> None:
+        if size["values"] > _MANY_VALUES:
+            warn_once(
+                f"{function} has over {_MANY_VALUES:,} values in its state, which slow down every step and save; "
+                "store each long list as one string, as examples/own_algorithm/replay.py does"
+            )
+        is_sent = self._config.has_episodes or "state" in journaled_arguments(self._config.recipe)
+        if is_sent and size["characters"] > _MANY_CHARACTERS:
+            warn_once(
+                f"{function} has over {_MANY_CHARACTERS >> 20} MiB in its state, which every step serializes for an "
+                "environment, or for a filter, advantage or objective that takes `state`; keep less in it"
+            )
+
+
+def _json_copy(value: Any, size: Counter[str]) -> Any:
+    """Return a value as a resumed run would read it: with no defaultdict, and no list that two keys share.
+
+    Strings are shared, so their length costs nothing. `size` counts values and characters. Raises TypeError or
+    ValueError for what JSON would change.
+    """
+    if isinstance(value, dict | list):
+        size["values"] += len(value)
+    if isinstance(value, dict) and all(isinstance(key, str) for key in value):
+        return {_json_copy(key, size): _json_copy(item, size) for key, item in value.items()}
+    if isinstance(value, list):
+        return [item if type(item) is int else _json_copy(item, size) for item in value]
+    if isinstance(value, str):
+        size["characters"] += len(value)
+    if type(value) in _IMMUTABLE or (type(value) is float and not math.isnan(value)):
+        return value
+    copy = json.loads(json.dumps(value))  # of a subclass, such as numpy's float64
+    if copy != value:
+        raise ValueError
+    return copy
 
 
 class _TrialMetrics(dict[str, float]):

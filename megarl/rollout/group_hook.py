@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import cache
+from inspect import iscoroutinefunction
 from typing import Any
 
 import numpy as np
@@ -16,14 +20,21 @@ from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts
 from megarl.data.turn_frame import frame, response_end
 from megarl.models.family import read_hf_config
-from megarl.plugins.calls import warn_once, with_metrics
+from megarl.plugins.arguments import OF_CALLBACKS
+from megarl.plugins.calls import UserFunction, warn_once, with_metrics
 from megarl.plugins.loader import number_of
 from megarl.plugins.state import States
+from megarl.rollout.draw import gather_or_cancel
 from megarl.rollout.engines.messages import Response
 from megarl.rollout.selection import graded_copy, sample_arguments
+from megarl.runtime.phases import report_progress
+from megarl.runtime.terminal import warn
 from megarl.types import Prompt, Sample, SampleGroup, UserError
+from megarl.workers.background import Background
 
 NO_ENGINE = -1
+_CONCURRENT_CALLS = 64  # of a hook that is a coroutine function
+_REVIEWED = 32  # given responses of a task that are judged together
 
 
 @dataclass(frozen=True)
@@ -35,6 +46,11 @@ class Addition:
     count: int = 1
     response: Response | None = None
     off_policy: bool = True  # the policy hasn't sampled them from the prompt that they are trained under
+
+    @property
+    def needs_grading(self) -> bool:
+        """Whether it is a given response without a score of its own."""
+        return self.response is not None and self.response.score is None
 
     def as_added(self, sample: Sample) -> Sample:
         """Return a graded sample as it joins the group."""
@@ -56,17 +72,38 @@ class GroupHook:
         self._ends = {name: response_end(task.data, tokenizer) for name, task in self._tasks.items()}
         self._openings = {name: frame(task.data, tokenizer).opened for name, task in self._tasks.items()}
         self._vocabulary = read_hf_config(config.model.path).vocab_size  # a policy may sample padding
+        self._unreviewed = defaultdict[str, list[tuple[Prompt, Sample]]](list)  # graded given responses, by task
+        self._warned_tasks: set[str] = set()
+        self._readable = {*self._function.asks}  # the arguments that the hook can read, also through a callback
+        for name in config.run.callbacks if "state" in self._readable else ():
+            self._readable.update(UserFunction("run.callbacks", name, OF_CALLBACKS, config.run.callback_arguments).asks)
+        hook = self._function.function
+        if iscoroutinefunction(hook):
+            loop = _hook_loop()
+            self._function.function = lambda *placed, **named: loop.run(hook(*placed, **named))
+        # A plain function may not be thread-safe, so its calls take turns.
+        self._threads = ThreadPoolExecutor(_CONCURRENT_CALLS if iscoroutinefunction(hook) else 1, "hook")
 
     def batches(self, groups: Sequence[SampleGroup], step: int, states: States) -> list[tuple[int, list[Addition]]]:
         """Call the hook on each group. Return batches of additions that can be drawn in one call, in the order in
         which they join their groups, each with the number of samples that these groups get before it."""
-        alike = defaultdict[tuple[int, int, bool], list[Addition]](list)
-        for group in groups:
-            earlier = 0
-            for addition in self.additions(group, step, states):
-                alike[earlier, addition.count, addition.response is None].append(addition)
-                earlier += addition.count
-        return [(key[0], alike[key]) for key in sorted(alike)]
+        return _batched([self.additions(group, step, states) for group in groups])
+
+    async def await_batches(
+        self, groups: Sequence[SampleGroup], step: int, states: States
+    ) -> list[tuple[int, list[Addition]]]:
+        """Return `batches` without blocking the event loop, which also feeds the engines."""
+        calls = [self._threads.submit(self.additions, group, step, states) for group in groups]
+        return _batched(await gather_or_cancel(map(asyncio.wrap_future, calls)))
+
+    def join(self, addition: Addition, sample: Sample) -> None:
+        """Append a graded sample to its group, and warn if the reward rejects most of a task's given responses."""
+        addition.group.samples.append(addition.as_added(sample))
+        task = addition.prompt.task
+        if addition.needs_grading and task not in self._warned_tasks:
+            self._unreviewed[task].append((addition.prompt, sample))
+            if len(self._unreviewed[task]) == _REVIEWED and warn_if_rejected(self._config, self._unreviewed.pop(task)):
+                self._warned_tasks.add(task)
 
     def additions(self, group: SampleGroup, step: int, states: States) -> list[Addition]:
         """Return what the hook adds to a group, within the limits. The group gets the hook's metrics."""
@@ -76,6 +113,7 @@ class GroupHook:
         offered = sample_arguments(self._config, [alone], step, states)
         offered |= {"problem": lambda: problem_of(prompt), "answer": lambda: prompt.answer}
         result, metrics = with_metrics(self._function(offered))
+        report_progress()
         group.hook_metrics = self._function.metrics(metrics)
         requests = result if isinstance(result, list | tuple) else [] if result is None else [result]
         additions, room = [], self.max_added
@@ -86,11 +124,25 @@ class GroupHook:
                 warn_once(
                     f"{self._function} exceeds {limit}; added/skipped counts what is left out", self._function.key
                 )
-            count = 0 if unfit else min(addition.count, room)
+            count = 0 if unfit or self._may_be_an_episode(request, prompt) else min(addition.count, room)
             group.skipped_additions += addition.count - count
             additions += [replace(addition, count=count)] if count else []
             room -= count
         return additions
+
+    def _may_be_an_episode(self, request: Given | Resample, prompt: Prompt) -> bool:
+        """A given response is one turn. An episode's token ids lack the environment's turns, and its text would train
+        the policy to write them."""
+        if not isinstance(request, Given) or not self._tasks[prompt.task].environment.has_episodes:
+            return False
+        source = "responses" if isinstance(request.response, str) else "token_ids"
+        if source in self._readable:
+            problem = f"that may come from an episode's {source}, but a Given can't hold the environment's turns; it is"
+            problem += " left out, and counts in added/skipped"
+        else:
+            problem = "in an environment; it is trained as a single turn of the policy, so it must hold no tool result"
+        warn_once(f"{self._function} gives a response {problem}", self._function.key)
+        return source in self._readable
 
     def _addition(self, group: SampleGroup, request: Any, step: int) -> Addition:
         task = self._tasks[group.prompt.task]
@@ -156,6 +208,44 @@ class GroupHook:
         if addition.response and len(addition.response.token_ids) > task.rollout.max_response_tokens:
             return f"rollout.max_response_tokens={task.rollout.max_response_tokens}"
         return None
+
+
+@cache
+def _hook_loop() -> Background:
+    """One event loop serves the trial and the run: a module's async client is bound to the first that uses it."""
+    return Background("hook")
+
+
+def _batched(additions_by_group: Sequence[list[Addition]]) -> list[tuple[int, list[Addition]]]:
+    alike = defaultdict[tuple[int, int, bool], list[Addition]](list)
+    for additions in additions_by_group:
+        earlier = 0
+        for addition in additions:
+            alike[earlier, addition.count, addition.response is None].append(addition)
+            earlier += addition.count
+    return [(key[0], alike[key]) for key in sorted(alike)]
+
+
+def warn_if_rejected(config: Config, given: Sequence[tuple[Prompt, Sample]]) -> bool:
+    """Warn if a task's reward rejects most of these given responses; return whether it does."""
+    reward = config.of_tasks[given[0][0].task].reward
+
+    def is_rejected(sample: Sample) -> bool:
+        if reward.correct_at is None:
+            return sample.reward == 0
+        return not sample.correct and sample.reward <= reward.correct_at / 2  # a judge's 0.9 is no rejection
+
+    rejected = [(prompt, sample) for prompt, sample in given if is_rejected(sample)]
+    if 2 * len(rejected) <= len(given):
+        return False
+    prompt, sample = rejected[0]
+    warn(
+        f"reward.name={reward.name} rejects {len(rejected)} of {len(given)} responses that recipe.group_hook="
+        f"{config.recipe.group_hook} gives (for {prompt.id}: {sample.status.value}), so the policy is pushed away from "
+        "them; end each with its answer as the reward reads it, or return Given(response, score=...)",
+        "recipe.group_hook",
+    )
+    return True
 
 
 def _problem_columns(prompt: Prompt) -> list[str]:

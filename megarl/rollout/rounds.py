@@ -67,7 +67,9 @@ async def sample_step(
 
     async def add_hook_samples(complete_groups: list[SampleGroup]) -> list[SampleGroup]:
         """Draw the samples that recipe.group_hook asks for, append them to their groups, and return the same groups."""
-        batches = hook.batches(complete_groups, step, states or {}) if hook else []
+        if not hook:
+            return complete_groups
+        batches = await hook.await_batches(complete_groups, step, states or {})
         draws = (
             draw(
                 [addition.prompt for addition in batch],
@@ -82,7 +84,7 @@ async def sample_step(
         for (_, batch), new_groups in zip(batches, groups_by_batch, strict=True):
             for addition, new_group in zip(batch, new_groups, strict=True):
                 for new_sample in new_group.samples:
-                    addition.group.samples.append(addition.as_added(new_sample))
+                    hook.join(addition, new_sample)
         return complete_groups
 
     async def draw_with_hook(new_prompts: list[Prompt]) -> list[SampleGroup]:

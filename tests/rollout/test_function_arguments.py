@@ -130,3 +130,8 @@ def test_the_state_is_read_only_at_every_depth_and_an_ambiguous_key_is_an_error(
         state["table"]["rows"] = 2
     with pytest.raises(ValueError, match="a:first and a:second both have 'both'"):
         state.get("both")
+
+
+def test_a_functions_own_setting_beats_a_shared_one():
+    name = function("lambda *, rewards, low=1.0: rewards * low")
+    assert advantages_of(config_of(advantage=name, arguments={"low": 0.5, "f": {"low": 0.25}})) == [0.25, 0]

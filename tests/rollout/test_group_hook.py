@@ -1,7 +1,9 @@
 """recipe.group_hook: where its samples go, what they count in, and its limits."""
 
 import asyncio
+import sys
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,12 +16,14 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.monitoring.metrics import added_metrics, sample_metrics
 from megarl.planner.step_time import Lengths, sampled_responses
 from megarl.preflight.functions import try_functions
+from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.group_hook import GroupHook
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.selection import credit_step
-from megarl.types import RewardStatus, SampleGroup, UserError
+from megarl.types import RewardStatus, Rollout, SampleGroup, UserError
 
 DATA = {"train": "arithmetic", "chat_template": False, "prompt_template": "{problem}", "system_prompt": None}
+EXAMPLES = Path(__file__).parents[2] / "examples/own_algorithm"
 PLAIN = {"model": {"path": "built-in"}, "data": DATA}
 
 
@@ -134,3 +138,77 @@ def test_a_plan_counts_all_that_a_hook_may_add():
     plain, hooked = config_of(), config_of(group_hook="unread:hook", max_added=3)
     lengths = Lengths.assumed(plain)
     assert sampled_responses(hooked, lengths) - sampled_responses(plain, lengths) == 3 * plain.schedule.prompts_per_step
+
+
+def test_a_given_text_ends_its_turn_and_given_token_ids_are_used_as_they_are(tokenizer):
+    config = config_of(PLAIN, group_hook=hook("lambda: [Given('12'), Given([3, 4])]"))
+    additions = GroupHook(config, tokenizer).additions(SampleGroup(prompt(), [sample("wrong")]), 0, {})
+    expected = [[*tokenizer("12")["input_ids"], tokenizer.eos_token_id], [3, 4]]
+    assert [addition.response.token_ids.tolist() for addition in additions] == expected
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("code", "warns"),
+    [
+        ("lambda rows: Given(rows[0]['solution'])", True),
+        ("lambda rows: Given(rows[0]['solution'], score=1)", False),
+        ("None\nfrom luffy import reference as f", False),
+        ("lambda responses: Given(responses[0])", False),
+    ],
+)
+def test_the_trial_grades_given_responses_on_real_rows(tokenizer, capsys, monkeypatch, code, warns):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    rows = [replace(prompt(), answer="3", row={"solution": "1+2=3"})] * 3
+    try_functions(config_of(PLAIN, group_hook=hook(code)), rows, tokenizer)
+    assert ("rejects 3 of 3 responses" in capsys.readouterr().err) == warns
+
+
+def test_a_run_warns_once_when_its_given_responses_begin_to_be_rejected(tokenizer, capsys):
+    group_hook = GroupHook(config_of(PLAIN, group_hook=hook("lambda: Given('1')")), tokenizer)
+    (addition,) = group_hook.additions(SampleGroup(prompt(), [sample("wrong")]), 0, {})
+    for statuses, warnings in ((["correct", "correct", "wrong"], 0), (["no_answer"], 1)):
+        for status in statuses * 100:
+            group_hook.join(addition, sample(status))
+        assert capsys.readouterr().err.count("rejects") == warnings
+
+
+@pytest.mark.parametrize("environment", [None, "calculator"])
+def test_the_replay_example_replays_responses_without_copying_them_but_no_episodes(
+    tokenizer, capsys, monkeypatch, environment
+):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    monkeypatch.delitem(sys.modules, "replay", raising=False)
+    sections = {"run": {"callbacks": ["replay:remember"]}, "environment": {"name": environment}}
+    config = config_of(PLAIN | sections, group_hook="replay:replay")
+    callbacks, stored = Callbacks(config, states := {}), []
+    success, failed = sample("correct"), SampleGroup(prompt(), [sample("wrong")])
+    for group in (SampleGroup(prompt(), [success]), failed):
+        callbacks.after_step(RunControl(Path()), 1, {}, Rollout([group]))
+        stored.append(states["replay:remember"]["successes"][prompt().id])
+    assert stored[0] is stored[1]
+    replayed = [
+        added.response.token_ids.tolist() for added in GroupHook(config, tokenizer).additions(failed, 1, states)
+    ]
+    assert replayed == ([] if environment else [success.response_ids.tolist()])
+    assert ("the environment's turns" in capsys.readouterr().err) == failed.skipped_additions == bool(environment)
+
+
+def test_a_state_of_very_many_values_gets_a_warning(capsys):
+    config = config_of({"run": {"callbacks": [function("lambda state: state.update(tokens=[7] * 1_000_001)")]}})
+    Callbacks(config, {}).after_step(RunControl(Path()), 1, {}, Rollout([]))
+    assert "store each long list as one string" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "lambda: asyncio.run(asyncio.sleep(0, Given('1')))\nimport asyncio",  # which fails on a running loop's thread
+        "0\nimport asyncio\nALL = asyncio.Barrier(3)\n"
+        "async def f(): await asyncio.wait_for(ALL.wait(), 30); return Given('1')",
+    ],
+)
+@pytest.mark.parametrize("barriers", [True, False])
+def test_a_hook_runs_beside_the_engines_event_loop_and_an_async_one_on_all_groups_at_once(tokenizer, code, barriers):
+    _, rollout = rescued(tokenizer, {"name": "grpo", "group_hook": hook(code)}, "wwww", barriers)
+    assert [letters(group.samples) for group in rollout.groups] == ["wwwwc"] * 3
