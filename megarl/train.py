@@ -122,6 +122,8 @@ class Trainer:
         if controller := self.source.controller:
             controller.callback_states = state.callbacks
             controller.requested_states = state.requested
+            if controller.skipper and state.skipping:
+                controller.skipper.load_state_dict(state.skipping)
         self.evidence = Evidence(job, self.source)
         self.guard = EngineGuard(job, self.source, self.evidence)
 
@@ -275,6 +277,8 @@ class Trainer:
         if controller and self.config.run.callbacks:
             requested = controller.requested_states.items()
             self.state.requested = {step: states for step, states in requested if int(step) >= self.job.done}
+        if controller and controller.skipper:
+            self.state.skipping = controller.skipper.state_dict()
         state_json = self.state.as_json()
         model_files = self.job.files.of_model
         self.job.store.write(self.job.done, self.learner.stored, self.config.model.path, state_json, texts=model_files)

@@ -282,6 +282,7 @@ class Rollout:
     # Each callback's state at the time when the step was requested. The step's group hook and filter see these.
     requested_states: Mapping[str, Any] = field(default_factory=dict)
     states: Mapping[str, Any] = field(default_factory=dict)  # each callback's state when the step is learned from
+    selection: Metrics = field(default_factory=dict)  # prompts/*: the shares of the training set that were left out
 
     @property
     def samples(self) -> list[Sample]:

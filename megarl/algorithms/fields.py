@@ -76,6 +76,9 @@ class RecipeFields(BaseModel):
         None, ge=1, description="adaptive, budget: samples per prompt and round; null: the group size"
     )
     retire_at: float | None = Field(None, gt=0, le=1, description="pass rate at which a prompt leaves training")
+    skip_zero_variance: bool = Field(
+        False, description="sample a prompt less often after groups whose scores were all equal (simplified GRESO)"
+    )
     sample_filter: Literal["none", "positive"] = Field(
         "none", description="positive: rejection sampling, only correct samples"
     )

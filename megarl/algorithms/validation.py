@@ -173,3 +173,15 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
         )
     if r.backfill == "resample" and r.dropped == "zero":
         yield "recipe.backfill=resample replaces dropped prompts, but dropped=zero keeps them; use dropped=remove"
+    if r.skip_zero_variance and _learns_from_equal_scores(r):
+        yield (
+            "recipe.skip_zero_variance=true avoids groups with equal scores, which this recipe learns from; use "
+            "recipe.skip_zero_variance=false"
+        )
+
+
+def _learns_from_equal_scores(r: RecipeFields) -> bool:
+    if r.objective == "dpo" or r.group_filter in ("both", "zero_variance"):
+        return False
+    shapes_rewards = r.length_penalty or r.overlong == "soft" or r.kl_in != "loss" or not r.reward_coef
+    return bool(shapes_rewards or r.advantage or r.baseline not in (*CENTRED, "pool_mean"))

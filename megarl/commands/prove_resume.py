@@ -100,7 +100,7 @@ def compare(config: Config, whole: Path, other: Path) -> dict[str, str | None]:
     exact = config.is_reproducible and not usable_gpus()
     found = {}
     results_choose_prompts = config.recipe.backfill != "none" or config.recipe.retire_at or config.run.callbacks
-    if exact or not results_choose_prompts:
+    if exact or not (results_choose_prompts or config.recipe.skip_zero_variance):
         found["prompts"] = _first(*(_samples(run, ["prompt_id", "sample"]) for run in (whole, other)))
     if exact:
         found["samples"] = _first(_samples(whole), _samples(other))

@@ -68,14 +68,10 @@ class PromptSet:
         """
         chosen: list[int] = []
         for places, size in self._shared_out(count):
-            epoch, position = divmod(step - self.first_step, len(places) // size)
-            order: Sequence[int] = range(len(places))
-            if self.shuffles:
-                order = _epoch_order(len(places), seed, self.first_step + epoch)  # a shuffle that no earlier stage had
-            chosen += [places[i] for i in order[position * size : (position + 1) * size]]
+            chosen += self._scheduled(places, size, step, seed)
         if self.parts:  # otherwise a mini-batch would have one source
             random.Random(stable_hash(seed, "mixture", step)).shuffle(chosen)
-        prompts = _chosen(self.prompts, chosen)
+        prompts = self._at(chosen)
         free = [i for i, prompt in enumerate(prompts) if prompt.id in retired]
         lost = [prompts[i] for i in free]
         others = self.replacements(step, lost, seed, {*retired, *(prompt.id for prompt in prompts)})
@@ -102,11 +98,27 @@ class PromptSet:
 
     def _drawn(self, rng: random.Random, places: range, count: int, exclude: Set[str]) -> list[Prompt]:
         """Draw up to `count` prompts from these places, none with an id in `exclude`."""
-        left, fresh = rng.sample(places, min(len(places), count + len(exclude))), list[Prompt]()
+        left, fresh = self._sampled(rng, places, min(len(places), count + len(exclude))), list[Prompt]()
         while left and len(fresh) < count:  # tokenise no more than needed
-            fresh += [prompt for prompt in _chosen(self.prompts, left[:count]) if prompt.id not in exclude]
+            fresh += [prompt for prompt in self._at(left[:count]) if prompt.id not in exclude]
             left = left[count:]
         return fresh[:count]
+
+    def _scheduled(self, places: range, size: int, step: int, seed: int) -> list[int]:
+        """Return the `size` places of a source whose turn in its epoch has come."""
+        epoch, position = divmod(step - self.first_step, len(places) // size)
+        order: Sequence[int] = range(len(places))
+        if self.shuffles:
+            order = _epoch_order(len(places), seed, self.first_step + epoch)  # a shuffle that no earlier stage had
+        return [places[i] for i in order[position * size : (position + 1) * size]]
+
+    def _sampled(self, rng: random.Random, places: range, count: int) -> list[int]:
+        return rng.sample(places, count)
+
+    def _at(self, places: Sequence[int]) -> list[Prompt]:
+        if isinstance(self.prompts, Prompts):
+            return self.prompts.at(places)
+        return [self.prompts[place] for place in places]
 
     def check_step(self, count: int, what: str) -> None:
         """Raises UserError if there are too few prompts for a step of `count`; the error calls them `what`."""
@@ -140,10 +152,6 @@ def shared_out(count: int, shares: Sequence[float]) -> list[int]:
     nearly = sorted(range(len(exact)), key=lambda i: int(exact[i]) - exact[i])
     more = set(nearly[: count - sum(map(int, exact))])
     return [int(size) + (i in more) for i, size in enumerate(exact)]
-
-
-def _chosen(prompts: Sequence[Prompt], places: Sequence[int]) -> list[Prompt]:
-    return prompts.at(places) if isinstance(prompts, Prompts) else [prompts[place] for place in places]
 
 
 @lru_cache(maxsize=64)  # for up to 64 sources

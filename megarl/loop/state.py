@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ class TrainState:
     # Step that an asynchronous run has already requested -> the callbacks' states that its rollout sees
     requested: dict[str, Any] = field(default_factory=dict)
     stopped: bool = False  # a callback has made this step the last
+    skipping: dict[str, Any] | None = None  # of recipe.skip_zero_variance
 
     @classmethod
     def read(cls, checkpoint: Path | None) -> TrainState:
@@ -28,4 +29,4 @@ class TrainState:
         return cls(**{one.name: stored[one.name] for one in fields(cls) if one.name in stored})
 
     def as_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return dict(vars(self))

@@ -197,8 +197,8 @@ ALARMS = (
         recent,
         "Only {value:.0%} of the groups have correct and wrong responses",
         "The others have zero advantage, so most of the rollout gives no gradient.",
-        "Use problems that the model sometimes solves, raise schedule.samples_per_prompt, or use dynamic sampling "
-        "(recipe.backfill).",
+        "Use problems that the model sometimes solves, or raise schedule.samples_per_prompt. Dynamic sampling "
+        "(recipe.backfill) fills the batch, but only by generating more.",
         below=0.1,
         unless=lambda run: has_no_groups(run) or has_varied_scores(run),
     ),

@@ -35,6 +35,8 @@ from megarl.types import Metrics, Rollout, SampleGroup
 SHOWN = {
     "reward/pass_rate": "pass {:.3f}",
     "groups/mixed": "mixed {:.2f}",
+    "prompts/retired": "retired {:.2f}",
+    "prompts/skipped": "skipped {:.2f}",
     "samples/kept": "kept {:.0f}",
     "response/length": "length {:.0f}",
     "policy/entropy": "entropy {:.3f}",

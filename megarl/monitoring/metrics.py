@@ -78,6 +78,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "staleness/max": step - min(int(own.min()) for own in versions if len(own)),
         "engines/restarts": rollout.restarts,
         **rollout.engines,
+        **rollout.selection,
         **{f"time/{name}": seconds for name, seconds in rollout.seconds.items()},
     }
 

@@ -54,8 +54,16 @@ SECTIONS = {
         ),
         Chart(
             "Training accuracy",
-            "This is the fraction of correct samples per prompt, averaged over prompts.",
+            "This is the fraction of correct samples per prompt, averaged over the step's prompts. Retiring or "
+            "skipping prompts biases it.",
             {"reward/pass_rate": "right", r"reward/pass_rate/(.+)": "{}"},
+            "share",
+        ),
+        Chart(
+            "Prompts left out",
+            "These fractions of the training set are retired or skipped. They bias the training accuracy and reward, "
+            "which may fall while the model improves: judge it by held-out results.",
+            {"prompts/retired": "retired", "prompts/skipped": "skipped"},
             "share",
         ),
         Chart(

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import statistics
+from collections import Counter
 from collections.abc import Callable, Sequence, Set
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from typing import Any
 
 from megarl.config import Config
-from megarl.data.prompts import PromptSet, Splits, checked_prompts
+from megarl.data.prompts import PromptSet, Splits, checked_prompts, shared_out
 from megarl.models.weights import Manifest
 from megarl.monitoring.logger import RunLog
 from megarl.plugins.state import States
@@ -18,8 +19,10 @@ from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.probes import choose_probe_prompts, generate_probe, sample_probe
 from megarl.rollout.rounds import pass_rate, sample_step
 from megarl.rollout.sampler import Sampler, training_sampling
+from megarl.rollout.skipping import PromptSkipper
 from megarl.run.data_order import in_order
-from megarl.types import Rollout, ServiceDown, UntrustedSamplesError
+from megarl.runtime.terminal import warn_once
+from megarl.types import Rollout, SampleGroup, ServiceDown, UntrustedSamplesError
 
 POLL_SECONDS = 0.5  # between two checks whether to give up a wait for samples
 LARGER_PROBE_PROMPTS = 64  # the number of prompts in the larger probe that decides about a suspect engine
@@ -76,6 +79,7 @@ class RolloutController:
         self.sampler.first_step = self.train_prompts.first_step
         self.pool = self.sampler.pool
         self.retired: dict[str, int] = {}  # prompt id -> the step at which the prompt was retired (recipe.retire_at)
+        self.skipper = PromptSkipper(config, self.train_prompts) if config.recipe.skip_zero_variance else None
         self.callback_states: dict[str, dict[str, Any]] = {}  # the callbacks update these in place
         # Step -> the callbacks' states when the step was first requested. A checkpoint holds the later steps' entries.
         self.requested_states: dict[str, States] = {}
@@ -161,12 +165,18 @@ class RolloutController:
         """Check the staleness of a step's samples, and mark the step as complete in the journal.
 
         Prompts whose pass rate reaches recipe.retire_at are retired. The rollout gets the callbacks' current states and
-        the engines' metrics.
+        the metrics of the engines and of the prompts' selection.
         """
         check_staleness(rollout, step, self.config.schedule.max_staleness)
         rollout.states = dict(self.callback_states)
+        groups = (*rollout.groups, *rollout.replaced)
+        if self.skipper:
+            rollout.selection["prompts/skipped"] = self.skipper.record(step, groups)
+        if self.retired or self.config.recipe.retire_at:
+            retired_count = len(self._retired_at(step))
+            rollout.selection["prompts/retired"] = min(retired_count / len(self.train_prompts.prompts), 1.0)
+            self._warn_of_lost_shares(groups)
         if threshold := self.config.recipe.retire_at:
-            groups = (*rollout.groups, *rollout.replaced)
             solved_ids = [group.prompt.id for group in groups if pass_rate(group) >= threshold]
             self.retired = dict.fromkeys(solved_ids, step) | self.retired
         busy_seconds = statistics.mean(self.pool.busy_seconds())
@@ -175,6 +185,21 @@ class RolloutController:
         rollout.restarts = self.pool.restarts
         rollout.engines = self.pool.take_metrics()
         self.sampler.complete(step, rollout)
+
+    def _warn_of_lost_shares(self, groups: Sequence[SampleGroup]) -> None:
+        parts, supplied = self.train_prompts.parts, Counter(group.prompt.source for group in groups)
+        sizes = shared_out(self.config.schedule.prompts_per_step, [part.share for part in parts])
+        for part, size in zip(parts, sizes, strict=True):
+            if supplied[part.source] < size:
+                warn_once(
+                    f"so many prompts of {part.source} are retired that it can't supply its {size} per step; other "
+                    "sources take over its share"
+                )
+
+    def _retired_at(self, step: int) -> set[str]:
+        """Only retirements by steps that are certain to be finished count, so it doesn't matter when a step starts."""
+        first_unfinished_step = step - self.config.schedule.max_staleness
+        return {prompt_id for prompt_id, retired_at in self.retired.items() if retired_at < first_unfinished_step}
 
     def _request_steps(self, version: int) -> None:
         """Start sampling each step from `version` to `version` + schedule.max_staleness that isn't requested yet.
@@ -187,30 +212,30 @@ class RolloutController:
             if step not in self._requested_steps:
                 self.requested_states.setdefault(str(step), dict(self.callback_states))
                 task = SamplingTask(schedule.prompts_per_step * schedule.samples_per_prompt)
-                task.future = self.pool.start(self._sample_rollout(step, task, self._probe))
+                prompts = self.skipper.prompts_for(step) if self.skipper else self.train_prompts
+                task.future = self.pool.start(self._sample_rollout(step, prompts, task, self._probe))
                 self._requested_steps[step] = task
 
     def _callback_states_for(self, step: int) -> States:
         """Return the callbacks' states from when step `step` was requested, or their current ones for an evaluation."""
         return self.requested_states.get(str(step), self.callback_states)
 
-    async def _sample_rollout(self, step: int, task: SamplingTask, probe: Future[Any] | None) -> Rollout:
+    async def _sample_rollout(
+        self, step: int, prompts: PromptSet, task: SamplingTask, probe: Future[Any] | None
+    ) -> Rollout:
         """Wait for the probe if there is one, then sample all rounds of a step, and show the step's reward alarms.
 
         Retired prompts are left out. `task` counts the responses as they arrive.
         """
         if probe:  # the probe goes first and has the engines to itself, because the learner waits for it
             await asyncio.wrap_future(probe)
-        # Only retirements by steps that are certain to be finished count, so it doesn't matter when this starts.
-        first_unfinished_step = step - self.config.schedule.max_staleness
-        retired = {prompt_id for prompt_id, retired_at in self.retired.items() if retired_at < first_unfinished_step}
         rollout = await sample_step(
             self.config,
-            self.train_prompts,
+            prompts,
             step,
             self.sampler.sample,
             on_response=task.arrive,
-            retired=retired,
+            retired=self._retired_at(step),
             barriers=self.sampler.has_barriers,
             hook=self.sampler.hook,
             states=self._callback_states_for(step),

@@ -29,6 +29,7 @@ DEFAULTS = {
     "backfill": "none",
     "samples_per_round": None,
     "retire_at": None,
+    "skip_zero_variance": False,
     "sample_filter": "none",
     "dropped": "remove",
     "filter": None,

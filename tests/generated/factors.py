@@ -100,6 +100,7 @@ RECIPE = {  # by the code paths that they take
         recipe("dapo", overlong_cache_tokens=6) | schedule(replacements="per_round"),
         recipe("dapo", group_filter="zero_variance"),
         recipe("scale_rl", retire_at=0.75),
+        recipe("dapo", overlong_cache_tokens=6, backfill_rounds=2, skip_zero_variance=True),
     ],
     "rounds": [
         recipe("reinforce_ada", samples_per_round=3),

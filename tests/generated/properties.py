@@ -138,13 +138,17 @@ def prompts_of(run):
     }
 
 
+def _leaves_out_prompts(config):
+    return config.recipe.retire_at or config.recipe.skip_zero_variance or config.run.callbacks
+
+
 def sees_each_prompt_once_an_epoch(stages, sizes):
     """`stages`: the runs that share an order. `sizes`: source -> how many prompts fit, and how many a step has.
 
     Those too few for a step wait for the next epoch. Recipes that replace prompts draw others besides.
     """
     steps = [prompts for run in stages for prompts in prompts_of(run).values()]
-    retires = any(run.config.recipe.retire_at or run.config.run.callbacks for run in stages)
+    retires = any(_leaves_out_prompts(run.config) for run in stages)
     replaces = retires or any(run.config.recipe.backfill == "resample" for run in stages)
     for source, (count, size) in sizes.items():
         for first in range(0, len(steps), count // size):
@@ -163,7 +167,7 @@ def has_unfinished_rollout(folder):
 def is_as_uninterrupted(resumed, whole):
     config = whole.config
     if whole.command == "train" and not resumed.is_reproducible:  # the oracle checks the resumed run instead
-        retires = config.recipe.retire_at or config.run.callbacks
+        retires = _leaves_out_prompts(config)
         if config.recipe.backfill != "resample" and not retires:  # else results choose prompts
             yield from _differences("prompts of step", prompts_of(resumed), prompts_of(whole))
         is_a_race = config.schedule.max_staleness or config.environment.name in WITH_CONCURRENT_TURNS

@@ -58,6 +58,12 @@ SAMPLE += [
     pytest.param(f"staleness=carry_over,{levels},seed=1", marks=pytest.mark.full, id=f"carry-over {i}")
     for i, levels in enumerate(CARRIED)
 ]
+SAMPLE += [  # this seed draws the variant with recipe.skip_zero_variance
+    pytest.param(
+        f"recipe=resample,{level},interruption=SIGKILL_in_update,seed=5", marks=pytest.mark.full, id=f"skipping {i}"
+    )
+    for i, level in enumerate(["data=mixture", "staleness=drain"])
+]
 OWN = "filter=own,advantage=own,objective=own,callbacks=own"
 WITH_OWN_FUNCTIONS = [
     "recipe=resample,staleness=drain,environment=branching,kl=tracked,updates=mini_batches,data=in_order,seed=64",

@@ -141,6 +141,7 @@ BEFORE_THE_LEARNER = {
     "backfill",
     "samples_per_round",
     "retire_at",
+    "skip_zero_variance",
     "sample_filter",
     "dropped",
     "scale",
