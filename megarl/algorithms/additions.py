@@ -26,9 +26,11 @@ class Given:
 
     A text gets the token that ends a turn; token ids are used as they are. The run's reward grades the response, unless
     it has a `score`. `logprobs`, one for each token, are what an objective gets as `rollout_logprobs`; by default 0.
+    In a task with an environment, `single_turn` confirms that the response is one turn of the policy, and no episode.
     """
 
     response: str | Sequence[int]
     _: KW_ONLY
     score: float | None = None
     logprobs: Sequence[float] | None = None
+    single_turn: bool = False

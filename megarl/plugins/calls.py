@@ -13,7 +13,7 @@ from typing import Any
 from megarl.plugins.arguments import NAMES, bind, by_name, has_kind, misspelled, positional
 from megarl.plugins.earlier_calls import OFFERED_BY_46BA7B60, earlier_bindings
 from megarl.plugins.loader import Unusable, first_line, load_function, own_line
-from megarl.runtime.secrets import public, with_variables, without_secrets
+from megarl.runtime.secrets import public, secrets_in, with_variables, without_secrets
 from megarl.runtime.terminal import note, shortened, warn
 from megarl.runtime.terminal import warn_once as warn_once
 from megarl.types import Metrics, UserError
@@ -126,7 +126,8 @@ class UserFunction:
             )
             where = f"{type(error).__name__}{own_line(error)}"
             reason = without_secrets(first_line(error), self.settings, _settings_key(self.key))
-            raise UserError(f"{self} fails: {where}: {reason}{hint}") from error
+            cause = None if secrets_in(self.settings, _settings_key(self.key)) else error  # a traceback would show them
+            raise UserError(f"{self} fails: {where}: {reason}{hint}") from cause
 
     def metrics(self, returned: Any) -> Metrics:
         """Return what the function gave as metrics, under the names that they are logged by."""

@@ -72,7 +72,8 @@ def try_functions(config: Config, prompts: list[Prompt], tokenizer: Any = None) 
                 groups = [_group(config, prompt, place + step) for place, prompt in enumerate(prompts)]
                 rollout = Rollout(groups, requested_states=dict(states), states=dict(states))
                 fill_reward_terms(config, groups)
-                for addition in (each for group in groups if hook for each in hook.additions(group, step, states)):
+                batches = hook.batches(groups, step, states) if hook else []
+                for addition in (addition for _, batch in batches for addition in batch):
                     if addition.needs_grading and not step:  # a later one may be a made-up response from the state
                         given[addition.prompt.task].append(addition)
                     sample = addition.group.samples[0]

@@ -87,7 +87,7 @@ class GroupHook:
     def batches(self, groups: Sequence[SampleGroup], step: int, states: States) -> list[tuple[int, list[Addition]]]:
         """Call the hook on each group. Return batches of additions that can be drawn in one call, in the order in
         which they join their groups, each with the number of samples that these groups get before it."""
-        return _batched([self.additions(group, step, states) for group in groups])
+        return _batched([*self._threads.map(lambda group: self.additions(group, step, states), groups)])
 
     async def await_batches(
         self, groups: Sequence[SampleGroup], step: int, states: States
@@ -133,16 +133,17 @@ class GroupHook:
     def _may_be_an_episode(self, request: Given | Resample, prompt: Prompt) -> bool:
         """A given response is one turn. An episode's token ids lack the environment's turns, and its text would train
         the policy to write them."""
-        if not isinstance(request, Given) or not self._tasks[prompt.task].environment.has_episodes:
+        has_episodes = self._tasks[prompt.task].environment.has_episodes
+        if not has_episodes or not isinstance(request, Given) or request.single_turn:
             return False
-        source = "responses" if isinstance(request.response, str) else "token_ids"
-        if source in self._readable:
-            problem = f"that may come from an episode's {source}, but a Given can't hold the environment's turns; it is"
-            problem += " left out, and counts in added/skipped"
-        else:
-            problem = "in an environment; it is trained as a single turn of the policy, so it must hold no tool result"
-        warn_once(f"{self._function} gives a response {problem}", self._function.key)
-        return source in self._readable
+        reads_episodes = not self._readable.isdisjoint({"responses", "token_ids"})
+        effect = "may be an episode, and is left out" if reads_episodes else "is trained as one turn"
+        warn_once(
+            f"{self._function}: a Given can't hold the environment's turns, so its response {effect}; if it is a "
+            "single turn without tool results, return Given(response, single_turn=True)",
+            self._function.key,
+        )
+        return reads_episodes
 
     def _addition(self, group: SampleGroup, request: Any, step: int) -> Addition:
         task = self._tasks[group.prompt.task]

@@ -72,7 +72,10 @@ def _fault_of(name: str, command: list[str]) -> str | None:
                 os.killpg(process.pid, signal.SIGKILL)
             return f"{name} took over {SECONDS} s"
         output.seek(0)
-        said = "".join(f": {line}" for line in output.read().strip().splitlines()[-1:])
+        printed = output.read()
+    said = "".join(f": {line}" for line in printed.strip().splitlines()[-1:])
+    if "no kernel image" in printed:  # torch isn't built for these GPUs, which the ranks will say
+        return None
     if status in _NOT_RUN:
         warn(f"{name} can't be run, and is skipped{said}; correct the command")
         return None

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+import torch
 from torch.distributed import DistError, TCPStore
 
 from megarl.run.health import fault_of_install, fault_of_node
@@ -73,8 +74,9 @@ class Supervisor:
         self.is_stopping = False
         self._variables = dict(os.environ)
         self.install_fault = fault_of_install() if options.allocated_gpus and not options.gpus else None
-        # After a requeue, the same install has worked on other nodes.
         self.is_requeued = int(os.environ.get("SLURM_RESTART_COUNT") or 0) > 0
+        # After a requeue, a CUDA build has worked with other nodes' drivers.
+        self.is_install_untried = not self.is_requeued or torch.version.cuda is None
 
     def on_signal(self, number: int, _: object) -> None:
         self.is_stopping = True
@@ -142,7 +144,7 @@ class Supervisor:
 class FirstNode(Supervisor):
     def run(self) -> Outcome:
         options, restarts = self.options, Restarts(self.options.max_restarts)
-        if self.install_fault and not self.is_requeued:
+        if self.install_fault and self.is_install_untried:
             return Outcome(USER_ERROR, self.install_fault, is_final=True)
         host, port = (LOOPBACK, 0) if options.master_addr is None else (options.master_addr, options.master_port)
         try:
@@ -231,7 +233,7 @@ class OtherNode(Supervisor):
         self._launch, self._attempt = "", -1  # the last that this node has dealt with
         self._has_place = self.node < self.options.nnodes
         # If the install is at fault, the first node has ended too. If that one answers, only this node lacks GPUs.
-        seconds = END_SECONDS if self.install_fault and not self.is_requeued else START_SECONDS
+        seconds = END_SECONDS if self.install_fault and self.is_install_untried else START_SECONDS
         while self._connect(seconds):
             try:
                 return self._follow()
@@ -242,7 +244,7 @@ class OtherNode(Supervisor):
                     seconds = self.options.join_seconds
         if self.is_stopping:
             return Outcome(TERMINATED, "", is_final=True)
-        if self.install_fault and not self.is_requeued:
+        if self.install_fault and self.is_install_untried:
             return Outcome(USER_ERROR, f"{self.name}: {self.install_fault}", is_final=True)
         return Outcome(
             UNAVAILABLE, f"no launcher answers at {self.options.master_addr}:{self.options.master_port}", True

@@ -19,7 +19,7 @@ HARDWARE = re.compile(r"\bECC\b|uncorrectable|NVLink error|\bXid\b|GPU is lost|f
 _PROGRAM = re.compile(
     r"(?i)out ?of ?memory|ALLOC_FAILED|allocate memory|device-side assert|illegal memory access|misaligned address"
     r"|invalid (argument|usage|configuration|value|device)|INVALID_VALUE|NOT_SUPPORTED|no kernel image|\bPTX\b"
-    r"|too many resources|SIGSEGV|SIGFPE|quota|ulimit|permissions"
+    r"|too many resources|SIGSEGV|SIGFPE|No space|quota|ulimit|permissions"
 )
 _KILLED = re.compile(r"rank \d+ was killed by SIGKILL")
 _GPU_OR_LINK = re.compile(r"CUDA error|NCCL")
@@ -28,6 +28,8 @@ _EXCEPTION = re.compile(r"\brank \d+: [A-Z]\w*:|\w(Error|Exception)\b")
 
 def _may_be_the_machine(node: int, outcome: Outcome, has_peers: bool) -> bool:
     """Return whether another node might not have had this failure. `has_peers`: others ran the same without it."""
+    if "rollout engine" in outcome.cause:  # rank 0 reports it, whichever node the engine is on
+        return False
     if HARDWARE.search(outcome.cause):
         return True
     if not has_peers or outcome.is_final or outcome.status == STALLED or _PROGRAM.search(outcome.cause):

@@ -13,24 +13,28 @@ _FREE_FORM = re.compile(
 )
 # The patterns for names apply to their snake_case form.
 _SECRET_NAME = re.compile(
-    r"(?:(?:^|_)(?:auth|authorization|bearer|cookie|credential|dsn|jwt|pat|pwd)|pass(?:word|wd|phrase)|secret)s?$"
-    r"|(?:api|access|auth|bearer|hf|private|secret)_?(?:key|token)s?(?:_|$)"
+    r"(?:^|_)(?:auth|authorization|bearer|cookie|credential|dsn|jwt|pwd)s?$"
+    r"|(?:pass(?:word|wd|phrase)|secret|(?:api|access|auth|bearer|hf|private|secret)_?(?:key|token))s?$"
 )
-_AMBIGUOUS_NAME = re.compile(r"(?:^|_)(?:keys?|tokens?|sig|pass)$")
+_AMBIGUOUS_NAME = re.compile(r"(?:key|token|password|secret)s?(?:_|$)|(?:^|_)(?:auth|authorization|sig|pass)(?:_|$)")
 _HARMLESS_NAME = re.compile(
-    r"_(?:env|file|header|name|path|var|variable)$"  # where the secret is
+    r"_(?:env|file|name|path|var|variable)$"  # where the secret is
     r"|^(?:max|min|num|n)_"
     r"|(?:^|_)(?:answer|prompt|question|solution|tests|image|column|metric|sort|bos|eos|pad|stop|end)_(?:key|token)s?$"
 )
-_COLUMN_OR_TOKEN = re.compile(
-    r"[A-Za-z]?[a-z]{,13}(?:[_./][a-z]{1,13}){,3}|.{,5}|[<\[].*|(?!Bearer ).*\S\s+\S.*", re.DOTALL
-)
+# Under an ambiguous name, a secret has the first form, but not the second, which is that of columns and metrics.
+_KEY_LIKE = re.compile(r"(?:(?:Basic|Bearer|Token) )?(?:\$\{[A-Z\d_]+}|\w[!-~]{7,})", re.ASCII)
+_WORD = r"(?:(?:[A-Z]?[a-z]{1,13})(?:[A-Z][a-z]{2,12})*|[a-z\d]{1,5})"
+_WORDS = re.compile(rf"{_WORD}(?:[_./@]{_WORD})*")
 _URL_NAME = re.compile(r"(?:url|uri|endpoint|webhook|proxy)s?$")
 _URL = re.compile(r"(?P<scheme>\b\w+://)(?:(?P<user>[^\s/?]+)@)?(?P<host>[^\s/?#]+)(?P<path>[^\s?#]*)")
 _RANDOM_SEGMENT = re.compile(r"[^/]*(?:(?=[a-z]*[A-Z\d])[A-Za-z\d]{20}|[\da-f-]{36}|\$\{\w*(?:KEY|TOKEN|SECRET)})[^/]*")
-_ASSIGNMENT = re.compile(r"""(?<![\w-])(?P<name>[\w-]+)(?P<sign>=['"]?)(?P<value>[^\s&;,'"()=]+=*)""")
+_ASSIGNMENT = re.compile(
+    r"""(?<![\w-])(?P<name>[\w-]+)(?P<sign>=['"]?|['"]?: ?['"]?(?:Basic |Bearer |Token )?(?=[\w+.-]{12}|\$\{\w+_))"""
+    r"""(?P<value>[^\s&;,'"()=]+=*)"""
+)
 _KNOWN_KEY = re.compile(
-    r"\b(?:(?:sk|xox[abp])-[\w-]{16,}|(?:hf|gh[op]|gsk)_[A-Za-z\d]{20,})|(?<=Bearer )[\w.~+/=-]{16,}"
+    r"\b(?:(?:sk-|xox[abp]-|github_pat_)[\w-]{16,}|(?:hf|gh[op]|gsk)_[A-Za-z\d]{20,})|(?<=Bearer )[\w.~+/=-]{16,}"
 )
 
 
@@ -38,8 +42,11 @@ def map_secrets(value: Any, key: str, replace: Callable[[Any], Any]) -> Any:
     """Return a copy of the plain value of a dotted `key`, in which `replace` has been applied to every secret."""
     if isinstance(value, dict):
         return {name: map_secrets(inner, f"{key}.{name}", replace) for name, inner in value.items()}
-    if isinstance(value, list):  # in a command's arguments, a flag is the name of the next item
-        flags = ["", *(f".{item}" if re.fullmatch(r"--[\w-]+", str(item)) else "" for item in value)]
+    if isinstance(value, list):  # a command's flag, or the first of a header's pair, is the name of the next item
+        flags = [
+            "",
+            *(f".{item}" if re.fullmatch(r"(?i)[-x]-[\w-]+|authorization", str(item)) else "" for item in value),
+        ]
         return [map_secrets(item, key + flag, replace) for flag, item in zip(flags, value, strict=False)]
     free_form = _FREE_FORM.search(key)
     if not free_form or type(value) not in (str, int) or value == "":
@@ -78,7 +85,9 @@ def is_secret(name: str, value: object) -> bool:
         return False
     if _SECRET_NAME.search(name):
         return True
-    return isinstance(value, str) and bool(_AMBIGUOUS_NAME.search(name)) and not _COLUMN_OR_TOKEN.fullmatch(value)
+    if not isinstance(value, str) or not _AMBIGUOUS_NAME.search(name):
+        return False
+    return bool(_KEY_LIKE.fullmatch(value)) and not _WORDS.fullmatch(value)
 
 
 def _snake_case(name: str) -> str:

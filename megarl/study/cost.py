@@ -20,6 +20,7 @@ from megarl.run.launcher import rank_count
 from megarl.run.retention import most_checkpoints
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.memory import GIB
+from megarl.runtime.storage import best_effort
 from megarl.runtime.terminal import warn
 from megarl.study.config import Row, Study
 from megarl.study.pruning import why_kept
@@ -145,7 +146,9 @@ def _checkpoint_step(row: Row) -> int:
 
 
 def _size(folder: Path) -> int:
-    return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+    with best_effort():  # an old checkpoint may be unreadable
+        return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+    return 0
 
 
 def _gib(size: float) -> str:

@@ -131,11 +131,14 @@ def under_original(*, problem, correct, step, state):
     return resampling(problem=problem, correct=correct, step=step, state=state, under_original=True)
 
 
-def giving(*, lengths, row_ids, pool_pass_rate, state):
+def giving(*, token_ids, row_ids, pool_pass_rate, state):
     from megarl.algorithms import Given
 
-    tokens, choice = [3 + i % 7 for i in range(lengths[0])], hashed(f"{row_ids[0]} {state.get('tokens')}", 3)
-    responses = [Given(tokens, score=1.0), Given(tokens[:2], score=0.0, logprobs=[-1.5, -0.25][: len(tokens)])]
+    tokens, choice = token_ids[0].flip(0).tolist(), hashed(f"{row_ids[0]} {state.get('tokens')}", 3)
+    responses = [
+        Given(tokens, score=1.0, single_turn=True),
+        Given(tokens[:2], score=0.0, logprobs=[-1.5, -0.25][: len(tokens)], single_turn=True),
+    ]
     return responses[:choice], {"pass_rate": pool_pass_rate[0]}
 
 

@@ -121,6 +121,7 @@ def test_no_restart_begins_without_time_for_a_step(restarts, monkeypatch, step_m
         ([[0, 1], [0, 1]], "a crash", [], None),
         ([[0], [0]], "KeyError", [], None),
         ([[0], [0]], "CUDA error: uncorrectable NVLink error", [0], 0),
+        ([[0], [0]], "rank 0: rollout engine 3: CUDA error: uncorrectable ECC error", [], None),
         ([[1], [1], [2], [2], [1], [1]], "a crash", [2, 1], None),
         ([[1], [1]], "rank 8: DistBackendError: NCCL error in: a.cpp, unhandled system error", [1], 1),
         *(([[node], [node]], f"rank {node}{cause}", [], None) for cause in OF_THE_PROGRAM for node in (0, 1)),

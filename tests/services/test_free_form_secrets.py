@@ -1,6 +1,7 @@
 """A secret in a free-form setting reaches the user's code, and no record or message."""
 
 import json
+import traceback
 
 import pytest
 
@@ -18,11 +19,14 @@ from megarl.types import UserError
 
 KEY = "MadeUp1234567890madeUp12"
 NAMES = "api_key apiKey X-Api-Key OPENAI_API_KEY_2 key token hf_token judge_key password client_secret auth"
+NAMES += " password_db key_openai openaikey"
 SECRETS = [
     *({name: KEY} for name in NAMES.split()),
     {"headers": {"Authorization": f"Bearer {KEY}"}},
     {"servers": [{"credentials": {"first": KEY}}]},
     {"api_keys": [KEY]},
+    {"auth_header": f"Basic {KEY}"},
+    {"lines": [f"X-Api-Key: {KEY}", ["x-api-key", KEY], json.dumps({"api_key": KEY})]},
     {"command": ["serve", "--token", KEY, f"--api-key={KEY}"]},
     {"database": f"postgresql://me:{KEY}@host/db"},
     {"endpoint": f"https://host/v1?a=b&key={KEY}"},
@@ -32,9 +36,13 @@ HARMLESS = {"max_tokens": 100, "answer_key": "Answer-2024", "hint_key": "worked_
 HARMLESS |= {"tokenizer": "Qwen/Qwen3-4B", "api_key_variable": "MY_KEY", "use_auth": True, "keywords": ["step-by-step"]}
 HARMLESS |= {"template": "Solve ${MY_KEY} for $$5, ${x}", "path": "${MY_KEY}", "search": "http://host/a?q=${MY_KEY}"}
 HARMLESS |= {"pass_rate": 0.5, "top_tokens": {"hint": "Use ${MY_KEY} here"}, "max_new_tokens": "${MY_KEY}"}
+HARMLESS |= {"reference_key": "r1_solution_v2", "reward_key": "eval/pass@1", "fork_tokens": [" However", "◁think▷"]}
+HARMLESS |= {"api_token_limit": 200, "rules": "Password: ${word}. Key: the last digit"}
+RECEIVED = []
 
 
 def fail(**settings):
+    RECEIVED.append(settings)
     raise RuntimeError(f"refused {settings}")
 
 
@@ -66,7 +74,8 @@ def test_a_secret_is_hidden_and_may_come_from_the_environment(settings, monkeypa
         function.explain()
         with pytest.raises(UserError, match="refused") as failure:
             function({})
-        assert KEY in str(failure.value.__cause__) and KEY[-8:] not in str(failure.value) + capsys.readouterr().err
+        printed = "".join(traceback.format_exception(failure.value)) + capsys.readouterr().err
+        assert RECEIVED.pop() == settings and KEY[-8:] not in printed
 
 
 @pytest.mark.slow
