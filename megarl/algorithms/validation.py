@@ -135,7 +135,7 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     if r.token_fields and r.ratio == "sequence":
         instead = "ratio=sequence_token, which is the same otherwise, or token"
         if r.clip == "token_log":
-            instead = "mismatch=seq_tis" if r.mismatch.startswith("token") else "another clip"
+            instead = "mismatch=none old_policy=rollout" if r.mismatch.startswith("token") else "another clip"
         yield (
             f"recipe.{r.token_fields[0]} makes tokens count differently, but recipe.ratio=sequence gives "
             f"all tokens of a response the same gradient weight; use {instead}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from megarl.algorithms.clips import CLIP_BOUNDS
 from megarl.algorithms.recipe import Recipe
 from megarl.config.combined import Sections
 from megarl.config.rollout import START_SECONDS, USUAL_TOP_K
@@ -217,7 +218,7 @@ def _engines(config: Sections) -> Iterator[str]:
     if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
         yield (
             f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would "
-            f"treat as the learner's; set {_correction(recipe)}, or another correction"
+            f"treat as the learner's; set {_correction(recipe)}"
         )
     if rollout.quantization != "none" and config.model.precision == "fp32":
         yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
@@ -260,7 +261,9 @@ def _stale(config: Sections) -> Iterator[str]:
             "importance ratio to the sampling policy; use epochs=1, max_staleness=0, or recipe.ratio=token with a clip"
         )
     if recipe.off_policy_fields and recipe.old_policy == "trainer" and recipe.mismatch == "none":
-        simpler = "recipe.old_policy=rollout, or " * (recipe.rejection == "none")  # a rejection excludes it
+        # A rejection excludes it, and the mismatch alone would push a sequence's ratio beyond its narrow clip.
+        may_use_rollout = recipe.rejection == "none" and not recipe.ratio.startswith("sequence")
+        simpler = "recipe.old_policy=rollout, or " if may_use_rollout else ""
         yield (
             f"schedule.max_staleness={behind}: recipe {recipe.name} takes its importance ratio against the policy at "
             f"the start of the step, not the sampling policy; use {simpler}{_correction(recipe)}"
@@ -268,8 +271,16 @@ def _stale(config: Sections) -> Iterator[str]:
 
 
 def _correction(recipe: Recipe) -> str:
-    """The usual mismatch correction, or the one that a sequence's ratio allows."""
-    return f"recipe.mismatch={'seq' if recipe.ratio == 'sequence' else 'token'}_tis"
+    """Return the overrides that correct the mismatch token by token. seq_tis would discard most long responses."""
+    if recipe.ratio != "sequence":
+        return "recipe.mismatch=token_tis"
+    if recipe.clip == "token_log":  # it allows no weights of tokens, and clips each token's own ratio
+        return "recipe.old_policy=rollout" + ("" if recipe.rejection == "none" else " recipe.rejection=none")
+    overrides = ["recipe.ratio=sequence_token", "recipe.mismatch=token_tis"]
+    for bound in CLIP_BOUNDS:  # an override of the ratio resets them
+        if getattr(recipe, bound) != Recipe.default(bound, vars(recipe)):
+            overrides.append(f"recipe.{bound}={getattr(recipe, bound)}")
+    return " ".join(overrides)
 
 
 def _images(config: Sections) -> Iterator[str]:

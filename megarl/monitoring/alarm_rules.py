@@ -224,8 +224,8 @@ ALARMS = (
         recent,
         "Engine and learner differ by {value:.2g} nats per token",
         "Training is off-policy: the sampling policy differs from the one that is updated.",
-        "Correct for it with recipe.mismatch=token_tis (seq_tis under ratio=sequence); lower schedule.max_staleness; "
-        "compare them with megarl diff.",
+        "Correct for it with recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token); lower "
+        "schedule.max_staleness; compare them with megarl diff.",
         above=OFF_POLICY,
     ),
     Rule(

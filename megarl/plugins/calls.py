@@ -59,7 +59,7 @@ class UserFunction:
         self._passed_settings = with_variables(self.settings, _settings_key(key))
         self._earlier = earlier_bindings(key, parameters, ordered, self.settings)
         self._binding = self._earlier.get(convention) or bind(parameters, known, ordered, self.settings)
-        self._all_parameters, self._convention = parameters, convention
+        self._all_parameters, self._convention, self._ordered = parameters, convention, ordered
         self.asks = [*self._binding.placed, *self._binding.named]
         left = [p for p in by_name(parameters, len(self._binding.placed)) if p.name not in self.settings]
         self.required = [*self._binding.placed, *(p.name for p in left if p.default is p.empty)]
@@ -91,7 +91,9 @@ class UserFunction:
         renamed = [name for name, argument in pairs.items() if name != argument]
         if any(self.parameters[name].kind is not Parameter.POSITIONAL_ONLY for name in renamed):
             pairing = ", ".join(f"{pairs[name]} as {name}" for name in renamed)
-            yield f"gets {pairing} by position; use megarl's names, or confirm with `, /` after these parameters"
+            is_usual_order = [*self._binding.placed] == [*self._ordered]  # which a `/` imposes
+            slash = ", or confirm with `, /` after these parameters" if is_usual_order else ""
+            yield f"gets {pairing} by position; use megarl's names{slash}"
         for name in (NAMES - pairs.keys()).intersection(self._optional):
             yield f"can't get {name} in this run, so that parameter keeps its default; remove or rename it"
         for name in sorted(self.settings.keys() & {*self.known}):

@@ -135,3 +135,13 @@ def test_the_state_is_read_only_at_every_depth_and_an_ambiguous_key_is_an_error(
 def test_a_functions_own_setting_beats_a_shared_one():
     name = function("lambda *, rewards, low=1.0: rewards * low")
     assert advantages_of(config_of(advantage=name, arguments={"low": 0.5, "f": {"low": 0.25}})) == [0.25, 0]
+
+
+@pytest.mark.parametrize(("second", "is_advised"), [("log_ratio", True), ("ratio", True), ("old_logprobs", False)])
+def test_a_slash_is_advised_only_where_it_changes_no_argument(capsys, second, is_advised):
+    name = function(
+        f"lambda logp, {second}, adv: logp * adv * {second}\ng = lambda logp, {second}, adv, /: f(logp, {second}, adv)"
+    )
+    before, after = (Recipe.named("grpo", token_objective=name[:-1] + letter) for letter in "fg")
+    check_own(before)
+    assert ("`, /`" in capsys.readouterr().err) == torch.equal(gradient_of(before), gradient_of(after)) == is_advised
