@@ -69,7 +69,9 @@ def leaves_nothing(run, temporary):
         yield f"processes are left: {[process.cmdline() for process in processes_of(run.folder)]}"
     left = [path for path in run.folder.rglob("*") if re.search(r"\.partial$|\.megarl-|\.tmp$", path.name)]
     left = [path for path in left if "history" not in path.parts] + [*run.folder.glob("rollouts/*")]
-    yield from (f"{path} is left" for path in [*left, *(temporary.iterdir() if temporary else ())])
+    if temporary:  # the node's compile cache is meant for later runs too
+        left += [path for path in temporary.iterdir() if not path.name.startswith("megarl-kernels-")]
+    yield from (f"{path} is left" for path in left)
 
 
 def writes_documented_metrics(run):
