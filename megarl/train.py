@@ -40,6 +40,7 @@ from megarl.rollout.sampler import Sampler
 from megarl.rollout.selection import credit_step
 from megarl.rollout.source import RolloutSource
 from megarl.runtime.guarded_folders import storage_policy
+from megarl.runtime.terminal import warn_once
 from megarl.types import Metrics, Rollout
 
 
@@ -108,7 +109,6 @@ class Trainer:
         self.job, self.state = job, state
         self.config, self.log = job.config, job.log
         self._start_time = time.time()
-        self._has_warned_oversized = False
         self._hf_config = read_hf_config(self.config.model.path)
         self._tokenizer = load_tokenizer(self.config.model.path)
         manifest = policy_manifest(self.config, architecture(self._hf_config))
@@ -227,12 +227,12 @@ class Trainer:
 
     def _warn_if_oversized(self, plan: Plan) -> None:
         """Warn, at most once, if an episode's branches have more tokens than learner.micro_batch_tokens."""
-        if plan.oversized and not self._has_warned_oversized:
-            self._has_warned_oversized = True
-            self.log.say(
-                f"warning: an episode's branches take {plan.oversized:,} tokens without shared prefixes, "
+        if plan.oversized and self.job.mesh.rank == 0:
+            warn_once(
+                f"an episode's branches take {plan.oversized:,} tokens without shared prefixes, "
                 "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens or "
-                "rollout.max_response_tokens"
+                "rollout.max_response_tokens",
+                topic="oversized",
             )
 
     def _check_before_optimizer_step(self, probe: Probe, update: Update) -> None:

@@ -35,6 +35,13 @@ os.environ["CXX"] = "none"  # megarl needs no C++ compiler
 os.environ["NO_VCS_VERSION"] = "1"  # or Megatron asks git for one as it is first imported
 
 
+@pytest.fixture(autouse=True)
+def no_earlier_messages():
+    from megarl.runtime.log import forget_messages
+
+    forget_messages()
+
+
 @pytest.fixture(scope="session")
 def shared_folder(tmp_path_factory) -> Path:
     """Of all workers of this run."""

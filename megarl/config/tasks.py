@@ -77,6 +77,8 @@ def sections_of(name: str, task: TaskConfig, top: Any) -> dict[str, Any]:
             values[field] = values[field] | value if is_nested else value
         with naming(name):
             sections[key] = validated(type(inherited) if inherited else TeacherConfig, values, (key,))
+        if inherited:  # an inherited default stays unset
+            sections[key].model_fields_set.intersection_update({*own, *inherited.model_fields_set})
     return sections
 
 

@@ -38,7 +38,9 @@ from megarl.run.stopping import Reason, Stop
 from megarl.runtime.distributed.rank import is_loss_of_a_rank
 from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.guarded_folders import guard
+from megarl.runtime.log import log
 from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
+from megarl.runtime.terminal import printable
 from megarl.types import Metrics, Rollout, UserError
 
 QUICK_WRITE_SECONDS = 3.0  # the step after a checkpoint waits for its write until that is so old
@@ -98,6 +100,8 @@ class Job:
             self._attempt_number = self.mesh.broadcast(self._attempt.number if self._attempt else None)
             recorded = self.start if self.checkpoint else 0
             self.log = held.enter_context(RunLog(self.config, leads=self.mesh.rank == 0, start=recorded))
+            if self._attempt:
+                log(f"attempt {self._attempt_number} begins after step {self.start}", show=None)
             self._collect_garbage = held.enter_context(full_collections_deferred())
             self._held = held.pop_all()
         return self
@@ -120,6 +124,7 @@ class Job:
             cause = f"rank {self.mesh.rank}: {type(error).__name__}: {error}"
             note_failure(self.log.folder, self._attempt_number, f"rank_{self.mesh.rank}", cause)
         if self._attempt:
+            log(printable(f"{'error' if error and not is_pause else 'ended'}: {cause}"), show=None)
             self._attempt.end(cause, is_pause)
 
     def restore(self, learner: Learner) -> None:

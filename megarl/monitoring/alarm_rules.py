@@ -1,7 +1,7 @@
 """The table of alarms: each metric that needs attention, when, what that means and what to try.
 
-A running job checks the `Jump` rows at every step, and the failure rate of verdicts as they arrive. `megarl status` and
-`megarl report` check the `Rule` rows on the recorded metrics.
+A running job checks the `Jump` rows in alarms.py, and the `Rule` rows in trends.py. `megarl status` and `megarl report`
+check the `Rule` rows on the recorded metrics.
 """
 
 from __future__ import annotations
@@ -53,6 +53,15 @@ def of_beginning(values: np.ndarray) -> float:
     return recent(values) / float(begun) if begun > 0 else 1.0
 
 
+def _spread(values: np.ndarray) -> float:
+    """Return the difference of the largest and the smallest value; infinite if there are fewer than WINDOW."""
+    return float(np.ptp(values)) if len(values) >= WINDOW else inf
+
+
+def _rejected_share(rejected: np.ndarray, kept: np.ndarray) -> float:
+    return recent(rejected) / (recent(rejected + kept) or 1.0)
+
+
 def below_best(values: np.ndarray, lows: np.ndarray, highs: np.ndarray) -> float:
     """Return how far the last value is below the best; 0 if their intervals overlap."""
     best = values.argmax()
@@ -97,13 +106,19 @@ class Rule:
 
     metric: str
     measure: Callable[..., float]
-    says: str  # may contain {value}
+    says: str  # may contain {value} and {metric}
     means: str
     try_this: str
     above: float = inf
     below: float = -inf
     bounds: tuple[str, ...] = ()  # of the metric, if it has any; `measure` takes their values too
     unless: Callable[[Run], bool] = lambda run: False
+    others: tuple[str, ...] = ()  # further metrics whose values `measure` takes
+    is_reported_at_once: bool = False  # a running job reports each of its events in detail, when it happens
+
+    @property
+    def counts_events(self) -> bool:
+        return self.measure in (total, counted)
 
 
 @dataclass(frozen=True)
@@ -119,7 +134,7 @@ class Jump:
     )
 
 
-ZERO_GRADIENT = Rule(  # a running job reports this one too
+ZERO_GRADIENT = Rule(
     "alarms/zero_gradient",
     total,
     "Steps that learned nothing: {value:.0f}",
@@ -127,7 +142,7 @@ ZERO_GRADIENT = Rule(  # a running job reports this one too
     "Check that a custom objective depends on logprobs, and that entropy hasn't collapsed.",
     above=0,
 )
-NO_REWARD = Rule(  # a running job also reports this rule
+NO_REWARD = Rule(
     "reward/pass_rate",
     recent,
     f"No response of the last {WINDOW} steps was correct",
@@ -156,6 +171,7 @@ ALARMS = (
         "Their gradient was NaN or Inf, or a spike (run.on_spike=skip), so they were skipped.",
         "Lower optim.lr; check loss and gradient norm in the steps before.",
         above=0,
+        is_reported_at_once=True,
     ),
     Rule(
         "alarms/spikes",
@@ -164,6 +180,7 @@ ALARMS = (
         "A few outlier responses or a shift in the data can cause one; many in a row mean that the run diverges.",
         "Read the step's samples; lower optim.lr, or set run.on_spike=skip.",
         above=0,
+        is_reported_at_once=True,
     ),
     Rule(
         "reward/alarm",
@@ -172,6 +189,15 @@ ALARMS = (
         "Responses without a verdict are masked out of the loss, and count as not correct.",
         "Read samples with the status timeout or error; raise reward.cpu_seconds or reward.memory_mib.",
         above=0,
+        is_reported_at_once=True,
+    ),
+    Rule(
+        r"reward/part/.+",
+        _spread,
+        "The reward term {metric} has never varied",
+        "It gives every response the same score, so it teaches nothing.",
+        "Unless the model already does what the term asks, check its function on a few responses in samples/.",
+        below=1e-9,
     ),
     Rule(
         "reward/no_answer",
@@ -215,7 +241,8 @@ ALARMS = (
         of_beginning,
         "Entropy has fallen to {value:.0%} of its initial value",
         "Entropy collapse: the policy repeats nearly the same responses and no longer explores.",
-        "Raise recipe.clip_high, lower optim.lr, or end the run here.",
+        "While held-out accuracy rises, let the run continue. Once it stalls, lower optim.lr, or with several updates "
+        "per step raise recipe.clip_high.",
         below=0.2,
         unless=is_sft,
     ),
@@ -227,6 +254,23 @@ ALARMS = (
         "Correct for it with recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token); lower "
         "schedule.max_staleness; compare them with megarl diff.",
         above=OFF_POLICY,
+    ),
+    Rule(
+        "mismatch/correction",
+        recent,
+        "The mismatch correction keeps only {value:.0%} of the gradient's weight",
+        "Its importance weights are near 0, as a product of the ratios of a long response is.",
+        "Use recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token) and recipe.rejection=none.",
+        below=0.5,
+    ),
+    Rule(
+        "samples/rejected",
+        _rejected_share,
+        "{value:.0%} of the samples are rejected for their mismatch",
+        "They give no gradient, and those that remain are mostly short.",
+        "Use recipe.rejection=none and recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token).",
+        above=0.5,
+        others=("samples/kept",),
     ),
     Rule(
         r"eval/avg@\d+",
@@ -267,15 +311,16 @@ JUMPS = {alarm.metric: alarm for alarm in ALARMS if isinstance(alarm, Jump)}
 RULES = tuple(alarm for alarm in ALARMS if isinstance(alarm, Rule))
 
 
-def alarms(run: Run) -> list[dict[str, str]]:
+def alarms(run: Run, rules: Iterable[Rule] = RULES) -> list[dict[str, str]]:
     """Return the rules that the run breaks: what each says, means and advises, and the metric that shows it."""
     found = []
-    for rule in RULES:
+    for rule in rules:
         for metric in run.measured(rule.metric) if not rule.unless(run) else ():
             rows = [metrics for metrics in run.rows if metric in metrics]
             bounds = [[metrics.get(f"{metric}/{bound}", metrics[metric]) for metrics in rows] for bound in rule.bounds]
-            value = rule.measure(*map(np.array, ([metrics[metric] for metrics in rows], *bounds)))
+            others = [[metrics.get(name, 0.0) for metrics in rows] for name in rule.others]
+            value = rule.measure(*map(np.array, ([metrics[metric] for metrics in rows], *bounds, *others)))
             if not rule.below <= value <= rule.above:
-                says = rule.says.format(value=value)
+                says = rule.says.format(value=value, metric=metric)
                 found.append({"says": says, "means": rule.means, "try": rule.try_this, "metric": metric})
     return found

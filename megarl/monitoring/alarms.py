@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from megarl.config import Config
 from megarl.data.batches.batching import Update
 from megarl.models.storage.find_checkpoint import latest_checkpoint
-from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS, NO_REWARD, ZERO_GRADIENT, is_unrewarded
+from megarl.monitoring.alarm_rules import GRAD_NORM, JUMPS
 from megarl.monitoring.baseline import WINDOW as WINDOW
 from megarl.monitoring.baseline import Baseline
 from megarl.monitoring.logger import RunLog
@@ -71,10 +71,8 @@ class Alarms:
         self._settle = settle
         self._run, self._ranks, self._log = config.run, ranks, log
         self._past = Baseline(config, log.recorded())
-        self._learns_from_reward = config.recipe.reward_coef != 0 and not config.recipe.advantage
-        self._was_unrewarded = False
         self._work: list[list[Work]] = []
-        self._patience, self._was_stuck = SLOW_STEPS, False
+        self._patience = SLOW_STEPS
         self._held: dict[str, list[float]] = defaultdict(list)  # GiB held on each machine, one value per step
         self._leaking: set[str] = set()  # machines whose leak has been reported
         self.max_norm: float = ranks.broadcast(self._max_norm())
@@ -90,12 +88,7 @@ class Alarms:
             row = metrics | {"step": step or self._past.next_step}
             jumps = list(spikes(row, self._past.recent, has_experts, self._past.peers(row)))
             self._past.add(row)
-            was_stuck, self._was_stuck = self._was_stuck, ZERO_GRADIENT.metric in row
-            if self._was_stuck and not was_stuck:
-                self._log.say(
-                    f"alarm: step {row['step']} learned nothing. {ZERO_GRADIENT.means} {ZERO_GRADIENT.try_this}"
-                )
-            for line in [*jumps, *self._lack_of_reward(), *self._slow_ranks(reports), *self._leaks(reports)]:
+            for line in [*jumps, *self._slow_ranks(reports), *self._leaks(reports)]:
                 self._log.say(f"alarm: {line}")
             found = len(jumps), self._max_norm(), bool(jumps) and self._run.on_spike == "stop"
         count, self.max_norm, stop = self._ranks.broadcast(found)
@@ -120,12 +113,6 @@ class Alarms:
             f"{go_on}, or from its model in a run with other settings: megarl convert to-hf {checkpoint} MODEL, then "
             "model.path=MODEL"
         )
-
-    def _lack_of_reward(self) -> Iterable[str]:
-        """Yield a line when the run has gone without any reward for too long: once, and again after a resume."""
-        was_unrewarded, self._was_unrewarded = self._was_unrewarded, is_unrewarded(self._past.recent)
-        if self._learns_from_reward and self._was_unrewarded and not was_unrewarded:
-            yield f"{NO_REWARD.says}. {NO_REWARD.means} {NO_REWARD.try_this}"
 
     def _slow_ranks(self, reports: list[Report]) -> Iterable[str]:
         replicas = [

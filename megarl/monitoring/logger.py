@@ -1,4 +1,4 @@
-"""What a run records and shows: console, metrics.jsonl, TensorBoard, samples, and the times of its phases."""
+"""What a run records and shows: console, log file, metrics.jsonl, TensorBoard, samples, and the times of its phases."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +17,21 @@ from rich.table import Table
 from rich.text import Text
 
 from megarl.config import Config, dump_config
-from megarl.monitoring.progress import Bars
+from megarl.monitoring.progress import Bars, fitting
 from megarl.monitoring.trackers import Trackers
+from megarl.monitoring.trends import Trends
 from megarl.run.metrics_file import METRICS, read_metrics
 from megarl.run.resume import set_aside
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.distributed.watchdog import Watchdog
 from megarl.runtime.files import write_whole
-from megarl.runtime.lease import fence
+from megarl.runtime.lease import Superseded, fence
+from megarl.runtime.log import also_to, log, write_log
 from megarl.runtime.memory import SPARE_BYTES, give_back, gpu_used
 from megarl.runtime.phases import Watch, phase, report_progress
 from megarl.runtime.records import config_name
-from megarl.runtime.storage import append, with_retries
+from megarl.runtime.storage import append, best_effort, with_retries
+from megarl.runtime.terminal import printable
 from megarl.runtime.versions import package_versions
 from megarl.types import Metrics, Rollout, SampleGroup
 
@@ -65,6 +68,8 @@ class RunLog:
         self._writer = ThreadPoolExecutor(1, "samples")
         self._writing: Future[None] | None = None  # the last step's samples
         self._trackers: Trackers | None = None
+        self._handlers = ExitStack()
+        self.trends: Trends | None = None
         if not leads:
             return
         self._watch = Watch(self.say)
@@ -81,7 +86,11 @@ class RunLog:
         for name, text in records.items():
             write_whole(self.folder / name, text)
         append(self.folder / METRICS, b"")
-        self._trackers = Trackers(config, start, self.console.print)
+        self._trackers = Trackers(config, start, self.say)
+        self.trends = Trends(config, self.recorded())
+        self._handlers.enter_context(also_to(self._trackers.put))
+        self._handlers.enter_context(also_to(lambda _: self._write_log()))
+        self._write_log()
         if self.console.is_interactive:
             self._live.start()
 
@@ -125,10 +134,30 @@ class RunLog:
             self.flush()
             groups = [*rollout.groups, *rollout.replaced]
             self._writing = self._writer.submit(self._step_samples, step, groups)  # else all ranks would wait
-        if step and self._live.is_started:
-            self._bars.end_step(step, metrics["time/step"], in_short(metrics))
-        elif step:
-            self.say(f"step {step}/{self._steps}  {in_short(metrics)}")
+        if step:
+            self._bars.end_step(step, metrics.get("time/step", 0.0))
+            log(printable(f"step {step}/{self._steps}  {in_short(metrics)}"), self._print_metrics)
+        self._review(step, metrics)
+
+    def _review(self, step: int, metrics: Metrics) -> None:
+        """Show the evaluation among a step's metrics, if they have one, and the alarms that begin."""
+        if "eval/prompts" in metrics:
+            when = f"after step {step}" if step else "before training"
+            log(printable(f"evaluation {when}:  {_evaluation_in_short(metrics)}"), self._print_metrics)
+        for alarm in self.trends.begun({"step": step, **metrics}) if self.trends else ():
+            self.say(alarm)
+
+    def _print_metrics(self, line: str) -> None:
+        """Print one line, or on a terminal as many as keep each metric whole."""
+        while self.console.is_interactive and (start := fitting(line, self.console.width).rstrip()) not in ("", line):
+            self.console.print(start)
+            line = "    " + line.removeprefix(start).lstrip()
+        self.console.print(line)
+
+    def _write_log(self) -> None:
+        with best_effort(), suppress(Superseded):
+            fence(unless_within=1.0)
+            write_log(self.folder)
 
     def flush(self) -> None:
         """Wait until the samples of all recorded steps are written. Raises the error if that failed."""
@@ -143,6 +172,7 @@ class RunLog:
         rows = [row | metrics if row["step"] == step else row for row in self.recorded()]
         write_whole(self.folder / METRICS, "".join(json.dumps(row) + "\n" for row in rows))
         self._publish(step, metrics)
+        self._review(step, metrics)
 
     def _publish(self, step: int, metrics: Metrics) -> None:
         if self._trackers:
@@ -200,9 +230,9 @@ class RunLog:
                 report_progress()
 
     def say(self, text: str) -> None:
-        self.console.print(text)
-        if self._trackers:
-            self._trackers.put(text)
+        """Log a message of rank 0, and print it to standard output."""
+        if self._leads:
+            log(printable(text), self.console.print)
 
     def show(self, renderable: Any) -> None:
         """Print the last thing of a run, below the progress bars."""
@@ -221,6 +251,7 @@ class RunLog:
             self._watch.close()
         if self._trackers:
             self._trackers.close(bool(failed))
+        self._handlers.close()
         if not error:
             self.flush()
 
@@ -228,6 +259,16 @@ class RunLog:
 def in_short(metrics: Metrics) -> str:
     scores = [f"{label} {metrics[name]:.3f}" for name, label in shown_scores(metrics).items()]
     return "  ".join([*scores, *(text.format(metrics[name]) for name, text in SHOWN.items() if name in metrics)])
+
+
+def _evaluation_in_short(metrics: Metrics) -> str:
+    """Return the accuracy over all sets and of each, the scores that differ from it, and the responses' length."""
+    accuracies = [name for name in metrics if re.fullmatch(r"eval/(pass|(.+/)?avg)@\d+", name)]
+    labels = {name: name.removeprefix("eval/") for name in accuracies}
+    labels |= shown_scores(metrics, "eval/score", accuracies[0] if accuracies else "")
+    results = [f"{label} {metrics[name]:.3f}" for name, label in labels.items()]
+    lengths = {"eval/response_length": "length {:.0f}", "eval/truncated": "truncated {:.2f}"}
+    return "  ".join([*results, *(text.format(metrics[name]) for name, text in lengths.items() if name in metrics)])
 
 
 def shown_scores(metrics: Metrics, mean: str = "reward/mean", accuracy: str = "reward/pass_rate") -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""What a terminal shows while a run goes on: its latest metrics, and bars with time left for steps and phases."""
+"""What a terminal shows while a run goes on: bars with time left for steps and phases."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from statistics import mean
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
-from rich.text import Text
 
 from megarl.runtime.phases import Phase, running_phases
 
@@ -20,20 +19,17 @@ class Bars:
 
     def __init__(self, done: int, steps: int) -> None:
         self._done, self._steps, self._began = done, steps, time.monotonic()
-        self._metrics = ""
         self._step_seconds: list[float] = []
         self._phase_seconds: dict[str, float] = {}  # how long each phase took last time
 
-    def end_step(self, step: int, seconds: float, metrics: str) -> None:
-        self._done, self._metrics = step, metrics
+    def end_step(self, step: int, seconds: float) -> None:
+        self._done = step
         self._step_seconds = [*self._step_seconds, seconds][-RECENT:]
 
     def end_phase(self, phase: Phase) -> None:
         self._phase_seconds[phase.name] = phase.seconds
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        if self._metrics:
-            yield Text(fitting(self._metrics, options.max_width))
         now = time.monotonic()
         table = Table.grid(Column(min_width=12), Column(), Column(justify="right", min_width=12), padding=(0, 1))
         left = (self._steps - self._done) * mean(self._step_seconds) if self._step_seconds else None

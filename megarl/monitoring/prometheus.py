@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from prometheus_client import CollectorRegistry, Gauge, start_http_server
+from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
 from megarl.types import Metrics, UserError
@@ -16,6 +16,7 @@ class Exporter:
     def __init__(self, port: int, address: str | None = None) -> None:
         """Without an `address`, listen on loopback if the run has one node, else on all interfaces."""
         self._registry, self._gauges = CollectorRegistry(), dict[str, Gauge]()
+        self.alarms = Counter("megarl_alarms", "alarms since the start or resume", registry=self._registry)
         try:
             host = address or (LOOPBACK if on_one_node() else "0.0.0.0")
             self._server, _ = start_http_server(port, host, self._registry)

@@ -119,24 +119,31 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
 
 
 class Alarm:
-    """Counts the verdicts of a step, which may be graded in several draws, and raises at most one alarm for it."""
+    """Counts the verdicts of a step, which may be graded in several draws, and raises at most one alarm for it.
+
+    While failures continue, a later step raises another only if their share has doubled.
+    """
 
     def __init__(self) -> None:
         self._steps: dict[Hashable, Counter[RewardStatus]] = {}  # the last few steps: their draws may alternate
-        self._raised: set[Hashable] = set()
+        self._raised: dict[Hashable, float] = {}  # step -> the share of failures that was last reported by then
 
     def message(self, step: Hashable, verdicts: Sequence[Verdict]) -> str | None:
         """Return one line with counts and an example if these verdicts bring the step's failures over 1%, else None."""
         if step not in self._steps and len(self._steps) == RECENT:
             oldest = next(iter(self._steps))
             del self._steps[oldest]
-            self._raised.discard(oldest)
+            self._raised.pop(oldest, None)
         statuses = self._steps.setdefault(step, Counter())
         statuses.update(verdict.status for verdict in verdicts)
         failed = [verdict for verdict in verdicts if verdict.status.failed]
         if step in self._raised or not failed or not is_alarming(statuses):
             return None
-        self._raised.add(step)
+        share = sum(count for status, count in statuses.items() if status.failed) / statuses.total()
+        reported = max(self._raised.values(), default=0.0)
+        self._raised[step] = share if share >= 2 * reported else reported
+        if share < 2 * reported:
+            return None
         counts = ", ".join(f"{n} {s}" for s, n in sorted(statuses.items()) if s.failed)
         example = failed[0]
         of = f" on {example.extracted[:EXAMPLE_CHARACTERS]!r}" if example.extracted else ""

@@ -8,6 +8,7 @@ import os
 import queue
 import shlex
 import subprocess
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import wait
 from contextlib import closing, suppress
@@ -20,12 +21,13 @@ from megarl.config import Config
 from megarl.data.prompts import stable_hash
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
 from megarl.plugins.loader import first_line
+from megarl.runtime.log import is_alarm
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
 from megarl.runtime.secrets import public
 from megarl.runtime.threads import in_thread
 from megarl.types import Metrics
 
-Event = Metrics | str | int  # a step's metrics with its number; a line of the console; last, the exit code
+Event = Metrics | str | int  # a step's metrics with its number; a message of the log; last, the exit code
 CLOSE_SECONDS = UPLOAD_SECONDS + 10  # for all trackers together, and once more for W&B's offline copy
 
 
@@ -78,21 +80,31 @@ class Trackers:
 
 def _feed_tensorboard(open_board: Callable[[], Any], events: Iterator[Event]) -> None:
     with closing(open_board()) as board:
-        for step, metrics in _steps(events):
+        for step, metrics in _steps(events, lambda step, alarm: board.add_text("alarms", _as_code(alarm), step)):
             for name, value in metrics.items():
                 board.add_scalar(name, value, step)
 
 
 def _feed_exporter(open_exporter: Callable[[], Any], events: Iterator[Event]) -> None:
     with closing(open_exporter()) as exporter:
-        for step, metrics in _steps(events):
+        for step, metrics in _steps(events, lambda step, alarm: exporter.alarms.inc()):
             exporter.update(step, metrics)
 
 
-def _steps(events: Iterator[Event]) -> Iterator[tuple[int, Metrics]]:
+def _as_code(text: str) -> str:
+    """Return Markdown that shows the text literally, since an alarm may quote a response."""
+    return textwrap.indent(textwrap.fill(text, 100), "    ")
+
+
+def _steps(events: Iterator[Event], on_alarm: Callable[[int, str], object]) -> Iterator[tuple[int, Metrics]]:
+    """Yield each step's metrics, and give each alarm to `on_alarm` with the latest step."""
+    step = 0
     for event in events:
         if isinstance(event, dict):
-            yield int(event["step"]), {name: value for name, value in event.items() if name != "step"}
+            step = int(event["step"])
+            yield step, {name: value for name, value in event.items() if name != "step"}
+        elif isinstance(event, str) and is_alarm(event):
+            on_alarm(step, event)
 
 
 class WandbFeed:

@@ -19,6 +19,7 @@ import psutil
 
 from megarl.plugins.loader import first_line
 from megarl.runtime.distributed.rank import end_with_parent
+from megarl.runtime.log import is_alarm
 from megarl.types import UserError
 
 UPLOAD_SECONDS = 20.0  # after the run's end
@@ -58,7 +59,10 @@ def _log() -> tuple[int, str]:
         if isinstance(event, dict):
             run.log(event)
         elif isinstance(event, str):
-            print(event.encode(errors="replace").decode())  # wandb captures it
+            text = event.encode(errors="replace").decode()
+            print(text)  # wandb captures it
+            if is_alarm(text):
+                run.alert(text[:60], text[:4000], "WARN")
         else:
             exit_code = event
     try:

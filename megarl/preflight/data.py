@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import subprocess
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial, wraps
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +15,11 @@ from megarl.config import Config
 from megarl.config.scores import ambiguity, penalty_decides, raw_threshold
 from megarl.config.tasks import about, naming, unused_keys
 from megarl.data.loading import Splits
-from megarl.data.problems import Problems
+from megarl.data.problems import Problem, Problems
 from megarl.data.tasks import each_task, load_tasks
 from megarl.data.tokenizer import load_tokenizer
 from megarl.models.family import read_hf_config
+from megarl.models.storage.generation import generation_settings, stop_tokens
 from megarl.plugins.loader import gives_scores, terms
 from megarl.preflight.services import impatient, unless_down
 from megarl.rewards import needs_rows
@@ -42,6 +45,8 @@ def check_data(config: Config, command: str, resume: bool = False) -> Splits:
             f"schedule.prompts_per_step={config.schedule.prompts_per_step} is more than the {len(problems['train'])} "
             f"rows of {'the tasks' if config.tasks else f'data.train={config.data.train}'}; use at most that"
         )
+    if problems.keys() >= {"train", "eval"}:
+        _check_held_out(problems)
     return problems
 
 
@@ -121,6 +126,53 @@ def check_prompts(config: Config, command: str, problems: Splits) -> None:
                 parser.check()
     for warning in dict.fromkeys(warnings):
         warn(warning)
+    _check_instruct_model(config, problems, tokenizer)
+
+
+def _check_instruct_model(config: Config, problems: Splits, tokenizer: Any) -> None:
+    """Warn if data.chat_template is left unset for a model that stops where its chat template ends a turn.
+
+    A base model may have a template too, but stops only at the end of a document.
+    """
+    from megarl.data.prompts import prompt_texts
+    from megarl.data.templates import try_render
+
+    if config.data.chat_template or "chat_template" in config.data.model_fields_set or not tokenizer.chat_template:
+        return
+    chat = [{"role": "user", "content": "1"}, {"role": "assistant", "content": "2"}]
+    rendered = try_render(config.data, tokenizer, chat, generation=False)
+    stop_ids = {tokenizer.eos_token_id, *stop_tokens(generation_settings(config.model.path))}
+    if not any(tokenizer.decode([token]) in rendered for token in stop_ids):
+        return
+    markers = [str(token) for token in tokenizer.added_tokens_decoder.values() if str(token) in rendered]
+    firsts = [members[0] for members in problems.values() if members]
+    if not any(marker in text for text in prompt_texts(config.data, firsts, tokenizer) for marker in markers):
+        warn(
+            "the model is an instruct model, but its prompts lack its chat template; set data.chat_template=true in a "
+            "new run, or data.chat_template=false to keep them",
+            "data.chat_template",
+        )
+
+
+def _check_held_out(problems: Splits) -> None:
+    """Warn if evaluation problems are training problems too. Near copies are left to megarl prepare-data."""
+    by_text = defaultdict[str, list[Problem]](list)
+    for problem in problems["eval"]:
+        by_text[problem.text.strip()].append(problem)
+    content = attrgetter("answer", "fields", "columns", "images")
+    copies = {}  # (evaluation set, id) -> the id of the training problem
+    for problem in problems["train"]:
+        for held_out in by_text.get(problem.text.strip(), ()):
+            if content(held_out) == content(problem):
+                copies[held_out.source, held_out.id] = problem.id
+    if copies:
+        (_, eval_id), train_id = next(iter(copies.items()))
+        warn(
+            f"{len(copies)} of the {len(problems['eval'])} evaluation problems are also trained on, such as {eval_id} "
+            f"as {train_id}, so their results are not held-out; evaluate on other problems, or split the data with "
+            "megarl prepare-data --eval-fraction",
+            "data.eval",
+        )
 
 
 def _check_asks_for_tags(config: Config, problems: Splits, tokenizer: Any) -> None:

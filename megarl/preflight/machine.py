@@ -113,6 +113,12 @@ def check_precision(config: Config) -> None:
             from megarl.learner.model import check_precision
 
         check_precision(config.model.precision)
+    if "precision" not in config.model.model_fields_set and usable_gpus():
+        warn(
+            "model.precision is fp32 by default, which on GPUs is several times slower and needs more memory; set "
+            "model.precision=bf16 in a new run, or model.precision=fp32 to keep it",
+            "model.precision",
+        )
     if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):
         warn(
             "model.precision=bf16: this CPU has no native bf16 matmul (AMX or AVX-512) and "

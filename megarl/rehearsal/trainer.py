@@ -87,6 +87,7 @@ class RehearsalTrainer(Trainer):
         self._meter = meter
         super().__init__(job, TrainState(), problems, WorstCaseSampler)
         self.evidence.is_kept = False
+        self.log.trends = None  # its responses are all truncated on purpose
         self.callbacks.is_trial = True
 
     @property

@@ -21,6 +21,7 @@ from megarl.rewards import Reward, parts_of, reward_named
 from megarl.rewards.messages import Load
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
+from megarl.runtime.terminal import warn_once
 from megarl.types import Prompt, RewardStatus, UserError
 from megarl.workers.background import Background
 from megarl.workers.process import Node
@@ -133,7 +134,6 @@ class RewardPool:
         # The LRU cache of verdicts, and the comparisons that workers are running. Keys are (part's name, question).
         self._cache: OrderedDict[tuple[str, Question], Verdict] = OrderedDict()
         self._pending_comparisons: dict[tuple[str, Question], asyncio.Task[Verdict]] = {}
-        self._warned_parts: set[str] = set()  # the parts whose warning has been shown
         self._workers: dict[str, Workers] = {}  # by the part's name
         self._background: Background | None = None
         self._blocking_calls: set[Future[Any]] = set()  # the calls of `grade` and `check` in progress
@@ -336,9 +336,8 @@ class RewardPool:
                 (score,) = await self._call_worker(name, Batch(group.prompt, [completion], group.state))
         except NoVerdict as failure:
             return Verdict(failure.status, None, str(failure))
-        if score.warning and name not in self._warned_parts:
-            self._warned_parts.add(name)
-            self._say(f"warning: reward {name} {score.warning}")
+        if score.warning:
+            warn_once(f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
         return self._verdict_from_score(score)
 
     async def _score_group(self, name: str, group: Group) -> dict[int, Score]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -20,6 +19,7 @@ from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import PausedEngines, WeightSync
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
 from megarl.runtime.memory import GIB
+from megarl.runtime.terminal import warn
 
 if TYPE_CHECKING:
     from megarl.learner.learner import Learner
@@ -242,9 +242,8 @@ class WakeCheck:
             free_bytes += learner_bytes
             learner_bytes = 0
         if free_bytes < self._needed:
-            print(
-                f"megarl: warning: rank {self._rank}'s GPU has {free_bytes / GIB:.1f} GiB free, and its engines need "
+            warn(
+                f"rank {self._rank}'s GPU has {free_bytes / GIB:.1f} GiB free, and its engines need "
                 f"{self._needed / GIB:.1f} to wake (the learner holds {learner_bytes / GIB:.1f}, and "
-                "NCCL more); lower rollout.gpu_memory_utilization, or use learner.offload",
-                file=sys.stderr,
+                "NCCL more); lower rollout.gpu_memory_utilization, or use learner.offload"
             )

@@ -16,6 +16,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.teacher.served import Teacher
 from megarl.runtime.cgroups import cores
+from megarl.runtime.log import is_first
 from megarl.types import RewardStatus, SampleGroup
 from megarl.workers.process import Node
 
@@ -34,7 +35,7 @@ class Task:
         )
         self.teacher = Teacher(config, self._say) if config.teacher else None
         self.only_answered = not config.learns_from_rewards and bool(CHECKED.keys() & terms(config.reward.name))
-        self._has_sampled = self._has_warned = not config.learns_from_rewards
+        self._has_sampled = not config.learns_from_rewards
         self._verdicts: list[Verdict] = []  # of the first responses
         self._texts: list[str] = []
         self._statuses: list[set[RewardStatus]] = []  # of each of their groups
@@ -52,8 +53,8 @@ class Task:
             correct_at = reward.correct_at if counts else None
             if enough and (alarm := nothing_to_reward(reward.name, self._verdicts, self._texts, correct_at)):
                 self._say(alarm)
-        if not self._has_warned and (warning := score_warning(self.config.recipe, groups)):
-            self._has_warned = True
+        warning = self.config.learns_from_rewards and score_warning(self.config.recipe, groups)
+        if warning and is_first(("scores", self)):
             self._say(warning)
 
     def close(self) -> None:

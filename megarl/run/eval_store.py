@@ -6,7 +6,7 @@ inputs.json      fingerprints of what the config only names: the model's files, 
 problems.jsonl   one line per problem, in order, with its samples and their verdicts; written a batch at a time
 eval.json        avg@k and pass@k of each set, with intervals
 lock             held by the running evaluation
-logs/            of the engines
+logs/            of the evaluation and its engines
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ from megarl.run.resume import HELD, check_is_folder, check_unclaimed, held_by, k
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole, writing
 from megarl.runtime.lease import fence
+from megarl.runtime.log import also_to, log, write_log
 from megarl.runtime.records import config_name
 from megarl.runtime.secrets import is_same_setting, public
+from megarl.runtime.storage import best_effort
+from megarl.runtime.terminal import printable
 from megarl.runtime.versions import package_versions
 from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 
@@ -113,6 +116,7 @@ class EvaluationFolder:
             self.write(config_name(self.folder), dump_config(self.config))
             self.write("versions.json", json.dumps(versions, indent=2) + "\n")
             self.write("inputs.json", json.dumps(made_from, indent=2) + "\n")
+            self._held.enter_context(also_to(lambda _: self._write_log()))
         self._total = len(prompts) * self.config.eval.samples_per_prompt
         if self.rows:
             self.say(f"{len(self.rows)} of {len(prompts)} problems are in {self.path}, resuming")
@@ -177,7 +181,11 @@ class EvaluationFolder:
         )
 
     def say(self, text: str) -> None:
-        self.console.print(text)
+        log(printable(text), self.console.print)
+
+    def _write_log(self) -> None:
+        with best_effort():
+            write_log(self.folder)
 
     def show(self, renderable: Any) -> None:
         self._stop()

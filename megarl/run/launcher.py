@@ -16,9 +16,12 @@ from megarl.run.stopping import TERMINATED, TIME_IS_UP, Stopped
 from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import LAST_WORDS, USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces, reach_ray_engines
+from megarl.runtime.log import log, unwritten, write_log
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.memory import LARGE_PAGES
 from megarl.runtime.processes import describe_exit, python_command, python_path
+from megarl.runtime.storage import best_effort
+from megarl.runtime.terminal import note, printable
 from megarl.types import UserError
 
 FOUND = "found"  # file beside the ranks' last words
@@ -46,7 +49,7 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
     gpus = usable_gpus()
     ranks = rank_count(config.learner, gpus)
     if gpus > ranks and config.learner.world_size is None:
-        print(
+        note(
             f"{ranks} ranks on {gpus} GPUs: the parallel sizes need a rank count that is a multiple of "
             f"{config.learner.fewest_ranks}"
         )
@@ -68,7 +71,8 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
     )
     with tempfile.TemporaryDirectory() as last_words:
         os.environ |= python_path() | {LAST_WORDS: last_words}
-        (Path(last_words) / FOUND).write_bytes(pickle.dumps(found))
+        (Path(last_words) / FOUND).write_bytes(pickle.dumps((found, [*unwritten])))
+        unwritten.clear()
         if config.rollout.placement == "ray":
             reach_ray_engines()
         for name, value in rank_environment(ranks, gpus, cores()).items():
@@ -90,12 +94,18 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
         why = f": {said}" if said else f" {describe_exit(code)}"
         if (attempt := last_attempt(logs.parent)) != earlier:
             note_failure(logs.parent, min(attempt, earlier + 1), LAUNCHER, f"rank {rank}{why}")
+            if rank or not said:  # else rank 0 has logged it
+                log(printable(f"error: rank {rank}{why}"), show=None)
+                with best_effort():
+                    write_log(logs.parent)
         raise RunFailed(f"rank {rank}{why}", f"; logs are in {logs}{resume}", was_killed=code < 0)
 
 
 def found_by_launch() -> Any:
-    """Return, in a rank, what `launch` was given as `found`."""
-    return pickle.loads((Path(os.environ[LAST_WORDS]) / FOUND).read_bytes())
+    """Return, in a rank, what `launch` was given as `found`. The messages of its checks join this rank's log."""
+    found, lines = pickle.loads((Path(os.environ[LAST_WORDS]) / FOUND).read_bytes())
+    unwritten.extendleft(reversed(lines))
+    return found
 
 
 def rank_count(learner: LearnerConfig, gpus: int) -> int:

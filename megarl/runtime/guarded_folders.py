@@ -19,6 +19,7 @@ from inspect import ismodule
 from pathlib import Path
 from typing import Any
 
+from megarl.runtime.log import forget_messages
 from megarl.runtime.storage import is_transient, with_retries
 from megarl.runtime.streams import lossy_output
 
@@ -46,6 +47,8 @@ def storage_policy() -> Iterator[None]:
     Blocks may be nested. When the last one ends, the standard library is as it was.
     """
     global _blocks
+    if not _blocks:
+        forget_messages()
     _blocks += 1
     try:
         install()

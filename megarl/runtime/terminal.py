@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from functools import cache
 from typing import Literal
 
 from megarl._compat.arguments import also_verdict
+from megarl.runtime.log import is_first, log
 
 # C0 and C1 controls except tab and newline, and the marks that reorder text.
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
@@ -54,9 +52,10 @@ def warn(message: str, key: str = "") -> None:
     _report(Finding(message, "warning", key=key))
 
 
-@cache
-def warn_once(message: str, key: str = "") -> None:
-    warn(message, key)
+def warn_once(message: str, key: str = "", topic: Hashable = None) -> None:
+    """Warn, unless this command has already given the message, or another one on the same `topic`."""
+    if is_first(topic or (message, key)):
+        warn(message, key)
 
 
 def note(message: str, key: str = "") -> None:
@@ -77,5 +76,4 @@ def _report(finding: Finding) -> None:
     if _collecting:
         _collecting[-1].append(finding)
     else:
-        with suppress(OSError):
-            print(f"megarl: {finding}", file=sys.stderr, flush=True)
+        log(str(finding))

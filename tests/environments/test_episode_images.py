@@ -278,9 +278,9 @@ def test_an_mcp_servers_images_are_seen_or_the_user_is_told(here):
 
 
 @pytest.mark.full
-def test_no_image_of_an_episode_goes_unseen_without_a_word(here):
+def test_no_image_of_an_episode_goes_unseen_without_a_word(here, capsys):
     played = Played(here, {"name": "kit:blind"})
-    assert played.responses[0].images == () and "none of the row's images" in played.said[0]
+    assert played.responses[0].images == () and "none of the row's images" in capsys.readouterr().err
     policy = in_turns(call("look", {"form": "pillow"}))
     for environment in ({"name": "kit:cut"}, {"tools": ["kit:look"]}):
         (response,) = Played(here, environment, policy, [{"question": "1?"}], images=False).responses

@@ -294,4 +294,4 @@ def test_the_user_is_told_if_grammars_leave_little_to_train(here, monkeypatch, c
 
     monkeypatch.setattr(ScriptedPool, "_response", forced)
     play(config_in(here, {"tools": "kit:blocks"}), here, lambda _: answer("1"))
-    assert "grammars force over 90%" in capsys.readouterr().out
+    assert "grammars force over 90%" in capsys.readouterr().err

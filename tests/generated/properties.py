@@ -10,8 +10,11 @@ from documented_metrics import undocumented
 from small_runs import gone, metrics_of, processes_of, rows_of
 
 from megarl.config import Config
+from megarl.monitoring.alarm_rules import RULES
 
 WITH_CONCURRENT_TURNS = ("user_code:branching", "user_code:rewarding")  # the order in which they finish counts
+# A random model rarely answers, let alone correctly; in a long run, the alarms about that are right.
+OF_THE_POLICY = ("reward/no_answer", "response/truncated", "groups/mixed", "updates/skipped", "reward/part/.+")
 
 
 @dataclass
@@ -56,7 +59,9 @@ def is_a_refusal(done, folder):
 def is_healthy(run):
     if run.on_gpus and " on cuda" not in run.printed:
         yield "its ranks were not on GPUs"
-    yield from (line for line in run.printed.splitlines() if re.search("alarm|Traceback|damaged|restart", line))
+    expected = [rule.means for rule in RULES if rule.metric in OF_THE_POLICY]
+    lines = (line for line in run.printed.splitlines() if not any(means in line for means in expected))
+    yield from (line for line in lines if re.search("alarm|Traceback|damaged|restart", line))
     for row in rows_of(run.folder / "metrics.jsonl"):
         for name in ("alarms/spikes", "reward/alarm", "updates/refused", "engines/restarts"):
             if row.get(name):

@@ -24,9 +24,9 @@ def drawn(bars, encoding="utf-8"):
 def test_steps_have_a_time_left_however_long_each_takes():
     bars = Bars(40, 100)
     assert "40/100" in drawn(bars)["step"] and "left" not in drawn(bars)["step"]
-    bars.end_step(41, 500.0, "pass 0.5")
-    bars.end_step(42, 700.0, "pass 0.6")
-    assert drawn(bars)["step"].endswith("about 9 h 40 min left") and drawn(bars)["pass"] == "pass 0.6"
+    bars.end_step(41, 500.0)
+    bars.end_step(42, 700.0)
+    assert drawn(bars)["step"].endswith("about 9 h 40 min left")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
@@ -55,14 +55,23 @@ def test_a_phase_without_a_count_is_expected_to_take_as_long_as_last_time():
 
 
 @pytest.mark.parametrize(("terminal", "has_bars"), [("xterm", True), ("dumb", False)])
-def test_a_run_has_bars_where_they_can_be_redrawn_else_lines(tmp_path, monkeypatch, capsys, terminal, has_bars):
+def test_a_run_has_bars_where_they_can_be_redrawn_and_always_lines(tmp_path, monkeypatch, capsys, terminal, has_bars):
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("TERM", terminal)
     monkeypatch.setenv("COLUMNS", "80")
     with RunLog(load_config("quickstart", [f"run.dir={tmp_path}"]), leads=True) as log:
         log.step(1, {"reward/pass_rate": 0.5, "time/step": 600.0})
     shown = capsys.readouterr().out
-    assert ("about 16 h 30 min left" in shown, "step 1/100  pass 0.500" in shown) == (has_bars, not has_bars)
+    assert ("about 16 h 30 min left" in shown) == has_bars and "step 1/100  pass 0.500  600.0 s\n" in shown
+
+
+def test_a_narrow_terminal_gets_every_metric_whole(tmp_path, monkeypatch, capsys):
+    for name, value in {"TTY_COMPATIBLE": "1", "TERM": "xterm", "COLUMNS": "30"}.items():
+        monkeypatch.setenv(name, value)
+    with RunLog(load_config("quickstart", [f"run.dir={tmp_path}"]), leads=True) as log:
+        log.step(1, {"reward/pass_rate": 0.5, "policy/entropy": 0.25, "optim/grad_norm": 1.0, "time/step": 6.0})
+    shown = capsys.readouterr().out
+    assert all(line in shown for line in ("step 1/100  pass 0.500\n", "    entropy 0.250  grad 1.00\n", "    6.0 s\n"))
 
 
 def test_a_terminal_gets_whole_metrics_as_many_as_fit():

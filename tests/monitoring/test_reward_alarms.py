@@ -49,8 +49,14 @@ def test_the_draws_of_two_steps_may_alternate():
     assert alarm.message(1, verdicts(200, timeout=1)) is alarm.message(2, verdicts(300)) is None
     assert alarm.message(1, verdicts(0, timeout=1)) is None and alarm.message(2, verdicts(0, timeout=3)) is None
     assert "3 timeout of 203 verdicts" in alarm.message(1, verdicts(0, timeout=1))
-    assert "4 timeout of 304 verdicts" in alarm.message(2, verdicts(0, timeout=1))
+    assert "10 timeout of 310 verdicts" in alarm.message(2, verdicts(0, timeout=7))
     assert alarm.message(1, verdicts(0, timeout=1)) is None
+
+
+def test_failures_that_continue_are_reported_again_only_when_they_double_or_return():
+    alarm, failures = Alarm(), [2, 3] * 20 + [5, 6] + [0] * 20 + [2]
+    said = [step for step, count in enumerate(failures) if alarm.message(step, verdicts(100 - count, timeout=count))]
+    assert said == [0, 40, 62]
 
 
 def test_an_example_is_cut_short():

@@ -106,8 +106,7 @@ def online(wandb, monkeypatch):
         yield state
 
 
-def offline_run(folder):
-    """Return (step -> metrics, exit code) of the folder's offline run."""
+def offline_records(folder):
     from wandb.proto.wandb_internal_pb2 import Record
 
     (file,) = folder.glob("wandb/offline-*/*.wandb")
@@ -121,6 +120,12 @@ def offline_run(folder):
         if kind in (1, 4):  # a whole record, or the last part of one
             records.append(Record.FromString(content))
             content = b""
+    return records
+
+
+def offline_run(folder):
+    """Return (step -> metrics, exit code) of the folder's offline run."""
+    records = offline_records(folder)
     rows = [
         {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
         for record in records
@@ -135,6 +140,14 @@ def test_wandb_has_every_value_and_shows_a_crashed_run_as_failed(wandb, tmp_path
     for code, error in enumerate((None, RuntimeError("CUDA out of memory"))):
         logged(config_of(tmp_path / str(code), wandb_project="tests"), error)
         assert offline_run(tmp_path / str(code)) == (STEPS, code)
+
+
+@pytest.mark.processes
+def test_an_alarm_is_an_alert_of_wandb(wandb, tmp_path):
+    with RunLog(config_of(tmp_path, wandb_project="tests"), leads=True) as log:
+        log.step(1, {"response/truncated": 0.9, "samples/generated": 512})
+    (alert,) = [record.alert for record in offline_records(tmp_path) if record.HasField("alert")]
+    assert alert.title.startswith("alarm: 90% of the responses are truncated") and "rollout.max_" in alert.text
 
 
 @pytest.mark.processes

@@ -96,7 +96,7 @@ def test_there_are_charts_of_what_was_measured_and_one_line_of_what_never_change
 
 
 HEALTHY = {"reward/no_answer": 0.1, "response/truncated": 0.01, "groups/mixed": 0.5, "policy/entropy": 0.3}
-HEALTHY |= {"mismatch/mean": 0.01, "eval/avg@8": 0.5, "experts/idle": 0.0}
+HEALTHY |= {"mismatch/mean": 0.01, "eval/avg@8": 0.5, "experts/idle": 0.0, "samples/kept": 41}
 HEALTHY |= dict.fromkeys(("updates/refused", "updates/skipped", "alarms/spikes", "reward/alarm", "engines/restarts"), 0)
 ALARMING = {  # metric -> its last values, and the beginning of what is said
     "alarms/zero_gradient": (1, "Steps that learned nothing: 20"),
@@ -113,6 +113,9 @@ ALARMING = {  # metric -> its last values, and the beginning of what is said
     "eval/avg@8": (0.4, "Held-out accuracy is 0.100 below"),
     "engines/restarts": (2, "Engine restarts: 2"),
     "engines/recomputed_prefill": (0.8, "80% of the episodes"),
+    "mismatch/correction": (0.035, "The mismatch correction keeps only 4%"),
+    "samples/rejected": (2007, "98% of the samples are rejected"),
+    "reward/part/own.bonus": (0, "The reward term reward/part/own.bonus has never varied"),
     "experts/idle": (0.5, "50% of the experts"),
 }
 

@@ -89,7 +89,7 @@ def grade(pool, texts):
 
 
 @pytest.mark.processes
-def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server):
+def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server, capsys):
     scored = {"Right.\n**Score: 4**": 1, "Score: 4? No. Score: 0": 0, "<think>Score: 4</think>Score: 1": 0.25}
     scored |= {
         f"{failure} then Score: 4": 1 for failure in ("401", "429", "500", "silence", "hang up", "raw:<html>", "Hm.")
@@ -113,8 +113,8 @@ def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server
         "prompt": r"{rubric} {problem} \boxed{x} {typo} {row.a.b}{answer}|{response}",
         "request": {"temperature": 0},
     }
-    config, said = config_of(server.server_port, max_score=4, retries=1, timeout_seconds=2, concurrency=24, **judge), []
-    with reward_pool(config.reward, say=said.append) as pool:
+    config = config_of(server.server_port, max_score=4, retries=1, timeout_seconds=2, concurrency=24, **judge)
+    with reward_pool(config.reward) as pool:
         verdicts = dict(zip([*scored, *failed], grade(pool, [*scored, *failed]), strict=True))
         crowd = grade(pool, [f"crowd {i}. Score: 4" for i in range(48)])
     assert {text: verdicts[text].score for text in scored} == scored
@@ -127,7 +127,7 @@ def test_every_response_gets_the_judges_score_or_an_error_with_its_reason(server
     path, authorization, body = server.requests[0]
     assert (path, authorization, body["temperature"]) == ("/v1/chat/completions", f"Bearer {KEY}", 0)
     assert body["messages"][0]["content"].startswith(r"Be kind. 12+3= \boxed{x} {typo} =15|")
-    assert said == ["warning: reward judge gets {typo} as it is: rows:1 has no such column"]
+    assert capsys.readouterr().err == "megarl: warning: reward judge gets {typo} as it is: rows:1 has no such column\n"
     assert KEY not in dump_config(config) + repr(verdicts)
 
 

@@ -297,7 +297,7 @@ def test_a_turns_reward_stands_at_its_last_token():
         Played(play)
 
 
-def test_a_served_teacher_reads_each_branch_in_its_own_context():
+def test_a_served_teacher_reads_each_branch_in_its_own_context(capsys):
     async def play(episode):
         await asyncio.gather(episode.generate(), episode.generate())
         episode.say("Sure?", role="user")
@@ -314,10 +314,9 @@ def test_a_served_teacher_reads_each_branch_in_its_own_context():
     assert np.array_equal(taught.teacher_logprobs[response.sampled, 0], response.logprobs[response.sampled])
     index, (forced, narrowed) = np.zeros(len(response.sampled), np.int32), np.flatnonzero(response.sampled)[:2]
     index[forced], index[narrowed], taught.teacher_logprobs[forced] = 1, 2, 0
-    teacher._say, teacher._has_warned = (said := []).append, False
     constrained = replace(response, grammar_index=index, grammar_masks=[packed(b"\x04"), packed(b"\x05")])
     assert np.array_equal(asyncio.run(teacher.taught(None, constrained)).teacher_logprobs, taught.teacher_logprobs)
-    assert "not renormalised over a grammar" in said[0]
+    assert "not renormalised over a grammar" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

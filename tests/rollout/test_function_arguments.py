@@ -10,16 +10,10 @@ from test_selection import config_of, folder, function, prompt, rollout_of, samp
 from megarl.algorithms import Recipe, loss
 from megarl.algorithms.trial import check_own
 from megarl.config import dump_config, load_config
-from megarl.plugins.calls import warn_once
 from megarl.plugins.state import ReadOnly
 from megarl.preflight.functions import try_functions
 from megarl.rollout.selection import credit_step
 from megarl.types import UserError
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_warnings():
-    warn_once.cache_clear()
 
 
 def advantages_of(config):

@@ -17,7 +17,6 @@ import json
 import math
 import re
 import secrets
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
@@ -59,7 +58,7 @@ from megarl.runtime.outputs import publish, remove_own
 from megarl.runtime.phases import phase, report_progress
 from megarl.runtime.shared import catch_up, listing
 from megarl.runtime.storage import read_bytes
-from megarl.runtime.terminal import note
+from megarl.runtime.terminal import note, warn
 from megarl.types import UserError
 
 T = TypeVar("T")
@@ -150,10 +149,7 @@ class CheckpointStore:
         if self.format == PER_RANK or not any(self.mesh.gather(memory_left() < self._gathering_bytes)):
             return self.format
         if self.mesh.rank == 0:
-            print(
-                f"megarl: too little host memory is left to gather a checkpoint, so it is saved as {PER_RANK}",
-                file=sys.stderr,
-            )
+            note(f"too little host memory is left to gather a checkpoint, so it is saved as {PER_RANK}")
         return PER_RANK
 
     def _sharded_state(self, model: Trainable | Stage, folder: Path, format: Format) -> dict[str, Any]:
@@ -297,10 +293,9 @@ class CheckpointStore:
         for name, model in models.items():
             misplaced = _on_all_ranks(self.mesh, lambda: _restore(model, path, name))  # noqa: B023, called at once
             if (keys := sorted({key for of_rank in misplaced for key in of_rank})) and self.mesh.rank == 0:
-                print(
-                    f"megarl: warning: in {_folder_of(name, path)}, the optimizer's state of {', '.join(keys[:3])}"
-                    f"{', ...' * (len(keys) > 3)} doesn't match the weights; their moments start again at zero",
-                    file=sys.stderr,
+                warn(
+                    f"in {_folder_of(name, path)}, the optimizer's state of {', '.join(keys[:3])}"
+                    f"{', ...' * (len(keys) > 3)} doesn't match the weights; their moments start again at zero"
                 )
         return json.loads(read_bytes(path / "state.json"))
 

@@ -29,6 +29,7 @@ from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import Process, snapshot, start_process, wait_for_servers
 from megarl.rollout.multi_turn.processes import check_environment as check_environment
 from megarl.runtime.cgroups import cores
+from megarl.runtime.terminal import warn_once
 from megarl.services.waits import note_wait
 from megarl.types import Prompt, ServiceDown, UserError
 from megarl.workers.failures import FailureCause, WorkerDied
@@ -70,7 +71,6 @@ class Episodes:
         self.log_path = log_dir / "environment.log"
         self._say = say
         self._has_reported_death = False
-        self._logged_warnings: set[str] = set()
         self._files = snapshot(config)
         self._episode_numbers = itertools.count()
         self._parser = Parser(config, reader, log_dir / "parser.log")
@@ -259,9 +259,7 @@ class Episodes:
 
     def _warn_once(self, warning: str) -> None:
         """Log a warning about the environment, unless the same warning has been logged before."""
-        if warning not in self._logged_warnings:
-            self._logged_warnings.add(warning)
-            self._say(f"warning: {self.config.environment.setting}: {warning}")
+        warn_once(f"{self.config.environment.setting}: {warning}")
 
     @asynccontextmanager
     async def _acquire_process(self, attempt: int) -> AsyncIterator[Process]:

@@ -23,6 +23,7 @@ from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.teacher.client import Question
 from megarl.runtime.cgroups import cores
 from megarl.runtime.secrets import public
+from megarl.runtime.terminal import warn_once
 from megarl.services.policy import CHECK_MINUTES
 from megarl.types import RewardStatus, ServiceDown, UserError
 from megarl.workers.background import Background
@@ -37,7 +38,6 @@ class Teacher:
     def __init__(self, config: Config, say: Callable[[str], object] = print) -> None:
         teacher, self._top_k = config.teacher, config.recipe.kl_top_k or 0
         assert teacher
-        self._say, self._has_warned = say, False
         times = CPU_SECONDS, SILENT_SECONDS
         limits = Limits(worker_count(cores()), False, teacher.concurrency, *times, MEMORY_BYTES, 1 << 60)
         load = Load("teacher", teacher.model_dump(), MEMORY_BYTES, "megarl.rollout.teacher.client")
@@ -49,10 +49,9 @@ class Teacher:
         if response.grammar_masks and taught.teacher_logprobs is not None:
             forced = np.array([False, *map(is_forced, response.grammar_masks)])[response.grammar_index]
             taught.teacher_logprobs[forced, 0] = 0  # within the grammar, the teacher has no other choice either
-            if not (self._top_k or self._has_warned):
-                self._has_warned = True
-                self._say(
-                    "warning: a served teacher's log-probs are not renormalised over a grammar, which overstates the "
+            if not self._top_k:
+                warn_once(
+                    "a served teacher's log-probs are not renormalised over a grammar, which overstates the "
                     "KL of constrained tokens; use recipe.kl_top_k, or model.reference"
                 )
         return taught

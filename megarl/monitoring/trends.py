@@ -1,0 +1,90 @@
+"""Applies the table's rules to a running job after each step, and reports an alarm when it begins."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from megarl.config import Config
+from megarl.monitoring.alarm_rules import RULES, WINDOW, alarms
+from megarl.monitoring.pass_at_k import estimate, mean_estimate
+from megarl.types import Metrics
+
+_ENOUGH_SAMPLES = 256  # with so many, a share is judged before WINDOW steps have passed
+_OF_EVENTS = [rule for rule in RULES if rule.counts_events and not rule.is_reported_at_once]
+_OF_LEVELS = [rule for rule in RULES if not rule.counts_events]
+
+
+class _Steps:
+    """Recorded steps, as the rules read them."""
+
+    def __init__(self, settings: dict[str, Any], rows: Iterable[Metrics]) -> None:
+        self.settings, self.rows, self._names = settings, list[Metrics](), set[str]()
+        for row in rows:
+            self.add(row)
+
+    def add(self, row: Metrics) -> None:
+        self.rows.append({name: value for name, value in row.items() if math.isfinite(value)})
+        self._names.update(self.rows[-1])
+
+    def measured(self, pattern: str) -> list[str]:
+        return sorted(filter(re.compile(pattern).fullmatch, self._names))
+
+
+class Trends:
+    """An alarm that has been absent for WINDOW steps is reported again when it returns, as is one after a resume."""
+
+    def __init__(self, config: Config, recorded: Iterable[Metrics] = ()) -> None:
+        sections = config.model_dump(include={"recipe", "schedule"})
+        settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
+        self._run, self._folder = _Steps(settings, recorded), Path(config.run.dir)
+        self._resumed_rows = len(self._run.rows)
+        self._last_seen: dict[str, float] = {}  # metric -> the latest step at which its alarm held
+
+    def begun(self, row: Metrics) -> Iterator[str]:
+        """Record a step's metrics, and yield a line for each alarm that begins with it."""
+        self._run.add(row)
+        for alarm in self._alarms():
+            is_new = row["step"] - self._last_seen.get(alarm["metric"], -math.inf) > WINDOW
+            self._last_seen[alarm["metric"]] = row["step"]
+            if is_new:
+                yield f"alarm: {alarm['says']}. {alarm['means']} {alarm['try']}"
+
+    def _alarms(self) -> list[dict[str, str]]:
+        run = self._run
+        latest = run.rows[max(self._resumed_rows, len(run.rows) - WINDOW) :]
+        events = alarms(_Steps(run.settings, latest), _OF_EVENTS)
+        steps = [row for row in run.rows[: WINDOW + 1] if row["step"]]
+        if len(steps) < WINDOW and sum(row.get("samples/generated", 0) for row in steps) < _ENOUGH_SAMPLES:
+            return events
+        levels = alarms(run, _OF_LEVELS)
+        for metric in (alarm["metric"] for alarm in levels if alarm["metric"].startswith("eval/")):
+            evaluations = [row for row in run.rows if metric in row]
+            for evaluation in (max(evaluations, key=lambda row: row[metric]), evaluations[-1]):
+                self._add_interval(evaluation, metric)
+            levels = alarms(run, _OF_LEVELS)
+        return events + levels
+
+    def _add_interval(self, evaluation: Metrics, metric: str) -> None:
+        """Add the 95% interval of avg@k, which tells a fall from chance, if the evaluation's samples can be read."""
+        if f"{metric}/low" in evaluation:
+            return
+        evaluation[f"{metric}/low"] = evaluation[f"{metric}/high"] = evaluation[metric]
+        correct = defaultdict[str, Counter[str]](Counter)  # set -> problem -> its correct samples
+        file = self._folder / f"samples/eval_{int(evaluation['step']):06d}.jsonl"
+        with suppress(OSError, ValueError, KeyError), file.open(encoding="utf-8") as lines:
+            ungraded = set()  # sets without a notion of correctness
+            for sample in map(json.loads, lines):
+                correct[sample["set"]][sample["prompt_id"]] += sample["status"] == "correct"
+                if sample["status"] == "scored":
+                    ungraded.add(sample["set"])
+            k = int(metric.rpartition("@")[2])
+            sets = [estimate([*counts.values()], k, 1) for name, counts in correct.items() if name not in ungraded]
+            if sets and (interval := mean_estimate(sets).over_problems):
+                evaluation[f"{metric}/low"], evaluation[f"{metric}/high"] = interval
