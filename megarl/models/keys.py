@@ -67,6 +67,12 @@ SILENT = {
     "unsloth_version",
     "use_flash_attention_2",
     "use_flash_attn",
+    # transformers 4.52 to 4.57 copy these into the configuration of Qwen2.5-VL's text model.
+    "image_token_id",
+    "video_token_id",
+    "vision_end_token_id",
+    "vision_start_token_id",
+    "vision_token_id",
 }
 FIXED: dict[str, tuple[Any, ...]] = {
     "attention_dropout": (0, None),
@@ -168,17 +174,28 @@ class Family:
         return list(parameters.values()) if self.rope_per_layer_type else [parameters]
 
 
-def check_keys(config: Mapping[str, Any], family: Family) -> None:
-    """Raises UserError for a key of a config.json that isn't understood, or has a value that isn't."""
+def check_keys(config: Mapping[str, Any], family: Family, nested_unknown: Mapping[str, Any] | None = None) -> None:
+    """Raises UserError for the keys of a config.json that aren't understood, or for a value that isn't.
+
+    `nested_unknown`: the unknown keys of a nested configuration, which are listed with these.
+    """
     check_values(config, family)
-    known = READ | _silent() | _fixed_of(family).keys() | {*family.read, *family.silent}
-    for key, value in config.items():
-        if key not in known and not key.startswith("_"):
-            raise UserError(
-                f"config.json: {key}={_shown(value)} is an unknown key for a {family.model_type} model; "
-                "remove it if it doesn't change what the model computes"
-            )
+    if unknown := unknown_keys(config, family) | dict(nested_unknown or {}):
+        raise UserError(
+            f"config.json: {_are_unknown(unknown)} for a {family.model_type} model; "
+            "remove what doesn't change the model's outputs"
+        )
     _check_rope_spelling(config)
+
+
+def unknown_keys(config: Mapping[str, Any], family: Family) -> dict[str, Any]:
+    known = READ | _silent() | _fixed_of(family).keys() | {*family.read, *family.silent}
+    return {key: value for key, value in config.items() if key not in known and not key.startswith("_")}
+
+
+def _are_unknown(keys: Mapping[str, Any]) -> str:
+    listed = ", ".join(f"{key}={_shown(value)}" for key, value in keys.items())
+    return f"{listed} is an unknown key" if len(keys) == 1 else f"{listed} are unknown keys"
 
 
 def check_values(config: Mapping[str, Any], family: Family) -> None:
@@ -201,15 +218,18 @@ def check_rope(parameters: Mapping[str, Any], family: Family) -> None:
         _refuse(family, "rope_type", kind, kinds.keys() - {"yarn"})
     if kind not in list(kinds):  # a list, for the value may not be hashable
         _refuse(family, "rope_type", kind, kinds)
+    unknown = {}
     for key, value in parameters.items():
         if key in kinds[kind]:
             if not isinstance(value, int | float) or not 0 < value < float("inf"):
                 raise UserError(f"config.json: {key}={_shown(value)} of rope_type {kind} is not a number above 0")
         elif key not in ("rope_type", "type", *family.read) and value not in (None, 1):
-            instead = f"understood: {', '.join(sorted(kinds[kind]))}"
-            if key == "attn_factor":  # in DeepSeek-R1-0528-Qwen3-8B
-                instead = 'if it undoes yarn\'s own factor, write "attention_factor": 1 in its place'
-            raise UserError(f"config.json: {key}={_shown(value)} is an unknown key for rope_type {kind}; {instead}")
+            unknown[key] = value
+    if unknown:
+        instead = f"understood: {', '.join(sorted(kinds[kind]))}"
+        if [*unknown] == ["attn_factor"]:  # in DeepSeek-R1-0528-Qwen3-8B
+            instead = 'if it undoes yarn\'s own factor, write "attention_factor": 1 in its place'
+        raise UserError(f"config.json: {_are_unknown(unknown)} for rope_type {kind}; {instead}")
 
 
 def check_sizes(hf_config: Any, keys: Collection[str] = SIZES) -> None:
@@ -223,8 +243,9 @@ def check_sizes(hf_config: Any, keys: Collection[str] = SIZES) -> None:
 def _check_rope_spelling(config: Mapping[str, Any]) -> None:
     """Raises UserError if the old and new names of a value disagree: readers differ in which they prefer."""
     nested = config.get("rope_scaling") or config.get("rope_parameters") or {}
+    theta = {"rope_theta": config["rope_theta"]} if "rope_theta" in config else {}  # transformers 4 keeps it apart
     for old, new, ours, theirs in (
-        ("rope_scaling", "rope_parameters", nested, config.get("rope_parameters") or nested),
+        ("rope_scaling", "rope_parameters", theta | nested, theta | (config.get("rope_parameters") or nested)),
         ("rope_theta", "rope_parameters", config.get("rope_theta"), nested.get("rope_theta")),
         ("type", "rope_type", nested.get("type"), nested.get("rope_type")),
     ):

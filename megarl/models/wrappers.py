@@ -15,12 +15,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megarl.models.keys import READ, Family, check_keys
+from megarl.models.keys import READ, Family, check_keys, unknown_keys
 from megarl.runtime.files import read_json
 from megarl.types import UserError
 
 TEXT, TIE = "text_config", "tie_word_embeddings"
 IN_MEMORY = "model.language_model."  # the decoder in transformers' multimodal classes, as adapters must name it
+_ROPE_KEYS = ("rope_theta", "rope_parameters", "rope_scaling")
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")  # the outer values overrule the text model's
 # transformers warns of the padding token of its own default Idefics3Config, which it builds to compare others with.
 logging.getLogger("transformers.configuration_utils").addFilter(lambda said: "31999), got 128002" not in str(said.msg))
@@ -80,10 +81,14 @@ class Wrapper:
         if TEXT not in keys:  # all others are checked as the text model's
             return
         inner = {*READ, *family.read} - {"architectures", "model_type", "transformers_weights", TIE}
-        for key in sorted(inner & keys.keys()):
-            if keys[key] != self._text(keys).get(key, getattr(text_config, key, None)):
+        text = self._text(keys)
+        text_rope = _rope_values({"rope_parameters": text_config.rope_parameters}) | _rope_values(text)
+        for key in sorted(inner & keys.keys() - {"vocab_size"}):  # resizing the embeddings leaves the outer one stale
+            restates_rope = key in _ROPE_KEYS and _rope_values({key: keys[key]}).items() <= text_rope.items()
+            if not restates_rope and keys[key] != text.get(key, getattr(text_config, key, None)):
                 raise UserError(f"config.json: {key} has no effect outside {TEXT}; move it there, or remove it")
-        check_keys(keys, Family(self.model_type, self.architecture, silent=(*self._outer_keys(), *inner)))
+        unknown = {f"{TEXT}.{key}": value for key, value in unknown_keys(self.text_keys(keys), family).items()}
+        check_keys(keys, Family(self.model_type, self.architecture, silent=(*self._outer_keys(), *inner)), unknown)
 
     def _outer_keys(self) -> set[str]:
         """Return the keys that only the multimodal model has."""
@@ -99,6 +104,17 @@ class Wrapper:
         if not isinstance(text := keys.get(TEXT), dict):
             raise UserError(f"a {keys.get('model_type')} model needs {TEXT}, an object with the text model's keys")
         return text
+
+
+def _rope_values(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the rotary parameters among these keys, however a release of transformers has spelled them."""
+    values: dict[str, Any] = {}
+    for key in _ROPE_KEYS:
+        if keys.get(key) is not None:
+            values |= keys[key] if isinstance(keys[key], dict) else {key: keys[key]}
+    if "type" in values:
+        values.setdefault("rope_type", values.pop("type"))
+    return values | {"rope_type": "default"} if values.get("rope_type") == "mrope" else values
 
 
 def _without_mrope(config_class: str, text: dict[str, Any], defaults: tuple[str, ...] = ()) -> dict[str, Any]:
@@ -213,7 +229,6 @@ WRAPPERS = {
             decoder="model.",
             head="lm_head.",
             carried=("visual",),
-            silent=("vision_token_id",),
             encoder=("visual",),
             has_mrope=True,
             as_family=partial(_without_mrope, "Qwen2_5_VLTextConfig", defaults=("rms_norm_eps",)),

@@ -23,6 +23,12 @@ if TYPE_CHECKING:
 
 MAMBA, ATTENTION, MLP, EXPERTS = "M*-E"  # as in hybrid_override_pattern
 MAMBA_KEYS = ("mamba_num_heads", "mamba_head_dim", "n_groups", "ssm_state_size", "conv_kernel")
+# Megatron's names for sizes, as in Nemotron Nano v2 -> the keys that transformers and vLLM read
+_RESTATED = {
+    "mamba_num_groups": "n_groups",
+    "mamba_state_dim": "ssm_state_size",
+    "num_query_groups": "num_key_value_heads",
+}
 EXPERT_KEYS = (
     "moe_intermediate_size",
     "moe_latent_size",
@@ -213,6 +219,9 @@ def _check(hf_config: Any) -> None:
         )
     if getattr(hf_config, "attention_head_dim", hf_config.head_dim) != hf_config.head_dim:
         raise UserError("config.json: transformers ignores attention_head_dim; name it head_dim")
+    for alias, key in _RESTATED.items():
+        if getattr(hf_config, alias, None) not in (None, getattr(hf_config, key)):
+            raise UserError(f"config.json: {alias} and {key} differ, and only {key} is read; keep one value, as {key}")
     if EXPERTS in hf_config.hybrid_override_pattern and hf_config.num_experts_per_tok < 2:
         raise UserError(
             "config.json: Megatron wouldn't normalise the weight of num_experts_per_tok=1; only 2 or more is supported"
@@ -242,6 +251,7 @@ FAMILY = Family(
     read=(
         *MAMBA_KEYS,
         *EXPERT_KEYS,
+        *_RESTATED,
         "attention_head_dim",
         "hybrid_override_pattern",
         "layer_norm_epsilon",
