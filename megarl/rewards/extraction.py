@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from megarl.rewards.reasoning import with_think_tags
+
 _BRACE_OR_BOX = re.compile(r"\\(?:boxed|fbox)\s*\{|\\.|[{}]", re.DOTALL)
 # Between the boxes of one answer: a joining word or sign, perhaps with delimiters, spacing and a short `x_1 =`.
 _JOINING = (
@@ -90,7 +92,7 @@ def lenient_answer(text: str) -> str | None:
     boxed = boxed_answer(text)
     if boxed is not None:
         return boxed
-    tail = text[-TAIL:]
+    tail = with_think_tags(text[-TAIL:])
     found = list(_EXPRESSION.finditer(tail))
     for anchor, reach in _ANCHORS:
         for match in reversed(list(anchor.finditer(tail))):

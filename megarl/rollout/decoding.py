@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,19 +12,25 @@ from megarl.config import Config
 from megarl.data.image_processor import image_processor
 from megarl.data.turn_frame import closing_tokens, ends_of_turn, frame
 from megarl.rewards import Reward, parts_of
+from megarl.rewards.reasoning import OPENINGS
 from megarl.types import UserError
 
 LONG = 256  # tokens, below which taking the GIL again would cost more than decoding them
+_CLOSING_TAG = re.compile(r"</[\w:]+>|<\w+\|>|\[/\w+\]")
+_OPEN_REASONING = re.compile(rf"(?:{'|'.join(map(re.escape, OPENINGS))})\s*\Z")
+_TAG_TOKENS = 32  # enough for such a tag, even if each byte is a token
 
 
 class Reader:
-    """Decodes responses. A text begins with what the prompt has already written of the response (a `<think>`). It keeps
-    special tokens, except for padding and those that end the turn."""
+    """Decodes responses. A text begins with the tag that its prompt has left open (a `<think>`), and never with a block
+    that the prompt has closed. It keeps special tokens, except for padding and those that end the turn."""
 
     def __init__(self, config: Config, tokenizer: Any) -> None:
         from transformers import TokenizersBackend
 
-        self.tokenizer, self.opened = tokenizer, frame(config.data, tokenizer).opened
+        self.tokenizer, self._has_chat_template = tokenizer, config.data.chat_template
+        self._prefilled = frame(config.data, tokenizer).opened
+        self.opened = _CLOSING_TAG.split(self._prefilled)[-1].lstrip()  # by a plain question
         self.closing = closing_tokens(config.data, tokenizer)  # a base model's files may not list it as an end
         self.ends = ends_of_turn(config.data, config.model.path, tokenizer)
         self._hidden = {tokenizer.pad_token_id, *self.ends}
@@ -33,9 +40,34 @@ class Reader:
         data = config.data
         self.processor = image_processor(tokenizer.name_or_path, data.image_processor) if data.images else None
 
-    def read(self, responses: Iterable[Iterable[int]]) -> list[str]:
-        """Holds the GIL only briefly: beside it, rank 0's main thread launches kernels."""
-        return [self.opened + self._decode(self._shown(response)) for response in responses]
+    def read(self, responses: Iterable[Iterable[int]], prompts: Iterable[np.ndarray] | None = None) -> list[str]:
+        """Return the text of each response to its prompt, or without `prompts` to a plain question.
+
+        Holds the GIL only briefly: beside it, rank 0's main thread launches kernels.
+        """
+        if prompts is None:
+            return [self.opened + self.text_of(response) for response in responses]
+        pairs = zip(prompts, responses, strict=True)
+        return [self.opening(prompt) + self.text_of(response) for prompt, response in pairs]
+
+    def opening(self, context: Sequence[int] | np.ndarray, is_prompt: bool = True) -> str:
+        """Return the tag that is open at the end of a prompt, or of the context of an episode's later turn.
+
+        A chat template may decide that by the messages: after a tool's result, or for a switch such as /no_think.
+        """
+        if self.opened and is_prompt and not self._has_chat_template:
+            return self.opened
+        tail = self._decode([*map(int, context[-len(self.opened.encode()) - _TAG_TOKENS :])])
+        if self.opened and "".join(tail.split()).endswith("".join(self.opened.split())):
+            return self.opened
+        tag = _OPEN_REASONING.search(tail)
+        return tag[0] if tag else ""
+
+    def continuation(self, text: str, prompt: np.ndarray) -> str:
+        """Return a whole response without the beginning that its prompt has already written."""
+        opening = self.opening(prompt)
+        beginnings = (opening, opening.strip()) if opening else (self._prefilled,)
+        return next((text.removeprefix(start) for start in beginnings if text.startswith(start)), text)
 
     def _shown(self, response: Iterable[int]) -> list[int]:
         ids = response if isinstance(response, np.ndarray) else np.fromiter(response, np.int64)
@@ -52,7 +84,11 @@ class Reader:
 
     def text_of(self, token_ids: Iterable[int]) -> str:
         """Decode a part of a response, without what the prompt has already written."""
-        return self.read([token_ids])[0].removeprefix(self.opened)
+        return self._decode(self._shown(token_ids))
+
+    def is_empty(self, token_ids: Iterable[int]) -> bool:
+        """Return whether a turn has nothing but its end."""
+        return all(token in self._hidden for token in token_ids)
 
     def check(self, config: Config) -> None:
         """Raises UserError if no response can be right, because even the reward's own examples aren't read as right."""

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 
+import numpy as np
+
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState
 from megarl.rollout.decoding import Reader
@@ -74,9 +76,9 @@ class Grading:
 
     def _decode_and_submit(self, batch: list[tuple[int, Response]]) -> None:
         """Decode a batch of (place, response) pairs, submit each for grading, and store its text and future verdict."""
-        texts = self._reader.read([response.token_ids for _, response in batch])
-        for text, (place, response) in zip(texts, batch, strict=True):
+        for place, response in batch:
             group = self._groups[place // self._group_size]
+            (text,) = self._reader.read([response.token_ids], [_prompt_ids(group.prompt, response)])
             self._submitted[place] = text, self._submit(group, place, response, text)
 
     def _submit(self, group: Group, place: int, response: Response, text: str) -> Future[Verdict]:
@@ -93,8 +95,10 @@ class Grading:
         if response.failure is None and response.score is None and is_gradable:
             completion = Completion(text, response.truncated, response.token_ids)
             if response.sampled is not None:  # grade only the policy's last turn: an environment's words are no answer
-                last_turn_text = _judged(self._reader, response)
+                last_turn_text = _judged(self._reader, response, group.prompt.token_ids)
                 completion = replace(completion, text=last_turn_text, whole=text, messages=response.messages or ())
+            if not self._rewards.grade_truncated and self._reader.is_empty(response.token_ids[response.last_turn]):
+                completion = replace(completion, text="")  # it gets no answer's score, whatever the prompt has opened
             return self._rewards.submit(group, place, completion)
         if response.failure is not None:
             verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure))
@@ -107,19 +111,23 @@ class Grading:
         return verdict
 
 
-def _judged(reader: Reader, response: Response) -> str:
+def _judged(reader: Reader, response: Response, prompt_ids: Sequence[int] | np.ndarray = ()) -> str:
     """Return the text that the reward grades in an episode: the policy's last turn.
 
-    If the prompt or the preceding message has already written the turn's opening (a `<think>`), the text includes it.
+    If the prompt or the preceding message has left a tag open (a `<think>`), the text begins with it.
     """
     turn = response.last_turn
-    preceding_ids = response.token_ids[: turn.start]
-    if response.parents is not None and response.context_ids is not None:
-        preceding_ids = response.context_ids[response.path_to(turn.start)[:-1]]
-    elif response.context_ids is not None and not turn.start:  # a request may have switched thinking off
-        preceding_ids = response.context_ids[: -len(response.token_ids)]
-    turn_text = reader.text_of(response.token_ids[turn])
-    preceding_text = reader.text_of(preceding_ids)
-    if len(preceding_ids) == 0 or preceding_text.endswith(reader.opened):
-        return reader.opened + turn_text
-    return turn_text
+    if response.context_ids is None:
+        context = np.concatenate([np.asarray(prompt_ids, np.int32), response.token_ids[: turn.start]])
+    elif response.parents is None:
+        context = response.context_ids[: turn.start - len(response.token_ids)]
+    else:
+        context = response.context_ids[response.path_to(turn.start)[:-1]]
+    return reader.opening(context, is_prompt=not turn.start) + reader.text_of(response.token_ids[turn])
+
+
+def _prompt_ids(prompt: Prompt, response: Response) -> np.ndarray:
+    """Return the prompt that the policy has read: an episode may have replaced the row's."""
+    if response.context_ids is None:
+        return prompt.token_ids
+    return response.context_ids[: -len(response.token_ids)]

@@ -18,12 +18,13 @@ from megarl.algorithms.custom import custom_function
 from megarl.config import Config
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts
-from megarl.data.turn_frame import frame, response_end
+from megarl.data.turn_frame import response_end
 from megarl.models.family import read_hf_config
 from megarl.plugins.arguments import OF_CALLBACKS
 from megarl.plugins.calls import UserFunction, warn_once, with_metrics
 from megarl.plugins.loader import number_of
 from megarl.plugins.state import States
+from megarl.rollout.decoding import Reader
 from megarl.rollout.draw import gather_or_cancel
 from megarl.rollout.engines.messages import Response
 from megarl.rollout.selection import graded_copy, sample_arguments
@@ -70,7 +71,7 @@ class GroupHook:
         self.max_added = config.max_added
         self._function = custom_function(config.recipe, "group_hook")
         self._ends = {name: response_end(task.data, tokenizer) for name, task in self._tasks.items()}
-        self._openings = {name: frame(task.data, tokenizer).opened for name, task in self._tasks.items()}
+        self._readers = {name: Reader(task, tokenizer) for name, task in self._tasks.items()}
         self._vocabulary = read_hf_config(config.model.path).vocab_size  # a policy may sample padding
         self._unreviewed = defaultdict[str, list[tuple[Prompt, Sample]]](list)  # graded given responses, by task
         self._warned_tasks: set[str] = set()
@@ -179,7 +180,7 @@ class GroupHook:
 
     def _response(self, prompt: Prompt, given: Given, step: int) -> Response:
         if isinstance(given.response, str):
-            text = given.response.removeprefix(self._openings[prompt.task])  # which the prompt ends with
+            text = self._readers[prompt.task].continuation(given.response, prompt.token_ids)
             tokens = np.array([*self._tokenizer(text, add_special_tokens=False)["input_ids"], self._ends[prompt.task]])
         else:
             tokens = np.asarray(given.response)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from megarl.rewards.math.reference import reference_answer
+from megarl.rewards.reasoning import with_think_tags
 
 _DELIMITED = re.compile(r"(?<!\\)\$.*(?<!\\)\$|(?<!\\)\\[(\[]|\\boxed", re.DOTALL)
 _INTEGER = re.compile(r"-?(?:0|[1-9][0-9]{0,30})")
@@ -29,7 +30,7 @@ def verdict(response: str, reference: str) -> bool:
 
     is_bare = not _DELIMITED.search(reference) and reference_answer(reference) == reference.strip()
     gold = parse(rf"\boxed{{{reference}}}" if is_bare else reference, parsing_timeout=None)
-    return bool(verify(gold, parse(response, parsing_timeout=None), timeout_seconds=None))
+    return bool(verify(gold, parse(with_think_tags(response), parsing_timeout=None), timeout_seconds=None))
 
 
 def verl_verdict(response: str, reference: str) -> bool:
@@ -40,7 +41,7 @@ def verl_verdict(response: str, reference: str) -> bool:
     from math_verify import ExprExtractionConfig, LatexExtractionConfig, parse, verify
 
     gold = parse(rf"\boxed{{{reference}}}", [LatexExtractionConfig()], parsing_timeout=None)
-    given = parse(response, [ExprExtractionConfig(), LatexExtractionConfig()], parsing_timeout=None)
+    given = parse(with_think_tags(response), [ExprExtractionConfig(), LatexExtractionConfig()], parsing_timeout=None)
     # Each has an expression and then its text. The library still compares the texts after a timeout; a worker can't.
     return bool(verify(gold[::-1], given[::-1], timeout_seconds=None))
 

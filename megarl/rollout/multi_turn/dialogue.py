@@ -59,6 +59,7 @@ class Dialogue:
         self._is_plain = False  # whether the last of them was said without a role
         self._calls: list[Turn] = []  # of the policy's last turn, if it was parsed
         self._number = self._routes_from = 0  # of the last request
+        self._opening = ""  # the tag that its context has left open
         self._since = 0.0  # when the last turn, or the last tool result after it, arrived
 
     @property
@@ -167,13 +168,16 @@ class Dialogue:
         self._number, self._routes_from, tree.requests = tree.requests, tree.routed(self._tip), tree.requests + 1
         seed = stable_hash(tree.request.seed, self._number)
         context, codes = tree.context(self._tip), tree.codes
-        return Request(codes.tokens(context), seed, tree.request.step, self._routes_from, codes.images(context))
+        prompt_ids = codes.tokens(context)
+        self._opening = self._reader.opening(prompt_ids, is_prompt=len(context) == self._prompt)
+        return Request(prompt_ids, seed, tree.request.step, self._routes_from, codes.images(context))
 
     def hear(self, turn: Response) -> str:
         """Add the policy's turn, and return its text."""
         message = {"role": "assistant", "content": self._reader.text_of(turn.token_ids)}
         after = self.last.index if self.last else None
         self.last = self.tree.add(self._tip, turn, self._routes_from, after, self._given, message)
+        self.last.opening = self._opening
         self._tip = Tip(len(self.tree.read) - 1, self._tip.depth + len(turn.token_ids))
         self._calls, self._given, self._repeats, self._since = [], [], False, time.monotonic()
         return message["content"]
@@ -196,6 +200,9 @@ class Dialogue:
         message: Turn = {"role": "assistant", "content": parsed.content or (None if self._calls else "")}
         message |= {"reasoning_content": parsed.reasoning} if parsed.reasoning else {}
         calls = {"tool_calls": calls_of({"tool_calls": self._calls})} if self._calls else {}  # arguments as in TRL
+        content = (parsed.content or "").strip()
+        if parsed.reasoning or not content or not self.last.message["content"].lstrip().startswith(content):
+            self.last.opening = ""  # a parser has taken the reasoning out of the content
         self.last.message = message | {"content": parsed.content or ""} | calls
         return message | ({"tool_calls": self._calls} if self._calls else {})
 
