@@ -15,13 +15,24 @@ import numpy as np
 from megarl.config import Config, DataConfig
 from megarl.data.conversations import Turn
 from megarl.data.image_processor import image_processor
+from megarl.data.notation import Notation
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import Split, load_problems, load_prompts
-from megarl.data.templates import ANSWER, Unwritable, calls_of, chat_of, check_written, reasoning_of, render, shape_of
+from megarl.data.templates import (
+    ANSWER,
+    Unwritable,
+    calls_of,
+    chat_of,
+    check_written,
+    reasoning_of,
+    render,
+    shape_of,
+    try_render,
+)
 from megarl.data.token_counts import TokenCounter, is_overlong
 from megarl.data.turn_frame import closing_tokens, frame, role_tokens
 from megarl.plugins.images import images_of
-from megarl.rewards.reasoning import ENDS, TAG
+from megarl.rewards.reasoning import ENDS, OPENINGS, TAG
 from megarl.runtime.files import read_json
 from megarl.types import Image, Prompt, UserError
 
@@ -29,10 +40,15 @@ Parts = tuple[np.ndarray, ...]  # a sequence as i32 arrays: context, target, and
 Row = Problem | Prompt
 
 STATE = {"targets": "template"}  # in a checkpoint's state.json, unless the run trains on content and EOS
+REWRITES = {"messages": "rewritten"}  # likewise, unless the run gives the template its messages as they are
 MARK = "7megarl3"  # placeholder for the message before the assistant's
 LOST_REASONING = "the reasoning is not trained on, as the template doesn't write it; put it into `content` to keep it"
 LOST_TEXT = "the text beside a tool call is not trained on, as the chat template doesn't write it"
 OTHER_START = "the rendered answer doesn't begin with {!r}, which the chat template writes before generation"
+_THINKING_OFF = "reasoning is trained under a prompt that turns thinking off; set data.chat_template_kwargs.{}=true"
+_THINKING_ON = "; give every turn reasoning, or set data.chat_template_kwargs.{}=false"
+_PLAIN_TAGS = "think tags are trained as plain text; close them, and use a chat template that writes reasoning_content"
+_NOT_REWRITTEN = "think tags or tool results aren't in the model's notation, as when this run began; start another run"
 
 
 class Sequences(list[Parts]):
@@ -94,8 +110,9 @@ class Rendered(NamedTuple):
 class TemplateTargets(Targets):
     """With a chat template: the rendered conversation, up to the token that ends the assistant's turn."""
 
-    def __init__(self, data: DataConfig, tokenizer: Any) -> None:
+    def __init__(self, data: DataConfig, tokenizer: Any, rewrites: bool = True) -> None:
         super().__init__(data, tokenizer)
+        self._notation, self._rewrites = Notation(data, tokenizer), rewrites
         self._role_tokens = role_tokens(data, tokenizer)
         self._closing = set() if self._role_tokens else closing_tokens(data, tokenizer)  # ends that are rendered
         self._checked: set[tuple[Any, ...]] = set()
@@ -152,11 +169,20 @@ class TemplateTargets(Targets):
 
     def _turns(self, row: Row) -> list[Rendered]:
         prompt = chat_of(self._data, row.text, row.turns, row.fields, row.images)
-        chat = [*prompt, *(row.reply or [{"role": "assistant", "content": row.answer}])]
+        written = [*prompt, *(row.reply or [{"role": "assistant", "content": row.answer}])]
+        chat = rewritten = self._notation.rewritten(written)
+        if self._rewrites:
+            prompt = self._notation.rewritten(prompt)
+        else:
+            chat = written
         first = len(prompt)
         if self._data.assistant_turns == "all":  # but not a greeting that answers nothing
             first = next(i for i, turn in enumerate(prompt) if turn["role"] not in ("system", "assistant"))
-        return [self._turn(row, chat[:i], chat[i]) for i in range(first, len(chat)) if chat[i]["role"] == "assistant"]
+        turns = [self._turn(row, chat[:i], chat[i]) for i in range(first, len(chat)) if chat[i]["role"] == "assistant"]
+        text_of = partial(try_render, self._data, self._tokenizer, generation=False)
+        if chat != rewritten and text_of(chat) != text_of(rewritten):
+            turns[-1].losses.add(_NOT_REWRITTEN)
+        return turns
 
     def _turn(self, row: Row, history: list[Turn], turn: Turn) -> Rendered:
         if (shape := shape_of([*history, turn], row.tools)) not in self._checked:
@@ -174,7 +200,10 @@ class TemplateTargets(Targets):
             if content.startswith(self._opened.strip()) and not _ends_reasoning(self._opened):
                 content = self._opened + content.removeprefix(self._opened.strip()).lstrip("\n")
             context, target, skipped = self._split(row, history, turn | {"content": ANSWER}, content)
-        losses = {OTHER_START.format(skipped)} if skipped.strip() else set()
+        losses = self._mode_warnings(skipped, "".join([*thoughts, reasoning_of(turn)]))
+        has_think_tags = content.lstrip().startswith("<think>") or "</think>" in content and "<think>" not in content
+        if has_think_tags and self._notation.has_channel and self._rewrites:
+            losses.add(_PLAIN_TAGS)
         written = context[-len(self._opened) - 1 :] + target if skipped else target  # the cut may lie within a word
         if not _has(written, [*thoughts, reasoning_of(turn)]):
             losses.add(LOST_REASONING)
@@ -187,6 +216,14 @@ class TemplateTargets(Targets):
             losses.add(LOST_TEXT)
         next_role = "tool" if calls_of(turn) else "user"
         return Rendered(context, target.rstrip() if self._closing else target, next_role, losses, images_of(history))
+
+    def _mode_warnings(self, skipped: str, reasoning: str) -> set[str]:
+        """Return a warning if a turn isn't trained as it will be generated. `skipped`: as `_split` returns it."""
+        switch = self._notation.switch
+        if reasoning.strip() and self._notation.is_thinking_off:
+            return {_THINKING_OFF.format(switch)}
+        advice = _THINKING_ON.format(switch) if switch and skipped.strip().endswith(OPENINGS) else ""
+        return {OTHER_START.format(skipped) + advice} if skipped.strip() else set()
 
     def _split(self, row: Row, history: list[Turn], turn: Turn, content: str = "") -> tuple[str, str, str]:
         """Return context, target, and the end of the generation prompt that the rendered conversation lacks.
@@ -209,7 +246,8 @@ class TemplateTargets(Targets):
         header, rest = (text.partition(MARK)[2] for text in both([*history[:-1], history[-1] | {"content": MARK}]))
         if not rest or not whole.endswith(rest[len(commonprefix([header, rest])) :]):
             header, rest = prompt, whole
-        shared = len(commonprefix([header, rest]))
+        common = commonprefix([header, rest])
+        shared = len(common if common == header else re.sub(r"<[^<>\s]*\Z", "", common))  # never within a tag
         target, skipped = rest[shared:], header[shared:]
         context = whole.removesuffix(target)
         said = [message["content"].strip() for message in history if message["role"] != "assistant"]
@@ -218,8 +256,8 @@ class TemplateTargets(Targets):
         return context, target, skipped
 
 
-def targets_for(data: DataConfig, tokenizer: Any) -> Targets:
-    return (TemplateTargets if data.chat_template else Targets)(data, tokenizer)
+def targets_for(data: DataConfig, tokenizer: Any, rewrites: bool = True) -> Targets:
+    return TemplateTargets(data, tokenizer, rewrites) if data.chat_template else Targets(data, tokenizer)
 
 
 def _ends_reasoning(text: str) -> bool:
@@ -241,6 +279,11 @@ def is_legacy(checkpoint: Path | None) -> bool:
     return checkpoint is not None and "targets" not in read_json(checkpoint / "state.json")
 
 
+def rewrites_messages(checkpoint: Path | None) -> bool:
+    """Return whether a checkpoint's run, or a new one, puts reasoning and tool results into the model's notation."""
+    return checkpoint is None or read_json(checkpoint / "state.json").items() >= REWRITES.items()
+
+
 def text_only(problems: Problems) -> Problems:
     """Return the problems as a legacy run has read them."""
     return Problems(replace(problem, tools=(), reply=()) for problem in problems)
@@ -257,12 +300,15 @@ class Demonstrations:
         split: Split = "train",
         *,
         legacy: bool = False,
+        rewrites: bool = True,
     ) -> None:
-        self._config, self._targets = config, (Targets if legacy else targets_for)(config.data, tokenizer)
+        self._config = config
+        self._targets = Targets(config.data, tokenizer) if legacy else targets_for(config.data, tokenizer, rewrites)
         limit = config.rollout.max_response_tokens
         problems = text_only(problems) if legacy and problems else problems
         problems = load_problems(config.data, split) if problems is None else problems
-        rule, setting = (config.model.path, limit, legacy), "data.train" if split == "train" else "data.validation"
+        rule = config.model.path, limit, legacy, rewrites
+        setting = "data.train" if split == "train" else "data.validation"
         fits = partial(self._targets.fits, limit=limit)
         self.prompts = load_prompts(config.data, split, tokenizer, problems, fits, known_as=rule, setting=setting)
         noted = "losses", rule, config.data.model_dump_json()  # by `fits`, which isn't called a second time

@@ -194,15 +194,16 @@ def _check_asks_for_tags(config: Config, problems: Splits, tokenizer: Any) -> No
 
 def check_lengths(config: Config, command: str, problems: Splits) -> None:
     """Check that the token limits leave enough of every set. The problems remember which of them fit."""
-    from megarl.data.demonstrations import Demonstrations, is_legacy
+    from megarl.data.demonstrations import Demonstrations, is_legacy, rewrites_messages
     from megarl.data.prompts import checked_prompts
     from megarl.models.storage.find_checkpoint import latest_checkpoint
 
     tokenizer, folder = load_tokenizer(config.model.path), Path(config.run.dir)
     for split, members in problems.items():
         if command == "sft":
-            if not is_legacy(latest_checkpoint(folder / "checkpoints")):  # else it has passed this at its start
-                Demonstrations(config, tokenizer, members, split)
+            checkpoint = latest_checkpoint(folder / "checkpoints")
+            if not is_legacy(checkpoint):  # else it has passed this at its start
+                Demonstrations(config, tokenizer, members, split, rewrites=rewrites_messages(checkpoint))
             if split == "train" and config.schedule.skip_prompts:
                 warn("schedule.skip_prompts is ignored: it acts only in megarl train", "schedule.skip_prompts")
             continue

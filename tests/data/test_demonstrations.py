@@ -1,6 +1,7 @@
 """What sft trains on, under each family's chat template."""
 
 import json
+import re
 
 import pytest
 from chat_templates import EMPTY_CHANNEL, TEMPLATES, families, tokenizer_for
@@ -8,7 +9,7 @@ from odd_tokenizers import CHATML, byte_level
 
 from megarl.batch import build_demonstration_batch
 from megarl.config.sections import Config, DataConfig, ModelConfig, RolloutConfig, ScheduleConfig
-from megarl.data.demonstrations import Demonstrations
+from megarl.data.demonstrations import REWRITES, STATE, Demonstrations, rewrites_messages
 from megarl.data.problems import Problem
 from megarl.data.prompt_checks import check_prompts
 from megarl.data.prompts import load_problems
@@ -38,7 +39,7 @@ class Rows:
     def __init__(self, folder):
         self.file = folder / "rows.jsonl"
 
-    def __call__(self, tokenizer, *chats, tools=None, limit=1000, legacy=False, **data):
+    def __call__(self, tokenizer, *chats, tools=None, limit=1000, legacy=False, rewrites=True, **data):
         rows = [{"messages": chat} | ({"tools": tools} if tools else {}) for chat in chats]
         self.file.write_text("".join(json.dumps(row) + "\n" for row in rows))
         keys = {"prompt_key": "messages", "answer_key": "messages", "chat_template": True, "max_prompt_tokens": 4000}
@@ -53,7 +54,7 @@ class Rows:
         self.told = (
             [] if legacy else check_prompts(config.data, problems, tokenizer, len(tokenizer), with_responses=True)
         )
-        self.demonstrations = Demonstrations(config, tokenizer, problems, legacy=legacy)
+        self.demonstrations = Demonstrations(config, tokenizer, problems, legacy=legacy, rewrites=rewrites)
         self.sequences, self.warnings = self.demonstrations.at_step(0), self.demonstrations.warnings
         return [[tokenizer.decode(part) for part in parts] for parts in self.sequences]
 
@@ -111,8 +112,11 @@ def test_reasoning_is_trained_on_or_its_loss_is_reported_by_row(read, family, ma
 def test_think_tags_are_trained_on_in_the_last_turn_and_accepted_in_earlier_ones(read, family, make):
     chat = [ASKED, said("<think>\nsum up\n</think>\n\n13"), AGAIN, said("<think>\ndouble\n</think>\n\n26")]
     ((context, target),) = read(tokenizer := make(), chat)
-    assert "double" in target and target.count("</think>") == 1 and "13" in context
-    assert bool(read.warnings) == (EMPTY_CHANNEL in rendered(tokenizer, [ASKED], add_generation_prompt=True))
+    field = {"gemma4": "reasoning_content", "gpt_oss": "thinking"}.get(family)  # these have a notation of their own
+    assert "double" in target and target.count("</think>") == (0 if field else 1) and "13" in context
+    assert bool(read.warnings) == (family == "gemma4")  # whose thinking is off by default
+    if field:
+        chat[1::2] = said("13", **{field: "sum up"}), said("26", **{field: "double"})
     if family == "r1_distill":  # whose template would strip it
         assert context == rendered(tokenizer, chat[:-1], add_generation_prompt=True)
         assert target.startswith("double\n</think>\n\n26")
@@ -258,3 +262,78 @@ def test_a_run_that_an_older_version_began_keeps_its_targets(read):
     chat = [ASKED, said("Well.", tool_calls=[CALL], reasoning_content="Hm.")]
     found = read(tokenizer_for(TEMPLATES["qwen3"]), chat, tools=TOOLS, legacy=True)
     assert found == [["<|im_start|>user\nWhat is 6 + 7?<|im_end|>\n<|im_start|>assistant\n", "Well.</s>"]]
+
+
+THINKS = {"chat_template_kwargs": {"enable_thinking": True}, "assistant_turns": "all", "tools": TOOLS}
+
+
+@families("gemma4", "gpt_oss", "qwen3", "qwen3_5", "glm4_5", "nemotron")
+@pytest.mark.parametrize("layout", ["<think>\n{}\n</think>\n", "{}\n</think>\n", "<|channel>thought\n{}\n<channel|>"])
+def test_tagged_reasoning_is_trained_as_the_reasoning_field_is(read, family, make, layout):
+    tokenizer = make()
+    options = THINKS if "enable_thinking" in tokenizer.chat_template else THINKS | {"chat_template_kwargs": {}}
+    tagged = [said(layout.format("Why"), tool_calls=[CALL]), RESULT, said(layout.format("So") + "13")]
+    fields = [said("", tool_calls=[CALL], reasoning_content="Why"), RESULT, said("13", reasoning_content="So")]
+    expected = read(tokenizer, [ASKED, *fields], **options)
+    found = read(tokenizer, [ASKED, *tagged], **options)
+    if family == "nemotron" and layout.startswith("<think>"):  # its template writes these with their own line breaks
+        found, expected = (str(sequences).replace("\\n", "") for sequences in (found, expected))
+    assert found == expected and not read.warnings
+
+
+@families("gemma4", "qwen3", "qwen3_5", "nemotron")
+@pytest.mark.parametrize("answer", [said("13", reasoning_content="Why"), said("<think>\nWhy\n</think>\n\n13")])
+def test_reasoning_under_a_prompt_without_thinking_gets_a_warning_that_names_the_setting(read, family, make, answer):
+    read(tokenizer := make(), [ASKED, answer], chat_template_kwargs={"enable_thinking": False})
+    for (warning,) in (read.warnings, read.told):
+        assert warning.endswith("set data.chat_template_kwargs.enable_thinking=true")
+    read(tokenizer, [ASKED, answer], chat_template_kwargs={"enable_thinking": True})
+    assert not read.warnings
+
+
+@families("gemma4")
+def test_a_turn_without_the_reasoning_that_its_prompt_opens_gets_a_warning_that_names_the_setting(read, family, make):
+    chat = [ASKED, said("", tool_calls=[CALL]), RESULT, said("<b>13</b>")]
+    found = read(tokenizer := make(), chat, **THINKS)
+    assert found[-1][-1] == "<b>13</b><turn|>" and len(read.warnings) == 1
+    assert "'<|channel>thought\\n'" in read.warnings[0] and read.warnings[0].endswith("enable_thinking=false")
+    read(tokenizer, chat, **THINKS | {"chat_template_kwargs": {"enable_thinking": False}})
+    assert not read.warnings
+
+
+@families("gemma4")
+@pytest.mark.parametrize("call_ids", [(None, None), ("a", "a"), ("a", "b")])
+@pytest.mark.parametrize("names", [{}, {"name": "g"}])
+def test_results_without_ids_are_paired_with_their_calls_by_name_or_in_order(read, family, make, call_ids, names):
+    calls = [{"id": id, "function": {"name": name, "arguments": {}}} for id, name in zip(call_ids, "fg", strict=True)]
+    results = [{"role": "tool", "content": "first"} | names, {"role": "tool", "content": "second"}]
+    ((context, _),) = read(make(), [ASKED, said("", tool_calls=calls), *results, said("13")])
+    assert re.findall(r"response:(\w+)\{value:\W*(\w+)", context) == [
+        *zip("gf" if names else "fg", ("first", "second"), strict=True)
+    ]
+
+
+@families("gemma4", "qwen3", "nemotron")
+def test_results_within_the_assistants_message_are_read_and_not_trained_on(read, family, make):
+    within = said("13", tool_calls=[CALL], tool_responses=[{"name": "add", "response": {"sum": "thirteen"}}])
+    apart = [said("", tool_calls=[CALL]), RESULT | {"content": '{"sum": "thirteen"}'}, said("13")]
+    expected = read(tokenizer := make(), [ASKED, *apart], tools=TOOLS, assistant_turns="all")
+    assert read(tokenizer, [ASKED, within], tools=TOOLS) == expected and "thirteen" in "".join(expected[-1][::2])
+
+
+def test_a_run_that_began_with_its_messages_as_they_are_keeps_them_with_a_warning(read, tmp_path):
+    tokenizer = tokenizer_for(TEMPLATES["gemma4"])
+    ((_, target),) = read(tokenizer, [ASKED, said("<think>Why</think>13")], rewrites=False, **THINKS)
+    assert target == "<think>Why</think>13<turn|>" and "as when this run began" in read.warnings[0]
+    for state, rewrites in ((STATE, False), (STATE | REWRITES, True)):
+        (tmp_path / "state.json").write_text(json.dumps(state))
+        assert rewrites_messages(tmp_path) == rewrites and rewrites_messages(None)
+
+
+def test_think_tags_that_cannot_be_put_into_the_models_notation_get_a_warning(read):
+    without_field = TEMPLATES["gemma4"].replace("m.reasoning_content", "m.other")
+    for template, answer in ((without_field, "<think>Why</think>13"), (TEMPLATES["gemma4"], "<think>Why")):
+        read(tokenizer_for(template), [ASKED, said(answer)], **THINKS)
+        assert len(read.warnings) == 1 and "think tags are trained as plain text" in read.warnings[0]
+    ((_, target),) = read(tokenizer_for(TEMPLATES["gemma4"]), [ASKED, said("Use <think> and </think>.")], **THINKS)
+    assert target == "Use <think> and </think>.<turn|>" and not read.warnings
