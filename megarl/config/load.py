@@ -5,6 +5,7 @@ config = load_config("configs/quickstart.yaml", ["recipe=grpo", "optim.lr=2e-4"]
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import deepcopy
@@ -22,7 +23,7 @@ from megarl.config.engine_count import engine_count, is_auto
 from megarl.config.mistakes import ELSEWHERE as ELSEWHERE
 from megarl.config.mistakes import validated as validated
 from megarl.config.old_defaults import ENGINE_LAYOUT, keep_engine_layout, old_values, with_old_defaults
-from megarl.config.overrides import apply_overrides, keep_texts
+from megarl.config.overrides import NAME_HASH, apply_overrides, keep_texts
 from megarl.config.published import SETTINGS, published_values
 from megarl.config.sections import DEFAULT_RECIPE, Config, RunConfig
 from megarl.config.shipped import find_config
@@ -49,6 +50,8 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     if folder and isinstance(run, dict) and realpath(expanduser(str(run.get("dir")))) != realpath(folder):
         run["dir"] = str(folder)
     apply_overrides(values, overrides or [])
+    if not folder or any(override.startswith("run.dir=") for override in overrides or []):
+        _warn_of_other_recipe(values)
     keep_engine_layout(values, old_values(path), overrides or [])
     for folder in (folders := run_folders(values)):
         guard(folder)
@@ -63,6 +66,28 @@ def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
     for begun in map(_begun_with, folders):
         keep_texts(values, overrides or [], begun)
     return parse_as_begun(values, folders)
+
+
+def _warn_of_other_recipe(values: dict[str, Any]) -> None:
+    """Warn if a recorded recipe's name was edited to an unknown one. Earlier releases recorded no NAME_HASH: there,
+    warn if the fields resemble another built-in recipe more than that of the name."""
+    fields = values.get("recipe")
+    if not isinstance(fields, dict) or fields.get("base") != "none":
+        return
+    name = str(fields.get("name"))
+    if name not in RECIPES and _is_renamed(fields):
+        words = f"recipe.name={name} only renames the recipe that this config spells out{nearest(name, RECIPES)}"
+        warn_for_job([f"{words} (if a new name is all that you want, remove the line {NAME_HASH})"])
+    if name not in RECIPES or NAME_HASH in fields:
+        return
+    given = Recipe().model_dump() | fields
+
+    def differences(recipe: str) -> int:
+        return sum(given[key] != value for key, value in RECIPES[recipe].model_dump(exclude={"name"}).items())
+
+    if differences(closest := min(RECIPES, key=differences)) < differences(name):
+        words = f"with base: none, recipe.name={name} is only a label, and the fields are closer to those of {closest}"
+        warn_for_job([f"{words}; to train {name}, add recipe={name}"])
 
 
 def run_folders(values: dict[str, Any]) -> list[Path]:
@@ -165,8 +190,17 @@ def _parse(values: dict[str, Any]) -> tuple[Config, list[str]]:
 def dump_config(config: Config) -> str:
     """Return the complete configuration as YAML, which `load_config` reads back to an equal Config."""
     values = config.model_dump(mode="json")
-    values["recipe"]["base"] = "none"
+    values["recipe"] |= {"base": "none", NAME_HASH: _name_hash(config.recipe.name)}
     return yaml12.dump(values | {KEY: FORMAT_VERSION})
+
+
+def _is_renamed(recipe: dict[str, Any]) -> bool:
+    return NAME_HASH in recipe and recipe[NAME_HASH] != _name_hash(recipe.get("name"))
+
+
+def _name_hash(name: object) -> str:
+    """Unlike a second copy of the name, this survives replacing the name throughout a file."""
+    return hashlib.sha256(str(name).encode()).hexdigest()[:8]
 
 
 def read_yaml(path: str | Path, expected: str) -> dict[str, Any]:
@@ -207,6 +241,12 @@ def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:
         raise UserError(f"recipe: expected a name or fields, got {value!r}; names: {', '.join(RECIPES)}")
     fields = dict(fields)
     base = fields.pop("base", fields.get("name"))
+    if base == "none" and _is_renamed(fields) and (name := str(fields.get("name"))) in RECIPES:
+        raise UserError(
+            f"recipe.name={name} was edited, but the other fields still spell out the earlier recipe; to train {name}, "
+            f"add recipe={name}, or to keep these fields, remove the line {NAME_HASH}"
+        )
+    fields.pop(NAME_HASH, None)
     if base == "none":
         return base, fields
     if base is None:
@@ -216,6 +256,6 @@ def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:
             f"recipe={base!r} is unknown{nearest(str(base), RECIPES)}; recipes: {', '.join(RECIPES)} "
             "(for a recipe of your own: recipe={name: ..., base: none or a recipe, fields})"
         )
-    if (name := fields.get("name", base)) in RECIPES and name != base:
-        raise UserError(f"recipe: {name} is a built-in recipe, but base={base}; give yours a name of its own")
+    if (own := fields.get("name", base)) in RECIPES and own != base:
+        raise UserError(f"recipe: {own} is a built-in recipe, but base={base}; give yours a name of its own")
     return base, fields

@@ -26,6 +26,7 @@ from megarl.runtime.distributed.rank import warn_for_job
 from megarl.runtime.secrets import public
 from megarl.types import UserError
 
+NAME_HASH = "name_hash"  # in a recorded recipe: shows whether its name was edited
 LENGTHS = {"steps": "epochs", "epochs": "steps"}  # an override of one key of `run` replaces the other
 
 
@@ -89,6 +90,8 @@ def _apply(values: dict[str, Any], override: str, model: type[BaseModel]) -> Non
         node = child
     if key == "recipe.name" and text in RECIPES and "base" in node:
         raise UserError(f"override '{override}' would rename the recipe that this config spells out; use recipe={text}")
+    if key == "recipe.name":
+        node.pop(NAME_HASH, None)
     try:
         value = _read(text, declared(model, [*parents, last]))
     except yaml12.InvalidYAML:

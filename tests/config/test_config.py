@@ -243,6 +243,24 @@ def test_a_recipe_without_a_known_base_is_refused_with_the_known_ones(tmp_path, 
     assert all(name in message for name in RECIPES) and "base" in message
 
 
+def test_an_edited_name_in_a_recorded_config_does_not_train_the_old_recipe_unnoticed(tmp_path, capsys):
+    recorded, copy = dump_config(load(tmp_path, "recipe: {name: grpo, clip_high: 0.3}")), tmp_path / "copy.yaml"
+    copy.write_text(recorded.replace("grpo", "raft_pp"))
+    with pytest.raises(UserError, match="^recipe.name=raft_pp was edited, .* add recipe=raft_pp, .* line name_hash$"):
+        load_config(copy)
+    assert load_config(copy, ["recipe=raft_pp"]).recipe == RECIPES["raft_pp"]
+    assert load_config(copy, ["recipe.name=mine"]).recipe.clip_high == 0.3 and capsys.readouterr().err == ""
+
+    copy.write_text(recorded.replace("grpo", "raftpp"))
+    assert load_config(copy).recipe.baseline == "mean" and "did you mean raft_pp?" in capsys.readouterr().err
+
+    earlier_release = "".join(line for line in recorded.splitlines(keepends=True) if "name_hash" not in line)
+    for name, warns in (("grpo", False), ("mine", False), ("raft_pp", True)):
+        copy.write_text(earlier_release.replace("grpo", name))
+        load_config(copy)
+        assert ("those of grpo; to train raft_pp, add recipe=raft_pp" in capsys.readouterr().err) == warns
+
+
 @pytest.mark.parametrize("text", ["recipe:", "recipe: [grpo]", "recipe: 3", "recipe: {baseline: mean}"])
 def test_something_that_is_no_recipe_is_refused_with_the_names(tmp_path, text):
     assert refusal(tmp_path, text).endswith(f"names: {', '.join(RECIPES)}")
