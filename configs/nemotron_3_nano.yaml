@@ -3,6 +3,8 @@
 run:
   dir: runs/nemotron_3_nano
   steps: 400
+  checkpoint_every: 0
+  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: models/nemotron-3-nano-30b-a3b

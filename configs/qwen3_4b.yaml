@@ -3,6 +3,7 @@
 run:
   dir: runs/qwen3_4b
   steps: 400
+  checkpoint_minutes: 60
   evaluate_every: 50
 model:
   path: models/qwen3-4b

@@ -5,6 +5,7 @@ import sys
 
 from megarl.runtime.fork.startup import restart_to_fork
 from megarl.runtime.imports import importing
+from megarl.runtime.versions import version_line
 
 
 def _use_utf8() -> None:
@@ -16,6 +17,8 @@ def _use_utf8() -> None:
 
 
 def main() -> None:
+    if sys.argv[1:] == ["--version"]:  # without the seconds of importing torch, which may be broken
+        return print(version_line())
     _use_utf8()
     try:
         if sys.argv[1:2] in (["train"], ["sft"], ["eval"], ["rehearse"]):

@@ -20,7 +20,7 @@ from contextlib import nullcontext, suppress
 
 from megarl.commands.help import HelpFormatter
 from megarl.commands.table import COMMANDS
-from megarl.run.stopping import Stopped, got_sigterm
+from megarl.run.stopping import TERMINATED, Interrupted, Stopped, got_sigterm
 from megarl.runtime.distributed.rank import (
     LOST_A_RANK,
     USER_ERROR,
@@ -31,6 +31,7 @@ from megarl.runtime.distributed.rank import (
 )
 from megarl.runtime.files import is_storage_failure, refusal
 from megarl.runtime.guarded_folders import storage_policy
+from megarl.runtime.versions import version_line
 from megarl.types import GuardError, UserError
 
 
@@ -64,8 +65,10 @@ def main(arguments: list[str] | None = None) -> None:
         _fail(str(error), USER_ERROR, is_final=not isinstance(error, RanksMissing))
     except Stopped as stopped:
         sys.exit(stopped.status)
+    except Interrupted:
+        sys.exit(TERMINATED)
     except KeyboardInterrupt:
-        _fail("interrupted", 130, is_final=True)
+        _fail("interrupted", TERMINATED, is_final=True)
     except Exception as error:
         if isinstance(error, BrokenPipeError) and _reader_is_gone():
             sys.exit(1)
@@ -84,6 +87,14 @@ def _work_alone() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
+class _ShowVersion(argparse.Action):
+    """Unlike argparse's own, this looks the commit up only when asked."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        print(version_line())
+        parser.exit()
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="megarl",
@@ -91,6 +102,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog="examples:\n  megarl doctor\n  megarl train quickstart",
         formatter_class=HelpFormatter,
     )
+    parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and the commit, and exit")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for name, command in COMMANDS.items():
         own = commands.add_parser(

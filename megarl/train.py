@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import time
 from functools import partial
 from typing import Self
@@ -40,7 +41,7 @@ from megarl.rollout.sampler import Sampler
 from megarl.rollout.selection import credit_step
 from megarl.rollout.source import RolloutSource
 from megarl.runtime.guarded_folders import storage_policy
-from megarl.runtime.terminal import warn_once
+from megarl.runtime.terminal import note, warn_once
 from megarl.types import Metrics, Rollout
 
 
@@ -50,7 +51,8 @@ def train(config: Config, problems: Splits | bool | None = None, resume: bool = 
 
     `train(config, True)` is the same as `train(config, resume=True)`. A mistake in the config or the data raises
     UserError before anything is generated. After SIGTERM or before a time limit, the run saves a checkpoint and raises
-    Stopped. If a service stays down, the run saves a checkpoint and raises ServiceDown.
+    Stopped. After a first Ctrl-C, it saves and raises KeyboardInterrupt. If a service stays down, the run saves a
+    checkpoint and raises ServiceDown.
     """
     if isinstance(problems, bool):
         resume = problems
@@ -299,6 +301,8 @@ class Trainer:
             self.log.show(
                 summary(self.config.with_steps(self.job.done), before, after, sample_count, seconds, self.job.start)
             )
+            if self.config.eval_sets:
+                note(f"to evaluate the model by itself: {shlex.join(['megarl', 'eval', self.config.run.dir])}")
 
     def evaluate(self) -> Metrics:
         """Sample and grade the held-out prompts, log the samples, call the callbacks, and return the metrics.

@@ -40,7 +40,8 @@ def launch(
     """Run `megarl COMMAND` with its ranks on this machine, and wait for it. Call this from the main thread.
 
     `config`: a Config, nested values, a YAML file or a built-in config. Raises UserError for invalid input, RunFailed
-    if a rank fails, and Stopped after a checkpoint because of SIGTERM or a time limit.
+    if a rank fails, and Stopped after a checkpoint because of SIGTERM or a time limit. The first Ctrl-C
+    saves too, and then raises KeyboardInterrupt.
     """
     if command not in ("train", "sft"):
         raise UserError(f"command={command!r}: expected train or sft")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,7 @@ from typing import Any
 import torch
 
 from megarl.config import Config
+from megarl.config.run import RunConfig
 from megarl.data.batches.batching import Update
 from megarl.data.prompts import Splits
 from megarl.learner.checkpoints.checkpoint import open_verified
@@ -24,6 +26,7 @@ from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
 from megarl.monitoring.alarms import Alarms
 from megarl.monitoring.logger import RunLog
 from megarl.monitoring.profiling import Profiler
+from megarl.monitoring.progress import span
 from megarl.planner.flops import speed_metrics
 from megarl.preflight import check_run
 from megarl.run.attempts import AttemptLog, note_failure
@@ -40,9 +43,11 @@ from megarl.runtime.garbage import full_collections_deferred
 from megarl.runtime.guarded_folders import guard
 from megarl.runtime.log import log
 from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
-from megarl.runtime.terminal import printable
+from megarl.runtime.terminal import printable, warn_once
 from megarl.types import Metrics, Rollout, UserError
 
+_PAUSES = (Reason.NONE, Reason.FILE, Reason.CTRL_C)  # the user wants no further attempt for now
+_FAR_SECONDS = 4 * 3600  # until a checkpoint
 QUICK_WRITE_SECONDS = 3.0  # the step after a checkpoint waits for its write until that is so old
 
 
@@ -62,6 +67,26 @@ def checked(config: Config, command: str, problems: Splits | None, resume: bool)
     problems = check_run(config, command, resume)
     with run_folder(config, command, resume, problems):
         yield problems
+
+
+def _steps_to_checkpoint(run: RunConfig, done: int) -> int:
+    """Return the steps until the next checkpoint of a certain step."""
+    ahead = [every - done % every for every in (run.checkpoint_every, run.keep_every) if every]
+    return min([run.steps - done, *ahead])
+
+
+def _warn_of_far_checkpoint(run: RunConfig, done: int, metrics: Metrics) -> None:
+    steps = _steps_to_checkpoint(run, done)
+    seconds = steps * (metrics["time/step"] - metrics.get("time/evaluate", 0.0) - metrics.get("time/checkpoint", 0.0))
+    if run.checkpoint_minutes:
+        seconds = min(seconds, 60 * run.checkpoint_minutes)
+    if steps > 1 and seconds > _FAR_SECONDS:
+        warn_once(
+            f"at this pace the next checkpoint is {span(seconds)} away; to save more often, stop the run with "
+            f"Ctrl-C or `touch {shlex.quote(f'{run.dir}/STOP')}`, and add run.checkpoint_minutes=30 --resume",
+            "run.checkpoint_minutes",
+            topic="far checkpoint",
+        )
 
 
 class Job:
@@ -115,7 +140,7 @@ class Job:
             self.stop.exit(self.done)
 
     def _record_end(self, error: BaseException | None) -> None:
-        cause, is_pause = self.stop.cause, error is None and self.stop.reason <= Reason.FILE
+        cause, is_pause = self.stop.cause, error is None and self.stop.reason in _PAUSES
         if isinstance(error, KeyboardInterrupt):
             cause, is_pause = "interrupted", True
         elif error and is_loss_of_a_rank(error):
@@ -203,8 +228,7 @@ class Job:
     def _is_time_to_save(self) -> bool:
         """Not if the write would hold up the next checkpoint of a certain step."""
         run = self.config.run
-        ahead = [every - self.done % every for every in (run.checkpoint_every, run.keep_every) if every]
-        seconds = min([run.steps - self.done, *ahead]) * self._step_seconds + QUICK_WRITE_SECONDS
+        seconds = _steps_to_checkpoint(run, self.done) * self._step_seconds + QUICK_WRITE_SECONDS
         is_time = time.monotonic() - self._saved_at >= 60 * run.checkpoint_minutes
         return is_time and (self.store.write_seconds or 0.0) <= seconds
 
@@ -219,6 +243,7 @@ class Job:
         self._step_seconds = metrics["time/step"]
         if self._attempt:
             self._attempt.step(self.done, metrics)
+            _warn_of_far_checkpoint(self.config.run, self.done, metrics)
         # Commit after the step's record: a resumed run begins after both.
         if self._saved == self.done:
             self.log.flush()

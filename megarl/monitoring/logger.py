@@ -32,7 +32,7 @@ from megarl.runtime.phases import Watch, phase, report_progress
 from megarl.runtime.records import config_name
 from megarl.runtime.storage import append, best_effort, with_retries
 from megarl.runtime.terminal import printable
-from megarl.runtime.versions import package_versions
+from megarl.runtime.versions import recorded_versions
 from megarl.types import Metrics, Rollout, SampleGroup
 
 SHOWN = {
@@ -73,7 +73,7 @@ class RunLog:
         if not leads:
             return
         self._watch = Watch(self.say)
-        versions = json.dumps(package_versions(), indent=2) + "\n"
+        versions = json.dumps(recorded_versions(), indent=2) + "\n"
         records = {config_name(self.folder): dump_config(config), "versions.json": versions}
         if aside := set_aside(self.folder, start, records):
             self.say(f"continuing at step {start}; earlier settings and later metrics are in {aside}")
@@ -272,13 +272,18 @@ def _evaluation_in_short(metrics: Metrics) -> str:
 
 
 def shown_scores(metrics: Metrics, mean: str = "reward/mean", accuracy: str = "reward/pass_rate") -> dict[str, str]:
-    """Return metric -> label of the mean score, unless that is the accuracy, and of its terms and tasks."""
+    """Return metric -> label of the mean score, unless that is the accuracy, and of its terms and tasks.
+
+    A term or task keeps its full name if its short one is taken.
+    """
     section, more = mean.partition("/")[0], {}
     for name in metrics:
         if name.startswith(f"{section}/part/"):
             more[name] = name.removeprefix(f"{section}/part/").rpartition(".")[2]
         elif found := re.fullmatch(rf"{'eval/' * (section == 'eval')}task/([^/]+)/score", name):
             more[name] = found[1]
+    labels = ["score", "step", *more.values()]
+    more |= {name: name.removeprefix(f"{section}/") for name, label in more.items() if labels.count(label) > 1}
     is_graded = mean in metrics and (more or abs(metrics[mean] - metrics.get(accuracy, math.inf)) > 1e-9)
     return {mean: "score"} | more if is_graded else {}
 

@@ -16,7 +16,7 @@ from megarl.run.resume import HELD, held_by
 from megarl.runtime.files import read_json
 from megarl.runtime.records import config_file
 from megarl.runtime.secrets import public
-from megarl.runtime.versions import package_versions
+from megarl.runtime.versions import VERSION, satisfies
 from megarl.study.config import flatten
 from megarl.types import Metrics, UserError
 
@@ -97,7 +97,7 @@ def _settings(folder: Path, remarks: list[str]) -> dict[str, Any]:
         settings |= flatten(read_json(folder / "versions.json"), "versions.")
     except UserError as error:
         remarks.append(f"{error}: the {'versions' if settings else 'settings'} of {folder} are left out")
-    made, here = settings.get("versions.megarl"), package_versions(["megarl"]).get("megarl")
-    if made and here and made != here:
-        remarks.append(f"{folder} was written by megarl {made}: what version {here} doesn't know is left out")
+    made = str(settings.get("versions.megarl", VERSION))
+    if not satisfies(made, f">=0.1,<={VERSION}"):  # earlier releases are migrated
+        remarks.append(f"{folder} was written by megarl {made}: what version {VERSION} doesn't know is left out")
     return settings

@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -35,8 +36,8 @@ from megarl.runtime.log import also_to, log, write_log
 from megarl.runtime.records import config_name
 from megarl.runtime.secrets import is_same_setting, public
 from megarl.runtime.storage import best_effort
-from megarl.runtime.terminal import printable
-from megarl.runtime.versions import package_versions
+from megarl.runtime.terminal import printable, warn
+from megarl.runtime.versions import COMMIT, recorded_versions
 from megarl.types import Prompt, RewardStatus, SampleGroup, UserError
 
 GO_ON = "then run the same command again: it loses nothing"
@@ -103,7 +104,7 @@ class EvaluationFolder:
         rows = [self._read(number, line) for number, line in enumerate(lines, 1)]
         made_from, versions = (
             inputs(self.config, model, {"data.eval": prompts}) | {**(origins or {})},
-            package_versions(),
+            recorded_versions(),
         )
         if rows:
             self._check_rows(rows, prompts)
@@ -246,7 +247,11 @@ class EvaluationFolder:
                 f"{self.folder / name} is missing or damaged: the inputs of problems.jsonl can't be verified; "
                 "restore it, or name another run.dir"
             ) from None
-        for key in keys:
+        own = [key for key in keys if key in ("megarl", COMMIT)]  # an upgrade of megarl continues an evaluation
+        if any(now.get(key) != before.get(key) for key in own):
+            began = " ".join(str(before[key]) for key in own if key in before)
+            warn(f"the problems so far were evaluated by another megarl ({began}), whose results may differ")
+        for key in (key for key in keys if key not in own):
             if not also or key not in also or before.get(key) != also[key]:
                 _check_same(self.folder, key, now.get(key), before.get(key))
 
@@ -267,6 +272,11 @@ def check_continues(config: Config) -> None:
     folder = Path(config.run.dir)
     check_is_folder(folder)
     held = held_by(folder)
+    if held in ("train", "sft"):
+        raise UserError(
+            f"run.dir={folder} already holds {HELD[held]}; for another model, set model.path and another run.dir; to "
+            f"evaluate the run's trained model: {shlex.join(['megarl', 'eval', str(folder)])}"
+        )
     if held not in (None, "eval"):
         raise UserError(f"run.dir={folder} already holds {HELD[held]}; name another folder")
     rows = folder / "problems.jsonl"

@@ -12,7 +12,7 @@ from typing import Any
 
 from megarl.config import Config, LearnerConfig
 from megarl.run.attempts import LAUNCHER, last_attempt, note_failure
-from megarl.run.stopping import TERMINATED, TIME_IS_UP, Stopped
+from megarl.run.stopping import TERMINATED, TIME_IS_UP, Interrupted, Stopped
 from megarl.runtime.cgroups import cores
 from megarl.runtime.distributed.rank import LAST_WORDS, USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_interfaces, reach_ray_engines
@@ -37,7 +37,7 @@ class RunFailed(RuntimeError):
 
 def launch(config: Config, arguments: list[str], found: Any) -> None:
     """Run `megarl ARGUMENTS` on the config's number of ranks and wait for them. Raises UserError or RunFailed,
-    and Stopped if they have saved because of SIGTERM or a time limit.
+    and Stopped if they have saved because of SIGTERM or a time limit; after Ctrl-C, KeyboardInterrupt.
 
     Rank 0 gets `found`, which the caller has already read for it.
     """
@@ -78,7 +78,12 @@ def launch(config: Config, arguments: list[str], found: Any) -> None:
         for name, value in rank_environment(ranks, gpus, cores()).items():
             os.environ.setdefault(name, value)
         earlier = last_attempt(logs.parent)
-        failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])
+        try:
+            failed = run_ranks(launch_config, sys.executable, python_command("megarl.cli", *arguments)[1:])
+        except Interrupted:
+            if any(Path(last_words).glob("[0-9]*")):  # they had not reached a step, and have said nothing
+                raise KeyboardInterrupt from None
+            raise
         if not failed:
             return
         rank, code = failed

@@ -1,7 +1,8 @@
-"""Stopping a run before its last step, with a checkpoint: for a STOP file, SIGTERM, a time limit or an outage."""
+"""Stopping a run before its last step, with a checkpoint: for a STOP file, a signal, a time limit or an outage."""
 
 from __future__ import annotations
 
+import _thread
 import math
 import os
 import signal
@@ -19,6 +20,7 @@ import torch
 from megarl.models.storage.find_checkpoint import step_folders
 from megarl.runtime.shared import refresh
 from megarl.runtime.storage import best_effort
+from megarl.runtime.terminal import note
 from megarl.types import Metrics, ServiceDown
 
 STOP_FILES = "MEGARL_STOP_FILES"  # more files that count like RUN/STOP, one per line
@@ -29,7 +31,8 @@ STEP_FACTOR, SAVE_FACTOR = 1.25, 2.0  # safety factors on measured times; a tria
 EXIT_SECONDS = 30.0  # for all processes to end and the job to be requeued
 # If the disk couldn't be measured: weights and Adam moments are 7 times a bf16 model, written at 500 MB/s.
 SECONDS_PER_MODEL_BYTE = 7 / 500e6
-_sigterms: list[int] = []  # not an Event, whose lock a second signal could deadlock on
+SAVING = "saving before the run stops; a second Ctrl-C quits at once"
+_signals: list[int] = []  # not an Event, whose lock a second signal could deadlock on
 
 
 class Reason(IntEnum):
@@ -40,6 +43,7 @@ class Reason(IntEnum):
     TIME_LIMIT = 2
     SIGTERM = 3
     OUTAGE = 4
+    CTRL_C = 5
 
 
 class Stopped(Exception):  # noqa: N818
@@ -48,6 +52,10 @@ class Stopped(Exception):  # noqa: N818
     def __init__(self, status: int) -> None:
         super().__init__(f"stopped with status {status}")
         self.status = status
+
+
+class Interrupted(KeyboardInterrupt):
+    """The run has saved after Ctrl-C, and has said so. Unlike Stopped, this also ends a program's loop over runs."""
 
 
 class Ranks(Protocol):
@@ -65,7 +73,7 @@ class Stop:
         self.reason = Reason.NONE
         self._files, self._ranks = stop_files(run), ranks
         self._budget = TimeBudget(run / "checkpoints", model) if ranks.rank == 0 else None
-        self._handler: Any = None
+        self._handlers: dict[int, Any] = {}  # signal -> its earlier handler
         self._outage = ""
 
     @property
@@ -74,9 +82,12 @@ class Stop:
         return self._budget is not None and self._budget.is_limited
 
     def catch_sigterm(self) -> None:
-        """Take SIGTERM as a request to save. Until this call, it ends the process at once."""
-        if threading.current_thread() is threading.main_thread():
-            self._handler = signal.signal(signal.SIGTERM, lambda number, _: _sigterms.append(number))
+        """Take SIGTERM and the first Ctrl-C as a request to save. Until this call, they end the process at once."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self._handlers[signal.SIGTERM] = signal.signal(signal.SIGTERM, lambda number, _: _signals.append(number))
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # neither ignored nor the caller's own
+            self._handlers[signal.SIGINT] = signal.signal(signal.SIGINT, _on_ctrl_c)
 
     def for_outage(self, outage: str) -> None:
         """Stop because a service stays down. Call this on all ranks."""
@@ -112,34 +123,48 @@ class Stop:
         if self.reason is Reason.OUTAGE:
             saved = f"stopped after step {done}{', which is saved' * bool(done)}"
             return f"{self._outage}; {saved}: continue with --resume once the service is back"
-        cause = "by SIGTERM" if self.reason is Reason.SIGTERM else "before the job's time limit"
-        return f"stopped {cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
+        cause = "stopped before the job's time limit" if self.reason is Reason.TIME_LIMIT else self.cause
+        return f"{cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
 
     @property
     def cause(self) -> str:
         """Why a run that hasn't failed has ended."""
-        stopped = ("by a STOP file", "before the time limit", "by SIGTERM", f"because {self._outage}")
+        stopped = ("by a STOP file", "before the time limit", "by SIGTERM", f"because {self._outage}", "by Ctrl-C")
         return f"stopped {stopped[self.reason - 1]}" if self.reason else "finished"
 
     def exit(self, done: int = 0) -> None:
-        """Raise Stopped or ServiceDown, unless a STOP file is the reason: no scheduler should restart such a run."""
+        """Raise Stopped, Interrupted or ServiceDown, unless a STOP file is the reason: no scheduler should restart such
+        a run."""
+        if self.reason is Reason.CTRL_C or signal.SIGINT in _signals:  # it may have come during the final export
+            raise Interrupted
         if self.reason is Reason.OUTAGE:
             raise ServiceDown(self.message(done))
         if self.reason > Reason.FILE:
             raise Stopped(TERMINATED if self.reason is Reason.SIGTERM else TIME_IS_UP)
 
     def _agree(self, reason: Reason) -> bool:
-        own = max(self.reason, Reason.SIGTERM if got_sigterm() else reason)
+        if _signals:
+            reason = Reason.CTRL_C if signal.SIGINT in _signals else Reason.SIGTERM
+        own = max(self.reason, reason)
         self.reason = Reason(int(self._ranks.max(torch.tensor([int(own)]))))
         return self.reason is not Reason.NONE
 
     def __enter__(self) -> Stop:
-        _sigterms.clear()
+        _signals.clear()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._handler is not None:
-            signal.signal(signal.SIGTERM, self._handler)
+        for number, handler in self._handlers.items():
+            if handler is not None:
+                signal.signal(number, handler)
+
+
+def _on_ctrl_c(number: int, _: object) -> None:
+    if number in _signals:
+        raise KeyboardInterrupt
+    _signals.append(number)
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        _thread.start_new_thread(note, (SAVING,))  # this thread may be inside a print, or hold a lock of `threading`
 
 
 class TimeBudget:
@@ -222,6 +247,6 @@ def stop_files(folder: Path) -> list[Path]:
 
 
 def got_sigterm() -> bool:
-    """Return whether this rank has been sent SIGTERM. Slurm sends it to graders and environments too, so results that
-    arrive afterwards can't be trusted."""
-    return bool(_sigterms)
+    """Return whether this rank has been sent SIGTERM or Ctrl-C. Slurm or the terminal sends it to other processes too,
+    so results that arrive afterwards can't be trusted."""
+    return bool(_signals)

@@ -1,7 +1,7 @@
 """torchrun's agent for megarl's ranks: `python -m megarl.run.torchrun` takes torchrun's arguments.
 
 Unlike torchrun, it listens on loopback only if there is one node, gives the ranks as long as they need to save after
-SIGTERM, and ends without a traceback.
+SIGTERM or Ctrl-C, and ends without a traceback.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from torch.distributed.run import config_from_args, parse_args
 
 from megarl.run.node_ranks import SUPERVISOR
-from megarl.run.stopping import TERMINATED, TIME_IS_UP
+from megarl.run.stopping import TERMINATED, TIME_IS_UP, Interrupted
 from megarl.runtime.distributed.outcomes import Outcome, record_outcome
 from megarl.runtime.distributed.rank import LOST_A_RANK, USER_ERROR, end_with_parent
 from megarl.runtime.distributed.rendezvous import LOOPBACK, loopback_store
@@ -37,7 +37,7 @@ from megarl.runtime.processes import describe_exit
 from megarl.runtime.streams import lossy_output
 from megarl.runtime.threads import in_thread
 
-INTERRUPT_SECONDS = 30  # for ranks to end after Ctrl-C
+INTERRUPT_SECONDS = 5  # for ranks to end after the second Ctrl-C
 KILLED_LATER_SECONDS = 20  # torchrun kills the ranks that are still there 30 s after the first has failed
 
 
@@ -55,7 +55,8 @@ class RankLogs(DefaultLogsSpecs):
 def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments: list[str]) -> tuple[int, int] | None:
     """Run this node's ranks to their end. Return the rank that caused a failure and its exit code, or None.
 
-    Raises KeyboardInterrupt if a signal ended the ranks without a save.
+    Raises KeyboardInterrupt if a signal ended the ranks without a save, and Interrupted if they have ended by
+    themselves after Ctrl-C.
     """
     for name in ("torch.distributed", "torch.distributed.elastic"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
@@ -63,7 +64,8 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
         store = loopback_store()
         endpoint = f"{LOOPBACK}:{store.port}"
         config = replace(config, rdzv_backend="static", rdzv_endpoint=endpoint, rdzv_configs={"rank": 0})
-    others, terminated = {child for child in psutil.Process().children() if child.pid not in standby_pids()}, False
+    others = {child for child in psutil.Process().children() if child.pid not in standby_pids()}
+    passed_on: set[int] = set()  # the ranks have sessions of their own, which the terminal's signals don't reach
 
     def send(number: int) -> bool:
         ranks = set(psutil.Process().children()) - others
@@ -72,16 +74,18 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
                 rank.send_signal(number)
         return bool(ranks)
 
-    def pass_on(*_: object) -> None:
-        nonlocal terminated
-        terminated = True
-        if not send(signal.SIGTERM):
+    def pass_on(number: int, _: object) -> None:
+        if number == signal.SIGINT and number in passed_on:
+            raise KeyboardInterrupt
+        passed_on.add(number)
+        if not send(number):
             raise KeyboardInterrupt
 
-    handlers: dict[int, Any] = dict.fromkeys((signal.SIGINT, signal.SIGQUIT), signal.default_int_handler)
+    handlers: dict[int, Any] = {signal.SIGTERM: pass_on, signal.SIGINT: pass_on}
+    handlers[signal.SIGQUIT] = signal.default_int_handler
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
         handlers[signal.SIGHUP] = signal.default_int_handler
-    before = {number: signal.signal(number, new) for number, new in (handlers | {signal.SIGTERM: pass_on}).items()}
+    before = {number: signal.signal(number, new) for number, new in handlers.items()}
     started: dict[str, subprocess.Popen[bytes]] = {}  # by rank
     # Outside the main thread, the agent installs no signal handlers. The ranks die with its thread.
     agent = in_thread(lambda: _launch(config, program, arguments, started), "torchrun")
@@ -92,10 +96,14 @@ def run_ranks(config: LaunchConfig, program: str | Callable[..., Any], arguments
         agent.result()
     except ChildFailedError as error:
         rank, code = first_cause(error.failures)
-        if terminated and code in (LOST_A_RANK, -signal.SIGTERM):
+        if passed_on and code in (LOST_A_RANK, -signal.SIGTERM, -signal.SIGINT):
             raise KeyboardInterrupt from None
+        if signal.SIGINT in passed_on and code == TERMINATED:
+            raise Interrupted from None
         return rank, code
     except KeyboardInterrupt:
+        if signal.SIGINT not in passed_on and send(signal.SIGINT):  # ranks quit only at the second
+            wait([agent], timeout=0.5)
         if send(signal.SIGINT):
             wait([agent], timeout=INTERRUPT_SECONDS)
         raise

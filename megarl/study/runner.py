@@ -27,6 +27,7 @@ from megarl.run.fingerprints import compared, inputs
 from megarl.run.resume import begun_origins, check_inputs, check_unclaimed
 from megarl.run.stopping import (
     EXIT_SECONDS,
+    SAVING,
     STOP_FILES,
     TERMINATED,
     TIME_IS_UP,
@@ -38,6 +39,7 @@ from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import locked, read_json, write_whole
 from megarl.runtime.processes import python_command, python_path
 from megarl.runtime.shared import refresh
+from megarl.runtime.terminal import note
 from megarl.study.config import Row, Study
 from megarl.study.fetch import fetched, settled
 from megarl.study.pruning import drop_optimizer
@@ -267,6 +269,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         process.terminate()  # not an interrupt, which background jobs of scripts ignore
         try:
+            note(SAVING)
             process.wait(STOP_SECONDS)
         except (subprocess.TimeoutExpired, KeyboardInterrupt):
             process.kill()  # its ranks die with it

@@ -21,6 +21,7 @@ from megarl.models.storage.find_model import find_model
 from megarl.preflight import check_run_folder
 from megarl.run.eval_store import EvaluationFolder, check_continues
 from megarl.runtime.files import fingerprint
+from megarl.runtime.versions import package_versions
 from megarl.types import RewardStatus, Sample, SampleGroup, UserError
 
 pytestmark = pytest.mark.processes
@@ -443,6 +444,12 @@ def test_a_batch_replaces_what_a_crash_left_and_a_full_disk_loses_nothing(evalua
     assert path.read_bytes() == whole
 
 
+def test_an_evaluation_of_an_earlier_release_goes_on_with_a_warning(evaluation, copied, capsys):
+    (copied / "versions.json").write_text(json.dumps(package_versions() | {"megarl": "0.1.0"}))
+    cut(copied, 8)
+    assert opened(config_of(evaluation, copied)) == 8 and "another megarl (0.1.0)" in capsys.readouterr().err
+
+
 def test_a_folder_that_cannot_be_written_is_refused_in_one_line(evaluation):
     with pytest.raises(UserError, match="^/proc/megarl can't be written: "):
         opened(config_of(evaluation, "/proc/megarl"))
@@ -450,7 +457,7 @@ def test_a_folder_that_cannot_be_written_is_refused_in_one_line(evaluation):
 
 def test_a_folder_with_a_training_run_is_refused(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')
-    with pytest.raises(UserError, match="already holds a run; name another folder"):
+    with pytest.raises(UserError, match=f"already holds a run; .*: megarl eval {tmp_path}$"):
         check_continues(load_config(ROOT / "configs/quickstart.yaml", [f"run.dir={tmp_path}"]))
 
 

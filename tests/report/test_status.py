@@ -121,6 +121,15 @@ def test_a_run_without_evaluation_says_so(tmp_path, capsys):
     assert "evaluation  none so far; data.eval" in capsys.readouterr().out
 
 
+def test_terms_with_the_same_short_name_replace_neither_the_total_nor_each_other(tmp_path):
+    record(tmp_path, 2)
+    terms = {"part/mine.score": 0.25, "part/a.check": 0.5, "part/b.check": 0.75, "task/step/score": 0.125}
+    row = {"step": 3, "eval/prompts": 4, "eval/score": 1.5, "eval/part/mine.tidy": 1.0}
+    with (tmp_path / "metrics.jsonl").open("a") as file:
+        print(json.dumps(row | {f"eval/{name}": value for name, value in terms.items()}), file=file)
+    assert read_status(tmp_path).evaluations[-1] == {"step": 3, "score": 1.5, "tidy": 1.0, **terms}
+
+
 def test_a_run_of_another_version_has_a_status(tmp_path):
     record(tmp_path, 2)
     (tmp_path / "versions.json").write_text('{"megarl": "0.0.1"}')

@@ -1,13 +1,17 @@
 """When a run stops: on a file, on SIGTERM, and by what still fits into its Slurm job."""
 
 import os
+import re
 import signal
 import time
 
 import pytest
 import torch
 
-from megarl.run.stopping import Reason, Stop, Stopped, job_end, write_seconds
+from megarl.config.run import RunConfig
+from megarl.loop.job import _warn_of_far_checkpoint
+from megarl.run.stopping import SAVING, Interrupted, Reason, Stop, Stopped, job_end, write_seconds
+from megarl.runtime.log import forget_messages
 
 pytestmark = pytest.mark.processes
 STEP = {"time/step": 1000.0, "time/rollout": 600.0}
@@ -110,6 +114,61 @@ def test_a_file_lets_the_step_finish_and_ends_the_run_for_good(stop_with, tmp_pa
     assert not stop.now() and not stop.after_step(STEP, last=True) and stop.after_step(STEP, last=False)
     assert str(tmp_path / name) in stop.message(1)
     stop.exit()
+
+
+@pytest.mark.parametrize(
+    ("settings", "away"),
+    [
+        ({}, "8 h 00 min"),  # 48 steps of 10 minutes
+        ({"checkpoint_every": 27}, "4 h 10 min"),
+        ({"checkpoint_every": 26}, None),
+        ({"checkpoint_every": 0}, "16 h 20 min"),
+        ({"keep_every": 10}, None),
+        ({"steps": 20}, None),
+        ({"checkpoint_minutes": 300}, "5 h 00 min"),
+        ({"checkpoint_minutes": 30}, None),  # as advised
+    ],
+)
+def test_a_checkpoint_that_is_over_four_hours_away_is_announced_once(settings, away, capsys):
+    forget_messages()
+    for done in (2, 3):
+        _warn_of_far_checkpoint(RunConfig(**settings), done, {"time/step": 2000.0, "time/evaluate": 1400.0})
+    assert re.findall("checkpoint is (.*) away", capsys.readouterr().err) == ([away] if away else [])
+
+
+@pytest.fixture
+def ctrl_c():
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # tests in the background ignore it
+    yield lambda: signal.raise_signal(signal.SIGINT)
+    signal.signal(signal.SIGINT, before)
+
+
+def test_the_first_ctrl_c_saves_and_says_that_the_second_quits(stop_with, ctrl_c, capsys):
+    with stop_with(10**6) as stop:
+        stop.catch_sigterm()
+        ctrl_c()
+        assert (
+            stop.now() and stop.message(3) == "stopped by Ctrl-C after step 3, which is saved; continue with --resume"
+        )
+        said, deadline = "", time.monotonic() + 10
+        while SAVING not in (said := said + capsys.readouterr().err):
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        with pytest.raises(KeyboardInterrupt):
+            ctrl_c()
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    with pytest.raises(Interrupted):
+        stop.exit(3)
+    with stop_with(10**6) as stop:
+        assert not stop.now()
+
+
+def test_an_ignored_ctrl_c_stays_ignored(stop_with, ctrl_c):
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    with stop_with(10**6) as stop:
+        stop.catch_sigterm()
+        ctrl_c()
+        assert not stop.now()
 
 
 def test_sigterm_to_any_rank_stops_all_at_once(stop_with):

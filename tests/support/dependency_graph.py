@@ -23,7 +23,7 @@ from megarl._compat.paths import MOVED, RESTORED
 
 # Every test depends on these. What they name counts only for a test that reaches them by its own references.
 HARNESS = ("tests/conftest.py", "tests/support/*_plugin.py", "tests/support/forks", "tests/support/network_guard.py")
-HARNESS += ("pyproject.toml", "requirements-*.lock", "tests/requirements", "megarl/_compat")
+HARNESS += ("pyproject.toml", "setup.py", "requirements-*.lock", "tests/requirements", "megarl/_compat")
 PACKAGE = ("megarl/", "configs/")  # what a wheel holds, which can't depend on anything else
 SCRIPT = re.compile(r"\.(sh|sbatch|yaml)$|/tutorials/")  # text that tests run, and that may name more files
 MODULE = re.compile(r"\w+(?:\.\w+)+|^\w+(?=$|:)|(?:(?<=import )|(?<=-m ))\w+(?![\w.])|(?<=from )\w+(?= import)")
