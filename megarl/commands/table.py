@@ -19,8 +19,10 @@ from megarl.preflight import check_run
 from megarl.preflight.machine import libraries_of
 from megarl.run.attempts import last_attempt
 from megarl.run.epochs import counted_epochs
+from megarl.run.eval_target import evaluation_of
 from megarl.run.launcher import found_by_launch, launch
 from megarl.run.models import with_models
+from megarl.run.refusals import NeedsOverrides
 from megarl.run.resume import run_folder
 from megarl.runtime.distributed.outcomes import Claim, record_claim
 from megarl.runtime.distributed.rank import join_launcher, launched_by_megarl
@@ -67,8 +69,11 @@ def _on_ranks(
         config = held.enter_context(within(config))
         if not is_rank or os.environ["RANK"] == "0":
             config = counted_epochs(config, options.command)
-            check = partial(check_run, config, options.command, options.resume)
-            problems = found_by_launch() if launched_by_megarl() else check()
+            try:
+                check = partial(check_run, config, options.command, options.resume)
+                problems = found_by_launch() if launched_by_megarl() else check()
+            except NeedsOverrides as error:  # a rank doesn't know its launcher's command
+                raise (error if is_rank else error.with_command(options.arguments)) from None
             if not is_rank:
                 found = {key: getattr(config.model, key) for key in ("base", "reference")}  # ranks need no hub
                 found["path"] = config.model.adapter or config.model.path
@@ -115,6 +120,7 @@ def _replay(options: argparse.Namespace) -> None:
 
 
 def _eval(options: argparse.Namespace) -> None:
+    options.config, options.overrides = evaluation_of(options.config, options.overrides)
     config = _config(options)
     check_libraries(*libraries_of(config, "eval"))
     prefork(config, "eval")
@@ -191,8 +197,8 @@ def _status(options: argparse.Namespace) -> None:
     show_status(options.run, options.json)
 
 
-def _config_arguments(parser: Parser, optional: bool = False) -> None:
-    text = f"YAML file, or a built-in config: {', '.join(CONFIGS)}"
+def _config_arguments(parser: Parser, optional: bool = False, files: str = "YAML file") -> None:
+    text = f"{files}, or a built-in config: {', '.join(CONFIGS)}"
     parser.add_argument("config", nargs="?" if optional else None, help=text)
     text = "e.g. recipe=grpo optim.lr=2e-4"
     parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value", help=text)
@@ -294,10 +300,13 @@ COMMANDS = {
         is_run=True,
     ),
     "eval": Command(
-        "avg@k and pass@k of model.path (Hugging Face model or checkpoint) on data.eval; resumable",
+        "avg@k and pass@k of a run's model, or of model.path (Hugging Face or checkpoint), on data.eval; resumable",
         _eval,
-        _config_arguments,
-        ("megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval",),
+        partial(_config_arguments, files="run folder, YAML file"),
+        (
+            "megarl eval runs/x",
+            "megarl eval eval_paper model.path=runs/x run.dir=runs/x_eval",
+        ),
         is_run=True,
     ),
     "plan": Command(

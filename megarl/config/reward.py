@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from megarl.config.section import Controlled, PathText, Runtime, Section
+from megarl.config.section import Changeable, Controlled, PathText, Runtime, Section
 from megarl.config.teacher import check_server
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
@@ -74,10 +74,14 @@ class CodeConfig(Section):
     )
     tolerance: float = Field(1e-6, ge=0, lt=1, description="absolute or relative error allowed in an expected decimal")
     check_rows: Runtime[int] = Field(32, ge=0, description="rows of each source whose tests are tried before the run")
-    seconds: float = Field(5.0, gt=0, description="CPU time of each test; wall time is limited to three times that")
-    memory_mib: int = Field(1024, ge=64, description="address space of each process, and resident memory of all")
-    processes: int = Field(16, ge=1, le=1024, description="processes and threads")
-    output_mib: int = Field(16, ge=1, description="size limit of the output and of files in /tmp")
+    seconds: Changeable[float] = Field(
+        5.0, gt=0, description="CPU time of each test; wall time is limited to three times that"
+    )
+    memory_mib: Changeable[int] = Field(
+        1024, ge=64, description="address space of each process, and resident memory of all"
+    )
+    processes: Changeable[int] = Field(16, ge=1, le=1024, description="processes and threads")
+    output_mib: Changeable[int] = Field(16, ge=1, description="size limit of the output and of files in /tmp")
     python: str | None = Field(
         None, description="interpreter; null: megarl's if the sandbox's user can run it, else the system's"
     )
@@ -118,11 +122,11 @@ class RewardConfig(Section):
         True, description="run workers on every node that has engines; false: on rank 0's only"
     )
     concurrency: Runtime[int] = Field(256, ge=1, description="calls of one function in flight, in all workers together")
-    cpu_seconds: float = Field(2.0, gt=0, description="CPU time limit per response")
+    cpu_seconds: Changeable[float] = Field(2.0, gt=0, description="CPU time limit per response")
     timeout_seconds: Runtime[float | None] = Field(
         None, gt=0, description="wall time limit per response; null: 30 x cpu_seconds"
     )
-    memory_mib: int = Field(2048, ge=512, description="address space limit of a worker")
+    memory_mib: Changeable[int] = Field(2048, ge=512, description="address space limit of a worker")
     recycle_after: Runtime[int] = Field(2000, ge=1, description="calls after which a worker is replaced")
     judge: JudgeConfig | None = Field(None, description="for reward.name=judge: url, model, prompt, limits")
     code: CodeConfig = Field(CodeConfig(), description="for reward.name=code: tests_key and sandbox limits")

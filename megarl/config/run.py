@@ -36,6 +36,9 @@ class RunConfig(Section):
     init_from: TrainingOnly[PathText | None] = Field(
         None, description="staged training: another run, or its checkpoint, whose weights, optimizer and step to take"
     )
+    accept_code: Runtime[str | None] = Field(
+        None, description="resume with edited code: its version, which the refused resume prints"
+    )
     checkpoint_format: Runtime[Literal["auto", "fully_reshardable", "dp_reshardable"]] = Field(
         "auto",
         description="optimizer state in checkpoints; fully_reshardable: gathered, resumes under any layout; "

@@ -19,6 +19,7 @@ from megarl.report.held_out import add_intervals
 from megarl.report.runs import Run, read_so_far
 from megarl.run.attempts import Restart, last_attempt, read_attempts
 from megarl.run.resume import HELD, held_by
+from megarl.run.saved_code import code_changes
 from megarl.runtime.files import holder
 from megarl.runtime.records import config_file
 from megarl.runtime.terminal import printable
@@ -49,6 +50,7 @@ class Status:
     wall_seconds: float = 0.0
     ended: str | None = None  # why a dead run did, if that is recorded
     waits_for: list[str] = field(default_factory=list)  # services
+    code_changes: list[str] = field(default_factory=list)  # resumes with edited code
 
 
 def show_status(folder: Path, as_json: bool) -> None:
@@ -136,6 +138,7 @@ def _of_run(folder: Path, command: str, state: str) -> Status:
         wall_seconds=attempts.wall_seconds,
         ended=attempts.ended if state == "dead" else None,
         waits_for=read_waits(folder) if state == "running" else [],
+        code_changes=code_changes(folder),
     )
 
 
@@ -199,6 +202,8 @@ def _sentences(status: Status) -> Iterator[tuple[str, str]]:
         )
     for restart in status.restarts[-SHOWN_RESTARTS:]:
         yield "restart", str(restart)
+    for change in status.code_changes:
+        yield "code", change
     if status.ended:
         yield "ended", status.ended
     yield "logs", status.logs

@@ -33,6 +33,7 @@ from megarl.rollout.engines.messages import NO_STEP, Request, Response
 from megarl.runtime.lease import BEAT_SECONDS, fence
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.phases import report_progress
+from megarl.runtime.records import JOURNAL_FILES as NAMES
 from megarl.types import Image
 
 FOLDER = "rollouts"
@@ -41,7 +42,6 @@ MOST_STEPS, MOST_BYTES = (
     2**31,
 )  # since a checkpoint began; while it is smaller, the journal keeps ten times the steps
 HEAD = struct.Struct("<QQ")  # size of the content in bytes, its xxh3_64
-NAMES = r"(step|whole|graded)_\d{6,}"  # other files in the folder are the user's
 PICKLED = b"\x80"  # the first byte of the records of earlier versions
 RESPONSE = {"megarl.rollout.messages.Response"}  # the class that they name, by its path in those versions
 

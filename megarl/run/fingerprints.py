@@ -39,11 +39,7 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
         if file.suffix in MODEL_FILES and is_read(file.name)
     }
     files |= adapter_files(config.model.adapter)
-    functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
-    functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
-    functions += config.training_functions
-    for key, name in functions:
-        files |= {f"{key}/{_shown(file)}": file for file in files_of(name)}
+    files |= code_files(config)
     with ThreadPoolExecutor() as pool:  # hashing releases Python's global interpreter lock
         found = dict(zip(files, pool.map(fingerprint, files.values()), strict=True))
     for key, members in problems.items():
@@ -59,6 +55,14 @@ def inputs(config: Config, model: Path, problems: Mapping[str, Sequence[Problem 
                 found[shown + REVISION] = revisions[name]
         found |= getattr(members, "origins", {})
     return found
+
+
+def code_files(config: Config) -> dict[str, Path]:
+    """Return KEY/FILE -> path, for the files of the user's functions and those that they import."""
+    functions = [("reward.name", name) for task in config.of_tasks.values() for name in terms(task.reward.name)]
+    functions += [function for task in config.of_tasks.values() for function in task.environment.functions]
+    functions += config.training_functions
+    return {f"{key}/{_shown(file)}": file for key, name in functions for file in files_of(name)}
 
 
 def adapter_files(adapter: str | Path | None) -> dict[str, Path]:

@@ -2,6 +2,7 @@
 
 lock            held by rank 0, or by the evaluation or study that runs there
 inputs.json     the command that began the run, and fingerprints of what it reads
+saved_code/     copies of the user's code (saved_code.py)
 history/001/    what lay beyond the checkpoint that a run was resumed from: metrics, samples, checkpoints
 """
 
@@ -11,14 +12,13 @@ import json
 import os
 import re
 import shutil
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from megarl.config import Config, load_config
-from megarl.config.section import Changeable, marked
+from megarl.config.section import Changeable, Checkpointed, marked
 from megarl.config.tasks import SECTIONS as OF_TASKS
 from megarl.data.origins import Origins, origins_in
 from megarl.data.prompts import Splits
@@ -26,19 +26,23 @@ from megarl.data.tasks import load_tasks
 from megarl.models.storage.find_checkpoint import find_checkpoint, latest_checkpoint, step_folders, step_of
 from megarl.run.checkpoint_layout import RESHARD, check_layout
 from megarl.run.data_record import record_data
-from megarl.run.fingerprints import compared, inputs
+from megarl.run.fingerprints import code_files, compared, inputs
 from megarl.run.incidents import incidents_of
 from megarl.run.metrics_file import METRICS, metric_lines
-from megarl.runtime.files import locked, write_whole
+from megarl.run.refusals import NeedsOverrides, next_folder
+from megarl.run.saved_code import code_in, code_version, record_change, restore_command, save_code
+from megarl.runtime.files import fingerprint, locked, write_whole
 from megarl.runtime.lease import fence
 from megarl.runtime.outputs import check_file_system
 from megarl.runtime.phases import report_progress
-from megarl.runtime.records import CONFIG, check_records, config_file, config_name
+from megarl.runtime.records import CONFIG, JOURNAL_FILES, check_records, config_file, config_name
 from megarl.runtime.secrets import is_same_setting, public
 from megarl.runtime.shared import refresh
+from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 CHANGEABLE = tuple(marked(Config, Changeable))
+FIXED = tuple(marked(Config, Checkpointed))
 HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
 STUDY_ORIGINS = "MEGARL_STUDY_ORIGINS"  # environment variable: the Origins that a study has settled, as JSON
 _RECORDED = re.compile(r"(?:step|eval|added)_(\d+)\.jsonl")
@@ -64,27 +68,63 @@ def check_run_folder(config: Config, command: str, resume: bool) -> None:
     unused = () if config.model.precision == "fp8" else ("learner.fp8_recipe",)
     if changed := differing(config, before, CHANGEABLE + unused):
         key, now, old = changed[0]
-        raise UserError(f"{key}={now!r}, but the run to resume has {old!r}; keep it, or start another run")
+        raise _refusal(config, f"{key}={now!r}, but the run to resume has {old!r}; keep it")
     schedule = config.optim.lr_schedule
+    other_length = f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}"
     if config.run.steps != before.run.steps and config.optim.warmup_ratio and not config.optim.warmup_steps:
-        raise UserError(
-            f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, of which optim.warmup_ratio "
-            "is a share; keep it, or continue in a new stage (run.init_from)"
-        )
+        raise _refusal(config, f"{other_length}, of which optim.warmup_ratio is a share; keep it")
     if config.run.steps != before.run.steps and schedule != "constant":
-        raise UserError(
-            f"run.steps={config.run.steps}, but the run to resume has {before.run.steps}, over which its "
-            f"optim.lr_schedule={schedule} decays; keep it, or start another run"
-        )
+        raise _refusal(config, f"{other_length}, over which its optim.lr_schedule={schedule} decays; keep it")
     checkpoint = latest_checkpoint(folder / "checkpoints")
     if command == "train" and not checkpoint and (folder / "hf/config.json").is_file():
-        raise UserError(
+        raise NeedsOverrides(
             f"run.dir={folder} has a trained model but no checkpoint, so a resume would start again and overwrite it; "
-            f"start another run with model.path={folder / 'hf'}"
+            "start another run from that model",
+            _from_model(config, folder / "hf"),
         )
     if checkpoint and config.run.steps < step_of(checkpoint):
         raise UserError(f"run.steps={config.run.steps}, but {checkpoint} is past that; use at least its step")
     check_layout(config, checkpoint, RESHARD)
+
+
+def _refusal(config: Config, reason: str) -> UserError:
+    """Return the error for a change that a resume can't make, with the command that keeps most of the progress."""
+    folder = Path(config.run.dir)
+    if STUDY_ORIGINS in os.environ:
+        return UserError(f"{reason}, or name another study.dir")
+    stage, checkpoint = next_folder(folder), latest_checkpoint(folder / "checkpoints")
+    if checkpoint is None:
+        advice = "the run has no checkpoint, so no command keeps its progress. To start again"
+        return NeedsOverrides(f"{reason}; {advice}", [f"run.dir={stage}"])
+    record, step = _record(folder), step_of(checkpoint)
+    if record and _has_other_model(config, record):
+        advice = "no command keeps the progress with other files in model.path. To start again"
+        return NeedsOverrides(f"{reason}; {advice}", _from_model(config, None))
+    is_fixed = any(key in FIXED for key, _, _ in differing(config, recorded_config(folder), ()))
+    if not record or is_fixed or (config.recipe.needs_critic and not (checkpoint / "critic").is_dir()):
+        advice = f"no command keeps the optimizer's state with this change. To start from the weights of step {step}"
+        convert = ["megarl", "convert", "to-hf", str(folder), f"{stage}-model"]
+        return NeedsOverrides(f"{reason}; {advice}", _from_model(config, Path(convert[-1])), convert)
+    check_layout(config, checkpoint, RESHARD)
+    steps = config.run.steps if config.run.steps > step else step + config.run.steps
+    overrides = [f"run.dir={stage}", f"run.init_from={folder}", f"run.steps={steps}"]
+    return NeedsOverrides(f"{reason}, or continue from step {step} in a new stage", overrides)
+
+
+def _has_other_model(config: Config, record: Mapping[str, str]) -> bool:
+    model = Path(config.model.path)
+    now = inputs(config, model, {}) if model.is_dir() else {}
+    return any(name.startswith("model.path") and now.get(name) != record.get(name) for name in compared(now, record))
+
+
+def _from_model(config: Config, model: Path | None) -> list[str]:
+    """Return the overrides for a new run that starts from a Hugging Face model; None: the config's."""
+    overrides = [f"run.dir={next_folder(Path(config.run.dir))}"]
+    if model:
+        overrides.append(f"model.path={model}")
+    if config.run.init_from:
+        overrides.append("run.init_from=null")
+    return overrides
 
 
 def check_unclaimed(folder: Path, command: str) -> None:
@@ -116,18 +156,56 @@ def check_inputs(
         return now
     record = _record(folder)
     if record is None:
-        print(f"megarl: {folder} has no inputs.json: its inputs are not checked for changes", file=sys.stderr)
+        note(f"{folder} has no inputs.json: its inputs are not checked for changes")
         return now
     now = now or _inputs(config, held, problems)
-    for name in compared(now, record):
-        if now.get(name) != record.get(name):
-            what = "is new" if name not in record else "is gone" if name not in now else "has changed"
-            was, found = (values.get(name, "nothing") for values in (record, now))
-            raise UserError(
-                f"{name} {what} since {folder} was started ({found:.40}, not {was:.40}); restore it, or start another "
-                "run in another run.dir"
-            )
-    return now
+    code, recorded_code = code_in(now), code_in(record)
+    changed = [name for name in compared(now, record) if now.get(name) != record.get(name)]
+    others = [name for name in changed if name not in code and name not in recorded_code]
+    if not changed or (not others and _accepts(config, code)):
+        return now
+    name = (others or sorted(changed, key=lambda name: name not in code or name not in record))[0]
+    if name not in record:
+        reason = f"{name} is new since {folder} was started; remove it"
+    else:
+        reason = f"{name} {'has changed' if name in now else 'is gone'} since {folder} was started; restore it"
+    if not others and (command := restore_command(folder, recorded_code, code)):
+        reason += f" with `{command}`"
+    if others or STUDY_ORIGINS in os.environ:
+        raise _refusal(config, reason)
+    raise NeedsOverrides(f"{reason}, or resume with the edited code", [f"run.accept_code={code_version(code)}"])
+
+
+def _accepts(config: Config, code: Mapping[str, str]) -> bool:
+    """Return whether the run may continue with this code. A study's rows may not, since they are compared."""
+    return config.run.accept_code == code_version(code) and STUDY_ORIGINS not in os.environ
+
+
+def _record_code(config: Config) -> None:
+    """Keep a copy of the user's code. If it is edited and accepted, make it the run's."""
+    folder = Path(config.run.dir)
+    record, code = (
+        _record(folder) or {},
+        code_in({name: fingerprint(file) for name, file in code_files(config).items()}),
+    )
+    recorded_code = code_in(record)
+    if code != recorded_code and not _accepts(config, code):
+        return
+    save_code(folder, code)
+    if code == recorded_code:
+        return
+    for file in folder.glob("rollouts/*"):  # the earlier code has graded them, or has trained the weights that sampled
+        if re.fullmatch(JOURNAL_FILES, file.name):
+            fence()
+            file.unlink()
+    checkpoint = latest_checkpoint(folder / "checkpoints")
+    change = record_change(folder, step_of(checkpoint) if checkpoint else 0, recorded_code, code)
+    _write_record(folder, {name: value for name, value in record.items() if name not in recorded_code} | {**code})
+    note(f"resuming with edited code: {change}")
+
+
+def _write_record(folder: Path, record: Mapping[str, str]) -> None:
+    write_whole(folder / "inputs.json", json.dumps(record, indent=2, ensure_ascii=False) + "\n")
 
 
 @contextmanager
@@ -141,8 +219,8 @@ def run_folder(config: Config, command: str, resume: bool, problems: Splits | No
         check_run_folder(config, command, resume)  # again: another run may have ended since
         check_file_system(folder, "run.dir")
         if held_by(folder) is None or _record(folder) is None:
-            text = json.dumps({"command": command, **_inputs(config, command, problems)}, indent=2, ensure_ascii=False)
-            write_whole(folder / "inputs.json", text + "\n")
+            _write_record(folder, {"command": command, **_inputs(config, command, problems)})
+        _record_code(config)
         record_data(folder, problems or {})
         yield
 
@@ -254,7 +332,8 @@ def without_task(key: str) -> str:
 
 
 def keys_of(config: Config) -> dict[str, Any]:
-    """Return section.key -> value. The keys of reward.judge count one by one, and a task has all of its sections."""
+    """Return section.key -> value. The keys of reward.judge and reward.code count one by one, and a task has all of
+    its sections."""
     whole = config.model_dump(exclude={"setting", "tasks"})  # the sections contain the setting's values
     found = {"tasks": sorted(config.tasks)} | _flat(
         {key: whole[key] for key in whole if not (config.tasks and key in OF_TASKS)}
@@ -271,7 +350,7 @@ def _flat(sections: dict[str, Any]) -> dict[str, Any]:
         if values is None:
             found[f"{section}.model"] = None  # the teacher's
         for key, value in (values or {}).items():
-            inner = value if (section, key) == ("reward", "judge") and isinstance(value, dict) else {}
+            inner = value if f"{section}.{key}" in ("reward.judge", "reward.code") and isinstance(value, dict) else {}
             found |= {f"{section}.{key}.{name}": one for name, one in inner.items()} or {f"{section}.{key}": value}
     return found
 

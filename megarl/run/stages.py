@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from megarl.config import Config
-from megarl.config.section import Checkpointed, marked
 from megarl.models.storage.find_checkpoint import STEP, find_checkpoint, latest_checkpoint, step_of
 from megarl.models.storage.hub import is_read
 from megarl.run.checkpoint_layout import check_layout
 from megarl.run.fingerprints import has_same_adapter
+from megarl.run.resume import FIXED as FIXED
 from megarl.run.resume import differing, held_by, recorded_config
 from megarl.runtime.files import fingerprint, read_json, write_whole
 from megarl.runtime.outputs import check_own
@@ -20,7 +20,6 @@ from megarl.types import UserError
 Model = TypeVar("Model")
 ORIGIN = "origin.json"
 ORDER = "order_from_step"  # in that file; null until `in_order` has decided it
-FIXED = tuple(marked(Config, Checkpointed))
 ANEW = "remove run.init_from, and set model.path to its export (hf/, or the output of megarl convert to-hf)"
 
 

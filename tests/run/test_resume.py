@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -9,12 +10,16 @@ from pathlib import Path
 
 import pytest
 
+from megarl.cli import _parse
 from megarl.config import Config, dump_config, load_config
+from megarl.config.reward import CodeConfig
 from megarl.data.prompts import load_splits
 from megarl.preflight import check_data, check_run_folder
 from megarl.run.eval_store import INDIFFERENT, check_continues
-from megarl.run.resume import CHANGEABLE, check_inputs, differing, held_by, run_folder, set_aside
-from megarl.run.stages import FIXED
+from megarl.run.refusals import NeedsOverrides
+from megarl.run.resume import CHANGEABLE, STUDY_ORIGINS, check_inputs, differing, held_by, run_folder, set_aside
+from megarl.run.saved_code import code_changes
+from megarl.run.stages import FIXED, find_origin
 from megarl.study.config import SAME, load_study
 from megarl.types import UserError
 
@@ -88,6 +93,8 @@ def other(value, annotation):
             return not value
         case int() | float():
             return value / 2 if value else 0.25 if isinstance(value, float) else 1
+        case CodeConfig():
+            return CodeConfig(tolerance=0.5)
         case None:
             return "x" if "str" in str(annotation) else 3
         case _:
@@ -102,7 +109,7 @@ def test_every_key_but_the_few_that_may_change_is_refused_by_name(project):
             values = getattr(before, section)
             changed = values.model_copy(update={key: other(getattr(values, key), declared.annotation)})
             differs = differing(before.model_copy(update={section: changed}), before, CHANGEABLE)
-            name = f"{section}.{key}"
+            name = f"{section}.{key}".replace("reward.code", "reward.code.tolerance")
             assert [found[0] for found in differs] == ([] if name in CHANGEABLE else [name])
 
 
@@ -130,7 +137,7 @@ def test_the_fp8_recipe_may_change_in_a_run_that_does_not_use_it(project):
 
 @pytest.mark.parametrize(
     "change",
-    ["reward.cpu_seconds=9.0", "reward.memory_mib=4096", "learner.fp32_logits=false", "run.track_kl=true", "run.seed=7"]
+    ["reward.correct_at=0.5", "learner.fp32_logits=false", "run.track_kl=true", "run.seed=7"]
     + [
         "optim.lr=9.0",
         "recipe.clip_high=0.5",
@@ -142,7 +149,136 @@ def test_the_fp8_recipe_may_change_in_a_run_that_does_not_use_it(project):
 def test_what_makes_another_experiment_is_refused(project, change):
     begin(project)
     message = refusal(load(project, change))
-    assert message.startswith(change.partition("=")[0] + "=") and message.endswith("keep it, or start another run")
+    assert message.startswith(change.partition("=")[0] + "=") and f"add run.dir={project}/run-stage2 " in message
+
+
+def advised(project, *overrides):
+    """Return the refusal that `megarl train config.yaml --resume OVERRIDES` prints, and its command's config."""
+    with pytest.raises(NeedsOverrides) as refused:
+        check_run_folder(config := load(project, *overrides), "train", resume=True)
+        check_inputs(config)
+    message = str(refused.value.with_command(["train", "config.yaml", "--resume", *overrides]))
+    options = _parse(shlex.split(message[message.rindex("megarl train") :])[1:])
+    check_run_folder(config := load_config(options.config, options.overrides), "train", options.resume)
+    check_inputs(config)
+    return message, config
+
+
+@pytest.mark.parametrize(
+    ("begun", "change", "steps"),
+    [
+        ([], ["optim.lr=9.0", "data.prompt_template=It's {problem} $x"], 8),
+        (["run.steps=4"], ["optim.lr=9.0"], 8),  # a finished run gets as many steps again
+        (["optim.lr_schedule=cosine"], ["run.steps=9"], 9),
+        (["optim.warmup_ratio=0.5"], ["run.steps=9"], 9),
+    ],
+)
+def test_a_refused_change_prints_the_command_of_a_new_stage(project, begun, change, steps):
+    folder = begin(project, "run.dir=my run", *begun)
+    (project / "my run-stage2").mkdir()
+    _, config = advised(project, "run.dir=my run", *begun, *change)
+    assert find_origin(config) == project / folder / "checkpoints/step_000004"
+    staged = ["run.dir=my run-stage3", "run.init_from=my run", f"run.steps={steps}"]
+    assert config == load(project, *begun, *change, *staged)
+
+
+def test_changed_data_continues_in_a_new_stage_even_if_edited_code_is_accepted(project):
+    folder = begin(project)
+    rewrite("grading/mine.py", b"True", b"False")(project)
+    accept = f"run.accept_code={advised(project)[1].run.accept_code}"
+    rewrite("rows.jsonl", b'"3+2="', b'"3+4="')(project)
+    assert find_origin(advised(project, accept)[1]) == folder / "checkpoints/step_000004"
+
+
+@pytest.mark.parametrize("change", ["optim.beta2=0.9", "recipe=ppo", "learner.lora={rank: 4}"])
+def test_a_change_that_no_stage_allows_prints_the_commands_that_keep_the_weights(project, change):
+    folder = begin(project)
+    message, config = advised(project, change)
+    assert "no command keeps the optimizer's state" in message and config.run.init_from is None
+    assert f": megarl convert to-hf {folder} {config.model.path} && megarl train " in message
+
+
+def test_a_refusal_says_when_no_command_keeps_the_progress(project):
+    begin(project, "run.dir=early", steps=1)
+    assert "no checkpoint, so no command keeps its progress" in advised(project, "run.dir=early", "optim.lr=9.0")[0]
+    begin(project)
+    flip("model/model.safetensors", -1)(project)
+    for changes in ([], ["optim.lr=9.0"]):
+        message, config = advised(project, *changes)
+        assert "no command keeps the progress" in message and config.run.init_from is None
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "recipe.arguments.api_key=sk-123456789",
+        "recipe={name: grpo, arguments: {api_key: sk-123456789}}",
+        "reward.judge={url: 'http://me:sk-123456789@host/v1'}",
+        "data.system_prompt=two\nlines",
+        "data.system_prompt=" + "long" * 500,
+    ],
+    ids=range(5),
+)
+def test_a_command_that_cannot_be_printed_as_it_is_gets_only_what_to_add(argument):
+    error = NeedsOverrides("or start again", ["run.dir=a b"]).with_command(["train", "config.yaml", argument])
+    assert str(error) == "or start again: add 'run.dir=a b'"
+
+
+def test_the_limits_of_graders_may_change(project):
+    (begin(project) / "config.yaml").write_text(dump_config(load(project, "reward.name=code")))
+    limits = ["cpu_seconds=9", "memory_mib=4096", "code.seconds=9", "code.memory_mib=4096", "code.processes=2"]
+    limits += ["code.output_mib=2", "code.check_rows=0"]
+    check_run_folder(load(project, "reward.name=code", *(f"reward.{limit}" for limit in limits)), "train", resume=True)
+    assert refusal(load(project, "reward.name=code", "reward.code.tolerance=0.1")).startswith("reward.code.tolerance=")
+
+
+@pytest.mark.processes
+def test_the_printed_command_restores_the_code_and_keeps_the_edit(project):
+    begin(project, "run.dir=my run")
+    (project / "grading/mine.py").write_text("import other\n")  # which leaves out grading/rules.py
+    shutil.rmtree(project / "units")
+    config = load(project, "run.dir=my run")
+    subprocess.run(refusal(config).split("`")[1], shell=True, check=True)
+    check_inputs(config)
+    assert (project / "grading/mine.py.~1~").read_text() == "import other\n"
+
+
+def test_a_copy_of_the_code_is_no_more_readable_than_its_file_and_is_not_offered_once_edited(project):
+    (project / "grading/rules.py").chmod(0o600)
+    (copy,) = begin(project).glob("saved_code/*/grading/rules.py")
+    assert copy.read_bytes() == (project / "grading/rules.py").read_bytes() and copy.stat().st_mode & 0o777 == 0o600
+    for file in (copy, project / "grading/rules.py"):
+        file.write_text("right = 2\n")
+    assert "restore it, or resume" in refusal(load(project))
+
+
+def test_edited_code_is_accepted_by_its_version_and_recorded(project):
+    folder = begin(project)
+    (folder / "rollouts").mkdir()
+    for name in ("step_000005", "graded_000005", "whole_000005", "notes"):
+        (folder / "rollouts" / name).touch()
+    with run_folder(load(project), "train", resume=True):
+        assert len(os.listdir(folder / "rollouts")) == 4 and code_changes(folder) == []
+    (first,) = folder.glob("saved_code/*")
+    rewrite("grading/mine.py", b"True", b"False")(project)
+    _, config = advised(project)
+    for _ in range(2):  # a requeued job repeats the command
+        with run_folder(config, "train", resume=True):
+            check_inputs(load(project))
+    second = folder / "saved_code" / config.run.accept_code
+    assert code_changes(folder) == [f"grading/mine.py changed after step 4, from {first} to {second}"]
+    assert "True" in (first / "grading/mine.py").read_text() and "False" in (second / "grading/mine.py").read_text()
+    assert os.listdir(folder / "rollouts") == ["notes"], "the earlier code's verdicts would be learned from"
+    rewrite("grading/mine.py", b"False", b"None")(project)
+    assert f"cp --backup=numbered {second}/grading/mine.py grading/mine.py" in refusal(config)
+
+
+def test_a_row_of_a_study_takes_no_edited_code(project, monkeypatch):
+    begin(project)
+    rewrite("grading/mine.py", b"True", b"False")(project)
+    _, config = advised(project)
+    monkeypatch.setenv(STUDY_ORIGINS, "{}")
+    assert refusal(config).endswith("grading/mine.py`, or name another study.dir")
 
 
 def test_lenience_and_another_reward_are_refused(project):
@@ -216,7 +352,11 @@ def test_a_change_of_what_the_run_reads_is_refused_by_file(project, words):
     folder = begin(project)
     CHANGED[words](project)
     message = refusal(load(project))
-    assert message.startswith(words) and str(folder) in message and "restore it, or start another run" in message
+    assert (
+        message.startswith(words)
+        and str(folder) in message
+        and ("remove it" if "new" in words else "restore it") in message
+    )
 
 
 def test_copies_and_what_is_not_read_change_nothing(project):
@@ -285,7 +425,7 @@ def test_a_folder_of_another_kind_is_refused_by_each_command(project):
     assert message.endswith("already holds a run of sft; name another folder")
     begin(project)
     assert "already holds a run; name another folder" in refusal(load(project), resume=False, command="sft")
-    with pytest.raises(UserError, match="already holds a run; name another folder"):
+    with pytest.raises(UserError, match=f"already holds a run; .*: megarl eval {project}/run$"):
         check_continues(load(project))
     study = (
         f"study: {{dir: {project}/study, recipes: [raft], seeds: [0]}}\n"
