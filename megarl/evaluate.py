@@ -44,6 +44,7 @@ from megarl.rollout.sampler import Sampler
 from megarl.run.data_record import record_data
 from megarl.run.eval_store import GO_ON, EvaluationFolder, Row, check_continues, scores_of
 from megarl.run.models import pinned_models, with_base
+from megarl.run.resume import reward_calls
 from megarl.runtime.files import writing
 from megarl.runtime.guarded_folders import guard, storage_policy
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
@@ -76,7 +77,7 @@ def evaluate(config: Config) -> None:
         add_previews(sampling, "eval", problems)
         tokenizer = load_tokenizer(model)
         prompts = checked_prompts(sampling, "eval", tokenizer, problems["eval"])
-        folder.open(prompts.prompts, model, problems["eval"].origins)
+        folder.open(prompts.prompts, model, problems["eval"].origins | reward_calls(config))
         with writing(folder.folder, GO_ON):
             record_data(folder.folder, problems)
         if len(folder.rows) < len(prompts.prompts):

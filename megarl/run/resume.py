@@ -20,7 +20,7 @@ from typing import Any
 from megarl.config import Config, load_config
 from megarl.config.section import Changeable, Checkpointed, marked
 from megarl.config.tasks import SECTIONS as OF_TASKS
-from megarl.data.origins import Origins, origins_in
+from megarl.data.origins import REVISION, Origins, origins_in
 from megarl.data.prompts import Splits
 from megarl.data.tasks import load_tasks
 from megarl.models.storage.find_checkpoint import find_checkpoint, latest_checkpoint, step_folders, step_of
@@ -45,6 +45,7 @@ CHANGEABLE = tuple(marked(Config, Changeable))
 FIXED = tuple(marked(Config, Checkpointed))
 HELD = {"train": "a run", "sft": "a run of sft", "eval": "an evaluation", "study": "a study"}
 STUDY_ORIGINS = "MEGARL_STUDY_ORIGINS"  # environment variable: the Origins that a study has settled, as JSON
+_REWARD_CALLS = f"reward calls{REVISION}"  # recorded, and never compared
 _RECORDED = re.compile(r"(?:step|eval|added)_(\d+)\.jsonl")
 
 
@@ -219,7 +220,7 @@ def run_folder(config: Config, command: str, resume: bool, problems: Splits | No
         check_run_folder(config, command, resume)  # again: another run may have ended since
         check_file_system(folder, "run.dir")
         if held_by(folder) is None or _record(folder) is None:
-            _write_record(folder, {"command": command, **_inputs(config, command, problems)})
+            _write_record(folder, {"command": command, **_inputs(config, command, problems), **reward_calls(config)})
         _record_code(config)
         record_data(folder, problems or {})
         yield
@@ -281,6 +282,21 @@ def held_by(folder: Path) -> str | None:
     if _is_filled(folder / "metrics.jsonl") or any(path.exists() for path in results):
         return recorded or "train"
     return None
+
+
+def calls_rewards_by_position(config: Config) -> bool:
+    """Return whether run.dir has results of a release that called every reward as (response, ground truth)."""
+    folder = Path(config.run.dir)
+    return _has_own_reward(config) and held_by(folder) is not None and _REWARD_CALLS not in (_record(folder) or {})
+
+
+def reward_calls(config: Config) -> dict[str, str]:
+    """Return the entry of inputs.json that says that rewards get what their parameters' names ask for."""
+    return {_REWARD_CALLS: "by name"} if _has_own_reward(config) and not calls_rewards_by_position(config) else {}
+
+
+def _has_own_reward(config: Config) -> bool:
+    return any(":" in task.reward.name for task in config.of_tasks.values())
 
 
 def begun_origins(config: Config) -> Origins | None:
