@@ -145,6 +145,8 @@ class Prompt:
     images: tuple[Image, ...] = ()  # in the order of their placeholders, which `token_ids` has expanded
     options: tuple[str, ...] = ()
     imports: tuple[str, ...] | None = None
+    list_answer: str | None = None
+    list_items: tuple[str, ...] = ()
 
 
 @also_weight_version

@@ -57,6 +57,11 @@ class DataConfig(Section):
         description="how a ground truth names an option: by letter, by text, or by an index from 0 or 1; auto: as each "
         "source's rows show",
     )
+    list_answer: Literal["all", "any", "sequence"] | None = Field(
+        None,
+        description="math: what a ground truth that is a list requires: all items in any order, any one of them, or "
+        "their sequence; null: all, but in order if the answer has brackets",
+    )
     columns: list[str] = Field(
         [], description="columns that every training row must have; a reward or environment gets a.b as b"
     )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from megarl.config import DataConfig, RewardConfig
 from megarl.data.benchmarks import UnusableRow
 from megarl.data.multiple_choice import MultipleChoice
+from megarl.data.options import items_of
 from megarl.data.problems import Problem
 from megarl.data.shown import Gaps, is_placed, shown_text, with_appended
 from megarl.data.unusable import check_cells
@@ -17,11 +18,12 @@ from megarl.rewards.code.signatures import STARTERS, check_answerable, imports_o
 from megarl.rewards.countdown import parse_reference
 from megarl.rewards.math.stored import structure_of
 from megarl.rewards.scoring import columns_of
-from megarl.runtime.terminal import note
+from megarl.runtime.terminal import warn
 
 MATH = {"math", "math_verify", "verl_math_verify"}
 CONTEXTS = ("context", "passage", "article", "paragraph", "body", "table")  # columns that a question may be about
-SEARCHED = 64  # the first rows of a source, in which such columns are sought
+FEW_LISTS, MANY_LISTS = 0.05, 100  # above this share of a source's rows, or this number, lists need data.list_answer
+_LIST_KEY = "data.list_answer"
 STARTER = "\n\nUse this starter code:\n```python\n{}\n```"
 
 
@@ -30,6 +32,7 @@ class Answerable:
 
     `reward` is None if an environment may score. `scan` reads the source's problems anew. If `keeps_rows`, they stay as
     earlier releases read them, and faults only get a warning. If it `keeps_mappings`, the run's reward isn't known.
+    If it `has_old_checks`, the run began before CHECKS_VERSION.
     """
 
     def __init__(
@@ -41,13 +44,15 @@ class Answerable:
         is_sft: bool = False,
         keeps_rows: bool = False,
         keeps_mappings: bool = False,
+        has_old_checks: bool = False,
     ) -> None:
         self._data, self._is_sft, self._keeps_rows = data, is_sft, keeps_rows
         self._terms = set(terms(reward.name)) if reward else set()
         self._tests_key = reward.code.tests_key if reward else None
         self._is_math = bool(self._terms & MATH) and self._terms <= {*MATH, "format"} and not (is_sft or keeps_mappings)
         self._completes = data.auto_format and not keeps_rows
-        self._gaps, self._contexts = Gaps(setting, data, keeps_rows), dict[str, int]()
+        self._gaps, self._has_old_checks = Gaps(setting, data, keeps_rows), has_old_checks
+        self._lists, self._first_list = 0, ""  # the ground truths with several items
         self._choices = MultipleChoice(
             data,
             self._gaps,
@@ -55,6 +60,7 @@ class Answerable:
             completes=self._completes and bool(self._terms & {*MATH, "judge"}),
             compares=bool(self._terms & MATH) and not is_sft,
             asks_for_box=bool(reward and self._terms & MATH and not reward.lenient and not is_sft),
+            has_old_checks=has_old_checks,
         )
 
     @property
@@ -67,6 +73,8 @@ class Answerable:
         """Return the problem with all that its prompt needs. Raises UnusableRow."""
         if not self._keeps_rows:
             check_cells(where, problem)
+        if problem.answer == "NaN" and self._is_math and not self._has_old_checks:
+            raise UnusableRow(f"{where}: the ground truth is a table's missing value, 'NaN'")
         if "code" in self._terms:
             problem = self._with_code(where, problem)
         elif "countdown" in self._terms and problem.answer and not self._is_sft:
@@ -81,21 +89,38 @@ class Answerable:
                 f"{problem.answer[:40]!r}; choose another reward.name, or a part of it with {fix}"
             )
         self._gaps.rows += 1
-        if self._gaps.rows <= SEARCHED and self._terms & MATH:
-            self._find_contexts(problem)
-        return problem
+        if self._terms & MATH:
+            self._find_contexts(where, problem)
+        return self._with_items(where, problem) if self._terms & {*MATH, "judge"} and not self._is_sft else problem
 
     def report(self) -> None:
         """Warn of prompts that lack what their grader needs. Raises UserError if most lack their options."""
         self._choices.report()
         self._gaps.report()
-        for column, count in self._contexts.items():
-            if count * 2 > (searched := min(self._gaps.rows, SEARCHED)):
-                note(
-                    f"{self._gaps.setting}: the prompts of {count} of the first {searched} rows lack the column "
-                    f"{column}; if the questions need it, add {{row.{column}}} to data.prompt_template",
-                    "data.prompt_template",
-                )
+        meaning, rows = self._data.list_answer, self._gaps.rows
+        lists = f"{self._gaps.setting}: {self._lists} of {rows} ground truths are lists (first {self._first_list})"
+        if meaning and self._lists and "math" not in self._terms:
+            warn(f"{lists}, but only reward.name=math reads data.list_answer; use it, or remove that key", _LIST_KEY)
+        elif not meaning and self._terms & MATH and self._lists > min(max(FEW_LISTS * rows, 1), MANY_LISTS):
+            warn(
+                f"{lists}, and a response must give all items, in any order; set data.list_answer to any if they are "
+                "alternatives, to sequence if their order matters, or to all"
+                + ("" if "math" in self._terms else ", with reward.name=math"),
+                _LIST_KEY,
+            )
+
+    def source_format(self, problem: Problem) -> str | None:
+        """Return what the whole source has shown about a row's options, for a file that has only a part of it."""
+        return None if self._terms & {"code", "countdown"} else self._choices.source_format(problem)
+
+    def _with_items(self, where: str, problem: Problem) -> Problem:
+        """Return the problem with data.list_answer, if its ground truth is a list."""
+        items, meaning = items_of(problem.ground_truth), self._data.list_answer
+        is_ordered = problem.answer.startswith("[") and not re.search(r"['\"]", problem.answer)  # may be an interval
+        if len(items) > 1 and (meaning or not is_ordered):
+            self._lists += 1
+            self._first_list = self._first_list or f"{where}: {problem.answer!r:.60}"
+        return problem.replaced(list_answer=meaning, list_items=items) if meaning and items else problem
 
     def _with_code(self, where: str, problem: Problem) -> Problem:
         prompt = problem.as_prompt()
@@ -103,7 +128,7 @@ class Answerable:
         try:
             tests = tests_of(prompt, self._tests_key)
             check_answerable(tests, columns)
-            code = missing_code(tests, columns, shown_text(self._data, problem))
+            code = missing_code(tests, columns, shown_text(self._data, problem), self._has_old_checks)
         except ValueError as error:
             if not (self._keeps_rows or self._is_sft):
                 raise UnusableRow(f"{where}: reward.name=code can't grade it: {error}") from None
@@ -130,8 +155,10 @@ class Answerable:
             fix = "add their columns to data.prompt_template, as {row.NAME}"
             self._gaps.add(where, "don't show the numbers and the target of their ground truth", fix, problem.answer)
 
-    def _find_contexts(self, problem: Problem) -> None:
+    def _find_contexts(self, where: str, problem: Problem) -> None:
         for column, value in problem.row.items():
             if column.casefold() in CONTEXTS and isinstance(value, str) and value.strip():
-                is_shown = value.strip()[:200] in shown_text(self._data, problem) or problem.text in value
-                self._contexts[column] = self._contexts.get(column, 0) + (not is_shown)
+                beginning, shown = " ".join(value[:200].split()), " ".join(shown_text(self._data, problem).split())
+                if beginning not in shown and problem.text not in value:
+                    fix = f"if the questions need it, add {{row.{column}}} to data.prompt_template"
+                    self._gaps.add(where, f"lack the column {column}", fix)

@@ -26,7 +26,7 @@ from megarl.data.benchmarks import (
 from megarl.data.columns import Turn, further_columns, has, lost_backslash
 from megarl.data.images import RowImages, check_places
 from megarl.data.media import UnseenMedia
-from megarl.data.origins import CHECKED_ROWS, REVISION, Origins, commit_key, split_key
+from megarl.data.origins import CHECKED_ROWS, CHECKS_VERSION, REVISION, Origins, commit_key, split_key
 from megarl.data.placeholders import fields_of, literal_columns, named_columns
 from megarl.data.problems import Problem, Problems, Unusable
 from megarl.data.sources import Rows
@@ -120,9 +120,10 @@ class Loader:
     dropped: list[Unusable] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self._keeps_rows = self.begun is not None and CHECKED_ROWS not in self.begun
-        if not self._keeps_rows:
-            self.origins[CHECKED_ROWS] = "true"
+        version = CHECKS_VERSION if self.begun is None else self.begun.get(CHECKED_ROWS)
+        self._keeps_rows, self._has_old_checks = version is None, version != CHECKS_VERSION
+        if version is not None:
+            self.origins[CHECKED_ROWS] = version
 
     def problems(self) -> Iterator[Problem]:
         return self.evaluation() if self.split == "eval" else self.training()
@@ -188,7 +189,9 @@ class Loader:
         doubts = _Doubts(rows, refuses=rows.is_local and not (self.is_sft or self._keeps_rows))
         reward = None if self.environment and self.environment.may_score else self.reward or RewardConfig()
         scan = partial(self._scan, rows, own)
-        answerable = Answerable(data, reward, setting, scan, self.is_sft, self._keeps_rows, self.reward is None)
+        answerable = Answerable(
+            data, reward, setting, scan, self.is_sft, self._keeps_rows, self.reward is None, self._has_old_checks
+        )
         # Published results on a known evaluation set count all of its rows.
         may_drop = self.split == "train" if known else not self._keeps_rows
         pictures, media = RowImages(data) if data.images else None, UnseenMedia(data.images, self.strict)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 
@@ -11,16 +12,30 @@ from megarl.config import DataConfig
 from megarl.data.benchmarks import UnusableRow
 from megarl.data.columns import has, listed
 from megarl.data.missing_options import LETTER_ANSWERS, SEARCHED, SHORT_ANSWERS, MissingOptions, is_unexplained_letter
-from megarl.data.options import OptionColumns, lettered, likely_kinds, option_columns, reading, whole_numbers
+from megarl.data.options import (
+    KINDS,
+    OptionColumns,
+    items_of,
+    lettered,
+    likely_kinds,
+    option_columns,
+    reading,
+    whole_numbers,
+)
 from megarl.data.placeholders import LETTERED
 from megarl.data.problems import Problem
 from megarl.data.shown import Gaps, is_placed, shown_text, with_appended
 from megarl.data.unusable import ERROR_VALUE
 from megarl.rewards.choices import Options, inline_options, letters_of, plain, with_text
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.terminal import findings_of, note
 from megarl.types import UserError
 
 INSTRUCTION = "\n\nPut the letter of the right option in \\boxed{}."
+INSTRUCTION_FOR_SEVERAL = "\n\nOne or more options are right. Put the letters of all right options in \\boxed{}."
+INSTRUCTION_FOR_SEQUENCE = "\n\nPut the letters of the right options in \\boxed{}, in order and separated by commas."
+# The column in which megarl prepare-data records what the whole source has shown, since a part of it may not: the kind
+# of its ground truths, and `several` if a row has several right options.
+SOURCE_FORMAT = "choice_format"
 BETWEEN_OPTIONS = r"\W.{0,7}"  # in a list without letters
 MEANINGS = {"index0": "an index from 0", "index1": "an index from 1", "text": "an option's text", "letter": "a letter"}
 
@@ -29,6 +44,7 @@ class MultipleChoice:
     """Checks the problems of one source. `scan` reads them anew, to tell what kind of ground truths they have.
 
     Only if it `completes` does it change problems or refuse rows. `compares`: the reward needs the right option.
+    If it `has_old_checks`, the run began before CHECKS_VERSION.
     """
 
     def __init__(
@@ -40,19 +56,21 @@ class MultipleChoice:
         completes: bool,
         compares: bool,
         asks_for_box: bool,
+        has_old_checks: bool = False,
     ) -> None:
         self._data, self._gaps, self._scan = data, gaps, scan
         self._completes, self._compares, self._asks_for_box = completes, compares, asks_for_box
         self._taken = (data.prompt_key, data.answer_key or "")
         self._chosen = OptionColumns((data.options_key,)) if data.options_key else None
         self._ending = "\n" if re.search(r"\{problem\}[^\n]", data.prompt_template) else ""
-        self._missing = MissingOptions(data, gaps)
+        self._missing, self._has_old_checks = MissingOptions(data, gaps), has_old_checks
+        self._opened = 0  # questions for a judge that have got their distractors as options
 
     def checked(self, where: str, problem: Problem) -> Problem:
         """Return the problem with its options. Raises UnusableRow, or UserError if an index could mean two options."""
         if columns := self._columns(problem):
             options, labels = columns.read(problem.row, problem.text, problem.answer)
-            if options and (not columns.is_doubtful or self._kinds_fit(columns)):
+            if options and (not columns.is_doubtful or self._kinds_fit(problem, columns)):
                 return self._with_options(where, problem, columns, options, labels)
             if self._completes and not columns.is_doubtful:
                 self._check_needs_none(where, problem, columns)
@@ -62,6 +80,54 @@ class MultipleChoice:
 
     def report(self) -> None:
         self._missing.report(may_refuse=self._completes)
+        if self._opened:
+            note(
+                f"{self._gaps.setting}: {self._opened} questions became multiple choice, with their wrong answers as "
+                "options; to keep them open, set data.auto_format=false",
+                "data.auto_format",
+            )
+
+    def source_format(self, problem: Problem) -> str | None:
+        """Return the value of SOURCE_FORMAT for a row; None if it has no columns of options."""
+        if not self._columns(problem):
+            return None
+        return " ".join([*(self._kinds_of(problem) or ["other"]), *["several"] * self._has_several(problem)])
+
+    def _recorded_format(self, problem: Problem) -> list[str]:
+        words = str(problem.row.get(SOURCE_FORMAT) or "").split()
+        return words if {*words} <= {*KINDS, "other", "several"} else []
+
+    def _kinds_of(self, problem: Problem) -> list[str]:
+        recorded = self._recorded_format(problem) if self._data.choice_answer == "auto" else []
+        return [word for word in recorded if word in KINDS] if recorded else self._kinds
+
+    def _has_several(self, problem: Problem) -> bool:
+        """Return whether any row of the problem's source has several right options."""
+        if recorded := self._recorded_format(problem):
+            return "several" in recorded
+        return not self._has_old_checks and self._any_row_has_several
+
+    @cached_property
+    def _any_row_has_several(self) -> bool:
+        def search() -> None:
+            with suppress(UserError):  # loading reports a damaged row, unless it lies beyond the limit
+                found.append(any(map(self._names_several, self._scan())))
+
+        found: list[bool] = []
+        findings_of(search)
+        return any(found)
+
+    def _names_several(self, problem: Problem) -> bool:
+        columns = self._columns(problem) if len(problem.answer) > 1 else None
+        if not columns or columns.has_distractors:
+            return False
+        options, labels = columns.read(problem.row, problem.text, problem.answer)
+        return bool(options) and len(self._ground_truth(problem, columns, options, labels, False)[2]) > 1
+
+    def _instruction(self, problem: Problem) -> str:
+        if self._data.list_answer == "any" or not self._has_several(problem):
+            return INSTRUCTION
+        return INSTRUCTION_FOR_SEQUENCE if self._data.list_answer == "sequence" else INSTRUCTION_FOR_SEVERAL
 
     def _columns(self, problem: Problem) -> OptionColumns | None:
         return self._chosen or option_columns(tuple(problem.row), self._taken)
@@ -87,10 +153,10 @@ class MultipleChoice:
     def _begins_with_indices(self) -> bool:
         return any(kind.startswith("index") for kind in self._vote(SEARCHED)[:1])
 
-    def _kinds_fit(self, columns: OptionColumns) -> bool:
+    def _kinds_fit(self, problem: Problem, columns: OptionColumns) -> bool:
         """Return whether columns such as A, B and C are options, and not operands or earlier answers."""
         takes_indices = len(columns.names[0]) > 1 or columns.names[:3] == ("A", "B", "C")
-        return any(kind == "letter" or takes_indices and kind != "text" for kind in self._kinds[:1])
+        return any(kind == "letter" or takes_indices and kind != "text" for kind in self._kinds_of(problem)[:1])
 
     def _with_options(
         self, where: str, problem: Problem, columns: OptionColumns, options: Options, labels: tuple[str, ...]
@@ -109,8 +175,10 @@ class MultipleChoice:
         if not self._completes or not (inline or can_append):
             self._add_gap(where, columns, kind, bool(inline))
             return problem.replaced(options=inline or options) if kind == "letter" and not labels else problem
-        if not columns.has_distractors and len(self._kinds) > 1:
-            meanings, values = " or ".join(MEANINGS[kind] for kind in self._kinds), " or ".join(self._kinds)
+        if kind in ("index0", "index1"):
+            self._check_indices(where, answer, options)
+        if not columns.has_distractors and len(kinds := self._kinds_of(problem)) > 1:
+            meanings, values = " or ".join(MEANINGS[kind] for kind in kinds), " or ".join(kinds)
             raise UserError(
                 f"{where}: the ground truth {answer!r:.40} may be {meanings} for the column {name}, and the rows of "
                 f"{self._gaps.setting} don't tell which; set data.choice_answer to {values}"
@@ -118,14 +186,20 @@ class MultipleChoice:
         if inline and inline != options and kind != "letter":  # the prompt has them in another order
             right = frozenset(place for index in right for place in with_text(options[index], inline)[:1])
         self._check_options(where, name, answer, inline or options, right)
+        letters = letters_of({*right})
+        truth: str | list[str] = letters
+        if len(right) > 1 and self._data.list_answer and len(items := items_of(problem.ground_truth)) > 1:
+            singles = (problem.replaced(answer=item, ground_truth=item) for item in items)
+            truth = [self._with_options(where, single, columns, options, labels).answer for single in singles]
+            letters = ", ".join(truth)
         if not inline:
-            instruction = INSTRUCTION if self._asks_for_box and "boxed" not in shown else ""
+            self._opened += columns.has_distractors and not self._compares
+            instruction = self._instruction(problem) if self._asks_for_box and "boxed" not in shown else ""
             problem = with_appended(problem, f"\n\n{lettered(options)}{instruction}{self._ending}")
         is_response = not self._compares and kind in ("text", "letter") and answer not in labels
         if is_response or not right:
             return problem.replaced(options=inline or options)
-        letters = letters_of({*right})
-        return problem.replaced(answer=letters, ground_truth=letters, options=inline or options)
+        return problem.replaced(answer=letters, ground_truth=truth, options=inline or options)
 
     def _ground_truth(
         self, problem: Problem, columns: OptionColumns, options: Options, labels: tuple[str, ...], is_lettered: bool
@@ -136,7 +210,7 @@ class MultipleChoice:
         """
         answer = problem.answer.strip()
         if not columns.has_distractors:
-            usual = self._kinds[0] if self._kinds else None
+            usual = next(iter(self._kinds_of(problem)), None)
         elif is_lettered and answer in LETTER_ANSWERS:
             usual = "letter"
         else:
@@ -163,12 +237,23 @@ class MultipleChoice:
         name, placed = ", ".join(columns.names), is_placed(self._data, columns.names)
         placeholder = f"{{row.{name}{LETTERED}}}" if len(columns.names) == 1 else "them, with letters,"
         fix = self._gaps.fix(f"write {placeholder} in data.prompt_template")
-        if not (is_lettered or placed):
+        if not (is_lettered or placed) and (self._compares or not columns.has_distractors):
             self._gaps.add(where, f"lack the options in the column {name}", fix)
         elif self._compares and kind == "letter" and not is_lettered:
             self._gaps.add(where, f"show the column {name} without the letters that the ground truths name", fix)
         elif self._compares and kind in ("index0", "index1"):
             self._gaps.add(where, f"don't say that the answer is {MEANINGS[kind]} for the column {name}", fix)
+
+    def _check_indices(self, where: str, answer: str, options: Options) -> None:
+        """Raise UnusableRow for a list with a 0 or 1 for each option, or with any other index twice."""
+        numbers = whole_numbers(answer)
+        is_one_hot = len(numbers) == len(options) and {*numbers} <= {0, 1}
+        if self._data.list_answer == "sequence" or not (is_one_hot or len({*numbers}) < len(numbers)):
+            return
+        fix = "write the letters or indices of the right options in the column data.answer_key"
+        if not self._has_old_checks:
+            raise UnusableRow(f"{where}: the ground truth {answer!r:.40} has a label for each option; {fix}")
+        self._gaps.add(where, "have a label for each option, which is misread as indices", f"for a new run, {fix}")
 
     def _check_options(self, where: str, name: str, answer: str, options: Options, right: frozenset[int]) -> None:
         if self._compares and answer and not any(options[place] for place in right):
@@ -185,12 +270,22 @@ class MultipleChoice:
         if self._chosen and not has(problem.row, name):
             raise UnusableRow(f"{where} has no column '{name}' (data.options_key); it has: {listed(problem.row)}")
         may_name_one = self._compares and problem.answer in SHORT_ANSWERS and not problem.images
-        if may_name_one and (
-            self._begins_with_indices if problem.answer.isdecimal() else is_unexplained_letter(self._data, problem)
+        if (
+            may_name_one
+            and not self._recorded_format(problem)
+            and (
+                self._begins_with_indices if problem.answer.isdecimal() else is_unexplained_letter(self._data, problem)
+            )
         ):
             raise UnusableRow(f"{where}: the ground truth {problem.answer!r} names an option, but {name} holds none")
         cell = problem.row.get(name)
-        if isinstance(cell, str) and " " in cell.strip() and cell.strip() not in shown_text(self._data, problem):
+        is_lost = self._compares or not columns.has_distractors  # an open question needs no wrong answers
+        if (
+            is_lost
+            and isinstance(cell, str)
+            and " " in cell.strip()
+            and cell.strip() not in shown_text(self._data, problem)
+        ):
             fix = f"separate its options by |, or add {{row.{name}}} to data.prompt_template"
             self._gaps.add(where, f"lack the column {name}, which is not a list", fix, cell)
 

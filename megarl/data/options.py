@@ -129,6 +129,15 @@ def _without_letters(texts: list[str]) -> Options:
     return tuple(bare)
 
 
+def items_of(ground_truth: Any) -> tuple[str, ...]:
+    """Return the items of a list, or of a text that spells one; none for any other ground truth."""
+    value = stored_value(ground_truth) if isinstance(ground_truth, str) else ground_truth
+    if not isinstance(value, list):
+        return ()
+    texts = (f"[{', '.join(items_of(item))}]" if isinstance(item, list) else answer_text(item) for item in value)
+    return tuple(filter(None, texts))
+
+
 def lettered(options: Options) -> str:
     return "\n".join(map("{}. {}".format, LETTERS, options))
 

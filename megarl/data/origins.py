@@ -8,6 +8,8 @@ REVISION = " (revision)"  # of a hub data set: recorded to read it again, but on
 SPLIT = " (split)"  # likewise, of a copy of a known set
 # The record of a run whose rows were checked against its reward has this key. Others keep their rows and prompts.
 CHECKED_ROWS = "data (checked rows)"
+# Its value in a new run. A run with another keeps the instructions, starter code and rows that it began with.
+CHECKS_VERSION = "2"
 NOTES = (REVISION, SPLIT, CHECKED_ROWS)
 Origins = Mapping[str, str]  # has the keys below, unless an earlier release has recorded it
 

@@ -52,6 +52,8 @@ class Problem:
         str, ...
     ] = ()  # of a multiple-choice row whose ground truth is a letter: the texts of A, B and so on
     imports: tuple[str, ...] | None = None  # the modules that its tests need; None: they haven't been read
+    list_answer: str | None = None  # data.list_answer, if the ground truth is a list
+    list_items: tuple[str, ...] = ()  # with `list_answer`, the texts of that list's items
 
     def replaced(self, **changes: Any) -> Problem:
         """Return what dataclasses.replace would, but faster: loading does this for every row."""

@@ -38,12 +38,25 @@ class Reward:
     grades_truncated: bool = False  # as with reward.grade_truncated
     # response, problem -> answer, reference; for a reward that reads a response by more than its ground truth
     question: Callable[[str, Prompt], tuple[str, str]] | None = None
+    # Likewise, for a reward whose ground truths may be lists of answers.
+    alternatives: Callable[[str, Prompt], questions.Alternatives] | None = None
 
     def question_of(self, response: str, prompt: Prompt) -> tuple[str, str]:
         """Return the answer in a response, empty if it has none, and the reference that the checks compare it with."""
         if self.question:
             return self.question(response, prompt)
         return self.extract_answer(response) or "", self.reference(prompt)
+
+    def alternatives_of(self, response: str, prompt: Prompt) -> questions.Alternatives:
+        """Return the answer in a response, and lists of (answer, reference): all pairs of one must be equal."""
+        if self.alternatives:
+            return self.alternatives(response, prompt)
+        answer, reference = self.question_of(response, prompt)
+        return answer, [[(answer, reference)]]
+
+    def repeats(self, answer: str, prompt: Prompt) -> bool:
+        """Return whether an answer only repeats the problem, whichever item of a list it matches."""
+        return all(self.restates(answer, prompt.text, truth) for truth in (prompt.answer, *prompt.list_items))
 
     def total(self, scores: dict[str, float]) -> float:
         """Return the sum of its parts' scores, weighted."""
@@ -67,6 +80,7 @@ REWARDS = {
         restates,
         reference=questions.reference,
         question=questions.question,
+        alternatives=questions.alternatives,
         accepts=((r"\boxed{1}", "1"),),
     ),
     "math_verify": Reward(
@@ -130,7 +144,8 @@ def reward_named(name: str, lenient: bool = False) -> Reward:
     if not lenient:
         return reward
     question = partial(questions.question, lenient=True) if reward.question else None
-    return replace(reward, extract_answer=extraction.lenient_answer, question=question)
+    alternatives = partial(questions.alternatives, lenient=True) if reward.alternatives else None
+    return replace(reward, extract_answer=extraction.lenient_answer, question=question, alternatives=alternatives)
 
 
 def parts_of(name: str, lenient: bool = False) -> dict[str, Reward]:
@@ -148,10 +163,18 @@ def _scores(parts: dict[str, Reward], response: str, reference: str) -> dict[str
     """Score one response by each part of a sum, in the caller's process. A pool gives each part its own workers."""
     prompt, found = prompt_of(reference), {}
     for name, part in parts.items():
-        answer, truth = part.question_of(response, prompt)
-        checked: object = part.fast_verdict(answer, truth) if answer or part.whole_response else False
-        if checked is None:
-            checked = not (part.guard(answer) or part.guard(truth)) and part.slow_verdict(answer, truth)
+        answer, ways = part.alternatives_of(response, prompt)
+        if part.alternatives:
+            checked: object = any(all(_verdict(part, *pair) for pair in pairs) for pairs in ways)
+        else:
+            checked = _verdict(part, *ways[0][0])
         if isinstance(checked, (int, float)):
-            found[name] = 0.0 if checked and part.restates(answer, prompt.text, prompt.answer) else float(checked)
+            found[name] = 0.0 if checked and part.repeats(answer, prompt) else float(checked)
     return found or None
+
+
+def _verdict(part: Reward, answer: str, truth: str) -> object:
+    verdict = part.fast_verdict(answer, truth) if answer or part.whole_response else False
+    if verdict is None:
+        return not (part.guard(answer) or part.guard(truth)) and part.slow_verdict(answer, truth)
+    return verdict

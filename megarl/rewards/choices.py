@@ -42,9 +42,7 @@ _LATER_LABEL = re.compile(
 _STATEMENT = re.compile(
     r"(?i)\b(?:answer|option|choice)s?\b[ *]*(?:is|are|would be|must be|[:：])[\s:*]*|<answer>\s*|答案[是为：:\s]+"
 )
-_END_OF_STATEMENT = re.compile(
-    r"\n|</answer>|(?<=\S\S)(?<!\b[A-Za-z])\. |,? (?:because|since|as|which|not|but|while)\b"
-)
+END_OF_STATEMENT = re.compile(r"\n|</answer>|(?<=\S\S)(?<!\b[A-Za-z])\. |,? (?:because|since|as|which|not|but|while)\b")
 
 
 @lru_cache(maxsize=256)
@@ -175,7 +173,7 @@ def stated_answer(response: str, options: Sequence[str]) -> str | None:
     for statement in reversed(statements[-8:]):
         line = statement.partition("\n")[0]
         matches = by_letter(line, options)
-        for candidate in (line if len(matches) == 1 else "", _END_OF_STATEMENT.split(statement, maxsplit=1)[0]):
+        for candidate in (line if len(matches) == 1 else "", END_OF_STATEMENT.split(statement, maxsplit=1)[0]):
             if named_options(candidate, options):
                 return candidate
     labelled = [line for line in text.splitlines() if _LABEL.match(plain(line[:SHORT])) and by_letter(line, options)]

@@ -12,6 +12,8 @@ from megarl.rewards.math.ranges import range_of
 from megarl.rewards.questions import choice_of
 from megarl.types import Prompt
 
+_REQUIRED = {"all": "all items, in any order", "any": "any one item", "sequence": "all items, in this order"}
+
 
 def explained(reward: str, prompt: Prompt, tests_key: str | None = None) -> str:
     """Return the ground truth as the reward of this name reads it; for other rewards, as they get it."""
@@ -29,6 +31,8 @@ def explained(reward: str, prompt: Prompt, tests_key: str | None = None) -> str:
 
 
 def _of_math(prompt: Prompt) -> str:
+    if prompt.list_answer and len(prompt.list_items) > 1:
+        return f"{' | '.join(prompt.list_items)} (a list: {_REQUIRED[prompt.list_answer]})"
     if choice := choice_of(prompt):
         return " and ".join(f"option {LETTERS[place]} ({choice.options[place]})" for place in sorted(choice.right))
     answer = reference_answer(prompt.answer)

@@ -324,8 +324,7 @@ class RewardPool:
         reward = self._parts[name]
         completion = group.completions[index]
         if reward.scorer is None:
-            answer, reference = reward.question_of(completion.text, group.prompt)
-            return await self._compare_answer(name, answer, reference)
+            return await self._compare_alternatives(name, *reward.alternatives_of(completion.text, group.prompt))
         try:
             if await self._workers[name].is_batched():
                 if name not in group.calls:
@@ -357,6 +356,21 @@ class RewardPool:
         if self._python and isinstance(argument, Batch):
             argument = argument.without_numpy()
         return await self._workers[name].call(argument, responses)
+
+    async def _compare_alternatives(self, name: str, answer: str, alternatives: list[list[Question]]) -> Verdict:
+        """Return the verdict on an answer that is right if all pairs of one alternative are equal.
+
+        A comparison that fails is the result only if it could have made the answer right.
+        """
+        verdicts = []
+        for pairs in alternatives:
+            verdict = min([await self._compare_answer(name, *pair) for pair in pairs], key=_merit)
+            verdicts.append(verdict if len(pairs) == 1 else replace(verdict, extracted=answer))
+            if verdict.score:
+                break
+        if not verdicts:
+            return replace(self._verdict_from_score(Score(False), "another number of items"), extracted=answer)
+        return max(verdicts, key=_merit)
 
     async def _compare_answer(self, name: str, answer: str, reference: str) -> Verdict:
         """Return the verdict of reward part `name` on an extracted answer, given the ground truth `reference`.
@@ -430,6 +444,11 @@ class RewardPool:
         return Verdict(status, None, reason, float(score.value), extra=score.extra)
 
 
+def _merit(verdict: Verdict) -> tuple[bool, bool, bool]:
+    """Order verdicts from no answer, over wrong and failed, to right."""
+    return bool(verdict.score), verdict.status.failed, verdict.status is not RewardStatus.NO_ANSWER
+
+
 def _guard_refusal(reward: Reward, answer: str, reference: str) -> str | None:
     """Return why this answer or ground truth must not be sent to a worker, or None if both may be sent."""
     refusal = reward.guard(answer)
@@ -446,7 +465,7 @@ def _unless_restated(reward: Reward, verdict: Verdict, prompt: Prompt) -> Verdic
     """Return the verdict, changed to a score of 0 (and CORRECT to WRONG) if its answer only repeats the problem."""
     if not verdict.score or not verdict.extracted:
         return verdict
-    if not reward.restates(verdict.extracted, prompt.text, prompt.answer):
+    if not reward.repeats(verdict.extracted, prompt):
         return verdict
     status = RewardStatus.WRONG if verdict.status is RewardStatus.CORRECT else verdict.status
     return Verdict(status, verdict.extracted, "the problem itself", 0.0)

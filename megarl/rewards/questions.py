@@ -2,14 +2,37 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
 from megarl.rewards import choices, math
-from megarl.rewards.extraction import boxed_answer, lenient_answer
-from megarl.rewards.math.lists import split_answers
+from megarl.rewards.extraction import TAIL, boxed_answer, expressions, lenient_answer
+from megarl.rewards.math.guards import MAX_LIST_CHARACTERS
+from megarl.rewards.math.lists import is_balanced, split_answers
+from megarl.rewards.math.prose import is_copy
+from megarl.rewards.math.stored import unpacked
+from megarl.rewards.reasoning import after_reasoning
 from megarl.rewards.scoring import reference_of
 from megarl.types import Prompt
+
+Question = tuple[str, str]  # an answer, and the reference that it must equal
+Alternatives = tuple[str, list[list[Question]]]  # an answer, which is right if all pairs of one of the lists are equal
+
+_LIST = re.compile(r"(?:\\text\{)\[(.*)\]\}|\[(.*)\]", re.DOTALL)
+_SEQUENCE = re.compile(
+    rf"(?:[^=,]{{1,24}}=\s*)?(?:{_LIST.pattern}|\((.*)\)|\\langle(.*)\\rangle"
+    r"|\\begin\{[pb]matrix\}(.*)\\end\{[pb]matrix\})",
+    re.DOTALL,
+)
+_WORD = re.compile(r"(?<![\\A-Za-z])[^\W\d_]{2}")
+_STATEMENT = re.compile(r"(?i)\b(?P<final>final )?answer\b[ *]*(?:is\b|would be|must be|[:：])[\s:*]*|<answer>\s*")
+# It ends a clause, and no other follows in its sentence: "no solution" and "yes, or no" state none.
+_TRUTH_VALUE = re.compile(
+    r"(?i)[\"'(]?(yes|no|true|false)[\"')]?(?= ?(?:$|[.,;:!(–—]|- |because|since))"
+    r"(?![^.!]*\b(?!\1\b)(?:yes|no|true|false)\b(?! [a-z]))"
+)
 
 
 class Choice(NamedTuple):
@@ -42,27 +65,92 @@ def _choice(ground_truth: str, options: choices.Options) -> Choice | None:
 
 def reference(prompt: Prompt) -> str:
     """Return the ground truth or, where that isn't enough to grade a response, the whole problem as a text."""
-    is_enough = not isinstance(prompt.ground_truth, list) and not choice_of(prompt)
+    is_enough = not (isinstance(prompt.ground_truth, list) or prompt.list_answer or choice_of(prompt))
     return math.within_guards(prompt.answer) if is_enough else reference_of(prompt)
 
 
-def question(response: str, prompt: Prompt, lenient: bool = False) -> tuple[str, str]:
+def question(response: str, prompt: Prompt, lenient: bool = False) -> Question:
     """Return the answer in a response, empty if it has none, and the reference that it must equal."""
-    choice, answer = choice_of(prompt), boxed_answer(response)
-    if answer is None and lenient:
-        answer = (choices.stated_answer(response, choice.options) if choice else None) or lenient_answer(response)
-    answer = answer or ""
+    choice = choice_of(prompt)
+    answer = _answer_in(response, prompt, choice, lenient)
     if not choice:
-        return _without_brackets(answer, prompt), math.within_guards(prompt.answer)
+        return answer, math.within_guards(prompt.answer)
     right = choices.letters_of(choice.right)
     if named := choices.named_options(answer, choice.options):
         return right if choice.right in named else choices.letters_of(named[0]), right
     return answer, choice.content or right
 
 
-def _without_brackets(answer: str, prompt: Prompt) -> str:
-    """Return a list's items if the answer has them in brackets, in order, as it would for a list stored as text."""
-    if not isinstance(prompt.ground_truth, list):
-        return answer
-    written, stored = (choices.plain(text).replace(" ", "") for text in (answer, f"[{prompt.answer}]"))
-    return prompt.answer if written == stored else answer
+def alternatives(response: str, prompt: Prompt, lenient: bool = False) -> Alternatives:
+    """Return the answer, and the ways in which it may be right: one, unless the ground truth is a list."""
+    answer, truth = question(response, prompt, lenient)
+    whole = [(answer, truth)]
+    if prompt.list_answer == "any":
+        _, ways = alternatives(response, replace(prompt, list_answer=None), lenient)  # the whole list is right too
+        singles = [replace(prompt, answer=item, ground_truth=item) for item in prompt.list_items]
+        pairs = [question(response, single, lenient) for single in singles]
+        return pairs[0][0], [[pair] for pair in pairs] + ways
+    is_list = prompt.list_answer or isinstance(prompt.ground_truth, list)
+    if not is_list or not answer or is_copy(answer, prompt.answer) and not choice_of(prompt):
+        return answer, [whole]
+    items = ", ".join(prompt.list_items) or prompt.answer
+    if prompt.list_answer == "sequence":
+        answer = _answer_in(response, prompt, choice_of(prompt), lenient)  # with its letters as they were written
+        return answer, _in_order(_inside(_SEQUENCE, answer) or answer, items)
+    if choice_of(prompt):
+        return answer, [whole]
+    content = _inside(_LIST, answer)
+    if prompt.list_answer == "all":
+        return answer, [[(text, items)] for text in (answer, content) if text]
+    return answer, [whole, *_in_order(content, items)]
+
+
+def _answer_in(response: str, prompt: Prompt, choice: Choice | None, lenient: bool) -> str:
+    answer = boxed_answer(response)
+    if answer is None and lenient:
+        stated = choices.stated_answer(response, choice.options) if choice else _stated_words(response, prompt)
+        answer = stated or lenient_answer(response)
+    return answer or ""
+
+
+def _stated_words(response: str, prompt: Prompt) -> str | None:
+    """Return the words or the list that a response without a box states, unless the ground truth is a value."""
+    text, truth = after_reasoning(response)[-TAIL:].strip(), math.reference_answer(prompt.answer)
+    is_truth_value = choices.plain(truth).rstrip(".").casefold() in ("yes", "no", "true", "false")
+    if not (_WORD.search(truth) or ", " in truth) and re.search(r"[0-9\\]", truth):
+        return None
+    phrases = [*_STATEMENT.finditer(text)]
+    phrases = [phrase for phrase in phrases if phrase["final"]] or phrases
+    lines = [re.split(r"\n|</answer>", text[phrase.end() :])[0].strip("*. ") for phrase in reversed(phrases[-8:])]
+    if is_truth_value:
+        values = (_TRUTH_VALUE.match(choices.plain(line)) for line in [*lines, text.rpartition("\n")[2], text])
+        return next((value[1] for value in values if value), None)
+    if not lines:
+        return None
+    for stated in (lines[0], f"{lines[0]}.", choices.END_OF_STATEMENT.split(lines[0])[0]):
+        if math.fast_verdict(stated, truth):
+            return stated
+    is_list = prompt.list_answer in ("all", "sequence") and "," in lines[0]
+    return lines[0] if is_list or not expressions(text) else None
+
+
+def _inside(brackets: re.Pattern[str], answer: str) -> str:
+    """Return the items of an answer that is in these brackets, joined by commas; else an empty string."""
+    if len(answer) > MAX_LIST_CHARACTERS:
+        return ""
+    if answer.startswith("[") and (items := unpacked(answer)) != answer and not items.startswith("["):
+        return items
+    enclosed = brackets.fullmatch(re.sub(r"\\(?:left|right)(?![a-z])|\$", "", answer).strip())
+    content = enclosed[enclosed.lastindex or 0] if enclosed else ""
+    return re.sub(r"\\\\(?!\s*$)|(?<=\s)&", ", ", content).removesuffix(r"\\") if is_balanced(content) else ""
+
+
+def _in_order(answer: str, items: str) -> list[list[Question]]:
+    """Return the one way to compare two lists item by item, or none if their lengths differ."""
+    if not 0 < len(answer) <= MAX_LIST_CHARACTERS:
+        return []
+    wanted = split_answers(items)
+    for given in (split_answers(answer), split_answers(answer.replace(",", ", "))):  # 1,200 may be two items
+        if len(given) == len(wanted):
+            return [[*zip(given, wanted, strict=True)]]
+    return []

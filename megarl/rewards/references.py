@@ -43,7 +43,8 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
     """Return one warning per source with such references. Raises UserError if most of a source can never be matched."""
     sources: dict[str, dict[str, str]] = defaultdict(dict)  # source -> reference -> its first row
     for problem in problems:
-        sources[problem.source].setdefault(problem.answer, problem.id)
+        for reference in problem.list_items or [problem.answer]:
+            sources[problem.source].setdefault(reference, problem.id)
     warnings = []
     with RewardPool(reward=reward) as pool:  # starts a worker only when asked
         for rows in sources.values():

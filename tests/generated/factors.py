@@ -339,7 +339,7 @@ FACTORS = {
         "jsonl": [{}],
         "other_files": [
             data(train="data/train.csv", prompt_key="problem", answer_key="solution", answer_pattern=r"#(\d+)"),
-            data(train="data/train.parquet", train_limit=9, columns=["extra.level"]),
+            data(train="data/train.parquet", train_limit=9, columns=["extra.level"], list_answer="any"),
             data(train="data/splits", train_split="test", eval_split="validation"),
             data(train="data/flawed.jsonl", auto_format=False, options_key="menu", choice_answer="text"),
         ],

@@ -4,7 +4,8 @@
 
 A row with options gets each of them as a letter in either case, with its text, and in a sentence under reward.lenient;
 and the right letter with another letter or another option's text. Other rows get their ground truth with other spacing,
-and the ground truth of the next row that has another.
+and the ground truth of the next row that has another; words are also put in \\text{}. With list_answer, a list gets
+each item, all of them, and their reverse.
 """
 
 from __future__ import annotations
@@ -40,6 +41,15 @@ def choice_cases(choice: Choice) -> Iterator[Case]:
             yield "another text", rf"\boxed{{{right}. {text} }}", False
 
 
+def list_cases(meaning: str, items: tuple[str, ...], other: str) -> Iterator[Case]:
+    for item in items:
+        yield "item", rf"\boxed{{\text{{{item}}}}}", meaning == "any" or len(items) == 1
+    yield "list", rf"\boxed{{[{', '.join(items)}]}}", True
+    if meaning != "any" and items != items[::-1]:
+        yield "reversed", rf"\boxed{{{', '.join(items[::-1])}}}", meaning == "all"
+    yield "with another", rf"\boxed{{{items[0]} \text{{ or }} {other}}}", False
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("source", help="a file or hub data set, as for data.train")
@@ -56,8 +66,12 @@ def main() -> None:
             with_options += choice is not None
             if index % arguments.every:
                 continue
-            other = next((answer for answer in answers[index:] if answer != answers[index]), None)
+            own = (answers[index], *prompt.list_items)
+            other = next((answer for answer in answers[index:] if answer not in own), None)
             cases = [("own", rf"\boxed{{\; {answers[index]} \;}}", True)]
+            cases += [("in text", rf"\boxed{{\text{{{prompt.answer}}}}}", True)] * ("\\" not in prompt.answer)
+            if prompt.list_answer:
+                cases = [*list_cases(prompt.list_answer, prompt.list_items, other or "none")]
             cases += [("next row's", rf"\boxed{{{other}}}", False)] if other else []
             cases = [*choice_cases(choice)] if choice else cases
             verdicts = pool.grade([(response, pool.reference(prompt), False) for _, response, _ in cases])

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 from megarl.rewards.code.cases import TOP_LEVEL, Asserts, Calls, Exchanges, Tests
 from megarl.rewards.code.program import DEFINED, READS, program_in
 from megarl.rewards.code.rows import at, decoded, solutions_of
-from megarl.rewards.code.source import DEFINITIONS, FUNCTIONS, parsed
+from megarl.rewards.code.source import DEFINITIONS, FUNCTIONS, names_in, parsed
 
 STARTERS = ("starter_code", "extra_info.starter_code", "code_prompt", "declaration", "function_signature", "signature")
 DECLARED = re.compile(r"\b(?:def|class|import) +(\w+)")
@@ -39,10 +40,11 @@ def starter_code(columns: dict[str, Any]) -> str:
     return next((code for code in codes if isinstance(code, str) and (DEFINED.search(code) or READS.search(code))), "")
 
 
-def missing_code(tests: Tests, columns: dict[str, Any], shown: str) -> str:
+def missing_code(tests: Tests, columns: dict[str, Any], shown: str, defines_all: bool = False) -> str:
     """Return the code that the prompt `shown` lacks; no part of it is a test's data or a solution's body.
 
-    Raises ValueError if the tests use a name that is not the program's to define.
+    Raises ValueError if the tests use a name that is not the program's to define. If it `defines_all`, as earlier
+    releases did, modules and imported names get a signature too.
     """
     starter, code = starter_code(columns), ""
     if isinstance(tests, Exchanges):  # a function without the script around it would mislead
@@ -62,6 +64,8 @@ def missing_code(tests: Tests, columns: dict[str, Any], shown: str) -> str:
     unmentioned = [name for name in unknown if name not in re.findall(r"\w+", shown) and not _is_entry(name, tests)]
     if unmentioned and len(unmentioned) < len(names):
         raise ValueError(f"its tests use {unmentioned[0]}, which neither they, the prompt nor a solution define")
+    if isinstance(tests, Asserts) and not defines_all:
+        unknown = [name for name in unknown if _is_entry(name, tests) or _is_to_define(name, tests, columns, shown)]
     return "\n\n".join(filter(None, [code, *signatures, *_from_calls(tests, unknown)]))
 
 
@@ -85,6 +89,16 @@ def _called_names(tests: Asserts | Calls, columns: dict[str, Any]) -> list[str]:
 def _is_entry(name: str, tests: Asserts | Calls) -> bool:
     """Return whether the name is surely the task's: it is the entry point, or a method of Solution."""
     return isinstance(tests, Calls) or name == "Solution" or name not in tests.needs or name in "".join(tests.calls)
+
+
+def _is_to_define(name: str, tests: Asserts, columns: dict[str, Any], shown: str) -> bool:
+    """Return whether a name that the tests use needs a signature: it is no module, constant or imported name."""
+    tree = parsed(program_in(next(solutions_of(columns), ""), tests.starter))
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)] if tree else []
+    if name in names_in("\n".join(map(ast.unparse, imports)))[0]:
+        return False
+    is_known = name in sys.stdlib_module_names or name in re.findall(r"\w+", shown)
+    return not is_known or bool(re.search(rf"(?<![\w.]){name} *\(", tests.code))
 
 
 def _not_shown(names: list[str], text: str) -> list[str]:

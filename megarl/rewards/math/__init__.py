@@ -10,6 +10,7 @@ from __future__ import annotations
 from megarl.rewards.math import guards, library
 from megarl.rewards.math.comparison import compare
 from megarl.rewards.math.normalise import MAX_CHARACTERS
+from megarl.rewards.math.prose import is_copy
 from megarl.rewards.math.reference import reference_answer
 from megarl.rewards.math.restated import is_undone
 
@@ -18,7 +19,8 @@ __all__ = ["compare", "fast_verdict", "is_undone", "math_verify_verdict", "prepa
 
 def fast_verdict(answer: str, reference: str) -> bool | None:
     """Return the verdict if strings, exact arithmetic or a veto settle it, else None."""
-    if answer.strip() in (reference.strip(), wanted := reference_answer(reference)):
+    wanted = reference_answer(reference)
+    if is_copy(answer, reference) or is_copy(answer, wanted):
         return True
     return None if max(len(answer), len(wanted)) > MAX_CHARACTERS else compare(answer, wanted, lambda *_: None)
 
@@ -26,7 +28,7 @@ def fast_verdict(answer: str, reference: str) -> bool | None:
 def math_verify_verdict(answer: str, reference: str) -> bool:
     """Return the final verdict. May take unbounded time: run it where it can be killed. Raises only MemoryError."""
     library.forget()
-    return answer.strip() == reference.strip() or bool(compare(answer, reference_answer(reference), library.equal))
+    return is_copy(answer, reference) or bool(compare(answer, reference_answer(reference), library.equal))
 
 
 def within_guards(reference: str) -> str:

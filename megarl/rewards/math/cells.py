@@ -19,7 +19,8 @@ _LAKHS = re.compile(r"([1-9][0-9]?(?:,[0-9]{2})+,[0-9]{3})(?:\.([0-9]+))?")  # 1
 _FORCED_TEXT = re.compile(r"""'([0-9.]+)|="([^"]+)\"""")  # how a cell keeps its leading zeros
 _ROUNDING_ERROR = re.compile(r"-?(?=[0-9.]{17})[0-9]+\.[0-9]*(?:0{8}|9{8})[0-9]{1,2}")  # 0.30000000000000004
 _BRACKETED = re.compile(r"\(\s*(?:[0-9]{1,3}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]+)?\s*\)")
-_DATE = re.compile(r"[0-9]{1,2}-[A-Z][a-z]{2}|[A-Z][a-z]{2}-[0-9]{2}")
+_MONTH = "(?:Jan|Feb|Mar|Mrz|Apr|Ma[yi]|Ju[nl]|Aug|Sep|O[ck]t|Nov|De[cz])"
+_DATE = re.compile(rf"[0-9]{{1,2}}-{_MONTH}|{_MONTH}-[0-9]{{2}}")
 MAX_CHARACTERS = 48
 
 

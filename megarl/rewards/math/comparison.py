@@ -14,7 +14,7 @@ from megarl.rewards.math.equations import as_points, same_equations, split_sides
 from megarl.rewards.math.intervals import as_set
 from megarl.rewards.math.lists import DOTS, all_of, coordinates, labelled_parts, match_lists, split_answers
 from megarl.rewards.math.normalise import normalise, spell, unit_of
-from megarl.rewards.math.prose import bare, choice, same_words, with_parameter_of
+from megarl.rewards.math.prose import bare, choice, is_copy, same_words, with_parameter_of, words_after_letter
 from megarl.rewards.math.ranges import is_code, range_of
 from megarl.rewards.math.rational import rational, same_ratio, same_rational
 from megarl.rewards.math.restated import is_undone
@@ -117,13 +117,14 @@ def _in_order(given: list[str], wanted: list[str], same: Value) -> bool | None:
 
 def _single(answer: str, reference: str, value: Value) -> bool | None:
     """Compare two single answers: equations, a choice's letter with or without its content, or quantities."""
-    if answer.strip() == reference.strip():
+    if is_copy(answer, reference):
         return True
     if is_undone(answer, reference):
         return False
     (letter, content), (wanted_letter, wanted_content) = choice(answer), choice(reference)
     if letter and wanted_letter and (letter != wanted_letter or not (content and wanted_content)):
-        return letter == wanted_letter
+        words, wanted_words = words_after_letter(answer), words_after_letter(reference)
+        return letter == wanted_letter and (words == wanted_words or not (words and wanted_words))
     if content and wanted_content:
         answer, reference = content, wanted_content
     return _chains(answer, reference, value)

@@ -62,18 +62,35 @@ _CHOSEN = re.compile(
 _FOREIGN = re.compile("(?=[^\\W\\d_])[\u0400-\u1dff\u2e80-\ud7ff\uf900-\ufaff]|[\u2460-\u24ff]")  # in no formula
 _WORD = re.compile(r"\(?([A-Za-z][A-Za-z ']*|[A-Za-z ']{4,}(?:-[A-Za-z ']{4,})+)\)?")  # short parts are subtracted
 _WORDS = re.compile(r"(?<![_^])\\text\{([^{}]{2,}|.(?=\}[0-9]))\}|(?<![^ ])([A-Za-z]{3,})(?![^ ])")
+_ONLY_TEXT = re.compile(rf"[\s$]*{_TEXT}(.*)\}}[\s$]*", re.DOTALL)
+
+
+def is_copy(answer: str, reference: str) -> bool:
+    r"""Return whether the answer is the reference, perhaps inside \text{} with LaTeX's escapes, as in `AT\&T`."""
+    if answer.strip() == reference.strip():
+        return True
+    text = wrapped[1] if (wrapped := _ONLY_TEXT.fullmatch(answer)) else answer
+    unescaped = re.sub(r"\\(?=[&%$#_])", "", re.sub(r"\\[,;: ]", " ", text))
+    return reference.split() in (text.split(), unescaped.split(), unescaped.strip('" ').split())
 
 
 def bare(text: str) -> str:
     """Remove labels and qualifiers, write typed functions in LaTeX, and list the rows of a system."""
     text = narrow(text).strip('$" \n') if text.count('"') == 2 else narrow(text).strip("$ \n")
-    text = _QUALIFIER.sub("", text) if re.search(r"for|where|with|\\in|∈", text) and r"\}" not in text else text
+    if re.search(r"for|where|with|\\in|∈", text) and r"\}" not in text and not _is_phrase(text):
+        text = _QUALIFIER.sub("", text)
     if system := _SYSTEM.fullmatch(text):
         rows = [row.replace("&", "").strip().rstrip(",.") for row in re.split(r"\\\\(?:\[[^\]]*\])?", system[2])]
         text = ", ".join(filter(None, rows))
     for pattern, replacement in _WRITTEN:
         text = pattern.sub(replacement, text)
     return _TYPED.sub(lambda match: rf"\{match[1]} " if match[1] else match[0], text)
+
+
+def _is_phrase(text: str) -> bool:
+    """Return whether a text has no variable for a qualifier to bind, as in `a man with a dog`."""
+    words = re.sub(_TEXT, "", text)
+    return not re.search(r"[=^\\]|(?<![A-Za-z'’])[b-z](?![A-Za-z])|\ba[$}]*$|integer|constant|real\b|number", words)
 
 
 def with_parameter_of(reference: str, answer: str) -> str | None:
@@ -96,6 +113,12 @@ def choice(text: str) -> tuple[str, str]:
         return found["a"] or found["b"], found["content"]
     letter = _CHOSEN.fullmatch(re.sub(r"\\text\{([^{}]*)\}", r"\1", spell(text)).strip())
     return ("".join(letter.groups("")).upper(), "") if letter else ("", text)
+
+
+def words_after_letter(text: str) -> list[str]:
+    """Return the words of `B. Paris` or of `J. Edgar Hoover`, where the letter may be an initial and no choice."""
+    lettered = re.fullmatch(r"\(?[A-Ja-j]\)?[:.)-](.*)", re.sub(r"\\text\{([^{}]*)\}", r"\1", spell(text)).strip())
+    return re.findall(r"\w+", lettered[1].casefold()) if lettered else []
 
 
 def same_words(answer: str, reference: str, is_text: bool, same: Callable[[str, str], bool | None]) -> bool | None:

@@ -81,6 +81,10 @@ def test_an_ambiguous_cell_is_named(cell, words):
     assert warnings.startswith("rows:3 ") and words in warnings
 
 
+def test_a_name_with_a_number_is_no_date():
+    assert warnings_for("12", "Pac-12") == ""
+
+
 def test_among_formulas_brackets_hold_points_and_labels():
     assert warnings_for("(1,200)", "(7)", "(3,4)", r"\pi", "1.234") == ""
 
