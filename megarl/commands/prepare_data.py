@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import json
+import os
 import re
 import sys
 import time
 from contextlib import suppress
+from itertools import islice
 from typing import NoReturn
 
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
@@ -18,12 +19,15 @@ from megarl.config import Config, DataConfig, load_config
 from megarl.config.published import SETTINGS
 from megarl.config.sections import place
 from megarl.data.benchmarks import BOXED, EVALUATION_SETS, LIST, TRAINING_SETS, Layout, ProblemSet, training_set
+from megarl.data.columns import Row, value_of
 from megarl.data.decontamination import NGRAM
 from megarl.data.prepare import REASONS, Preparation, prepare
-from megarl.data.sources import is_file_name
+from megarl.data.prepared_rows import overrides_of
+from megarl.data.sources import Rows, is_file_name
+from megarl.data.unusable import FIRST_ROWS
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.files import path
-from megarl.runtime.terminal import error_lines
+from megarl.runtime.terminal import error_lines, findings_of
 from megarl.types import UserError
 
 EXAMPLES = """\
@@ -43,10 +47,11 @@ def main(arguments: list[str] | None = None, name: str = "prepare_data") -> None
     """Run the command. Its error messages begin with `name`."""
     options = _parser(name).parse_args(arguments)
     try:
-        job = _job(options)
+        config, prefix = _task_of(load_config(options.config), options.source) if options.config else (None, "")
+        job = _job(options, config)
         with _Watch() as watch:
             manifest = prepare(job, watch.advance)
-        _show(job, manifest, options.config)
+        _show(job, manifest, prefix)
     except (UserError, OSError) as error:
         for line in error_lines(str(error)):
             print(f"{name}: error: {line}", file=sys.stderr)
@@ -74,8 +79,8 @@ def _parser(name: str) -> argparse.ArgumentParser:
     read.add_argument("--preset", choices=[*TRAINING_SETS, "generic"], help="columns of a known set (default: generic)")
     read.add_argument("--subset", help="configuration name of a hub data set")
     read.add_argument("--split", help="split of a hub data set (default: train)")
-    read.add_argument("--problem-column", help="default: question, else data.prompt_key of --config")
-    read.add_argument("--answer-column", help="default: answer, else data.answer_key of --config; null: none")
+    read.add_argument("--problem-column", help="default: data.prompt_key of --config, else question")
+    read.add_argument("--answer-column", help="default: data.answer_key of --config, else answer; null: none")
     read.add_argument("--answer-rule", help="boxed (the last \\boxed), list, or a regular expression with a group")
     read.add_argument("--limit", type=_positive, metavar="N", help="read the first N rows")
     drop = parser.add_argument_group("dropping")
@@ -110,7 +115,16 @@ def _parser(name: str) -> argparse.ArgumentParser:
     return parser
 
 
-def _job(options: argparse.Namespace) -> Preparation:
+def _task_of(config: Config, source: str) -> tuple[Config, str]:
+    """Return the config of the task that trains on the source, and the prefix of its keys; else the whole config."""
+    for name, task in config.of_tasks.items():
+        sources = task.data.train if isinstance(task.data.train, list) else task.data.train_shares
+        if name and os.path.abspath(source) in map(os.path.abspath, sources):
+            return task, f"tasks.{name}."
+    return config, ""
+
+
+def _job(options: argparse.Namespace, config: Config | None) -> Preparation:
     if options.out.suffix != ".jsonl":
         raise UserError(f"--out {options.out}: should end in .jsonl")
     named = training_set(options.source)
@@ -121,13 +135,12 @@ def _job(options: argparse.Namespace) -> Preparation:
             )
     preset = options.preset or (options.source.partition("@")[0] if named else "generic")
     columns = (options.problem_column, options.answer_column, options.answer_rule)
-    config = load_config(options.config) if options.config else None
     if preset == "generic":
         rule = BOXED if options.answer_rule == "boxed" else options.answer_rule
         if rule not in (None, BOXED, LIST):
             _check_pattern(rule)
         problem_set = ProblemSet(
-            options.source, options.subset, options.split or "train", _layouts(options, rule, config)
+            options.source, options.subset, options.split or "train", (_layout(options, rule, config),)
         )
     elif any(columns):
         raise UserError(f"--preset {preset} knows the columns; use --preset generic to name your own")
@@ -150,20 +163,49 @@ def _job(options: argparse.Namespace) -> Preparation:
         prompts=prompts,
         tokenizer=tokenizer,
         reward=config.reward if config else None,
-        keeps_all_columns=bool(config and config.reads_rows and config.reward.name != "code"),
+        keeps_all_columns=bool(config and _reads_any_column(config)),
+        environment=config.environment if config else None,
     )
 
 
-def _layouts(options: argparse.Namespace, rule: str | None, config: Config | None) -> tuple[Layout, ...]:
-    """Return the layout of the flags, whose defaults are `question` and `answer`, and then that of the config."""
+def _reads_any_column(config: Config) -> bool:
+    """Return whether a function may read any column; those of the code reward are known."""
+    if config.reward.name == "code" and not config.tasks:
+        return config.has_episodes or bool(config.training_functions)
+    return config.reads_rows
+
+
+def _layout(options: argparse.Namespace, rule: str | None, config: Config | None) -> Layout:
+    """Return the layout of the flags. Their defaults are the config's keys or, if the source's first rows aren't of
+    that layout, `question` and `answer`."""
     defaults: list[tuple[str, str | None, str | None]] = [("question", "answer", None)]
     if config:
-        defaults.append((config.data.prompt_key, config.data.answer_key, config.data.answer_pattern))
+        defaults.insert(0, (config.data.prompt_key, config.data.answer_key, config.data.answer_pattern))
     layouts = []
     for problem, answer, pattern in defaults:
         column = None if options.answer_column == "null" else options.answer_column or answer
         layouts.append(Layout((options.problem_column or problem,), column, rule or pattern))
-    return tuple(dict.fromkeys(layouts))
+    if len(set(layouts)) == 1:
+        return layouts[0]
+    rows = Rows("SOURCE", options.source, options.subset, options.split or "train", streaming=True)
+    rows.expected = {column for layout in layouts for column in layout.columns}
+    fitting: set[Layout] = set()
+
+    def search() -> None:
+        for _, row in islice(rows, min(options.limit or FIRST_ROWS, FIRST_ROWS)):
+            fitting.update(layout for layout in layouts if _fits(layout, row))
+            if layouts[0] in fitting:
+                return
+
+    findings_of(search)  # preparing repeats the source's warnings
+    return next((layout for layout in layouts if layout in fitting), layouts[0])
+
+
+def _fits(layout: Layout, row: Row) -> bool:
+    if not layout.fits(row) or layout.answer is None or layout.rule in (None, BOXED, LIST):
+        return layout.fits(row)
+    answer = value_of(row, layout.answer)
+    return not isinstance(answer, str) or answer.startswith("[{") or bool(re.search(str(layout.rule), answer))
 
 
 def _check_pattern(pattern: str) -> None:
@@ -229,7 +271,7 @@ class _Watch:
             self._bar.stop()
 
 
-def _show(job: Preparation, manifest: dict, config: str | None) -> None:
+def _show(job: Preparation, manifest: dict, prefix: str) -> None:
     counts = manifest["counts"]
     table = Table(title=f"{job.source} -> {job.out}", title_justify="left", show_header=False)
     table.add_row("read", f"{counts['read']:,}")
@@ -245,20 +287,14 @@ def _show(job: Preparation, manifest: dict, config: str | None) -> None:
             f"{manifest['duplicates_with_another_answer']} duplicates have a different answer from their first "
             "occurrence"
         )
-    with job.out.open(encoding="utf-8") as file:
-        has_answers = "answer" in json.loads(file.readline())
-    console.print(f"train with data.train={job.out}{_overrides(config, has_answers)}")
-
-
-def _overrides(config: str | None, has_answers: bool) -> str:
-    """Return the overrides that a config needs to read the columns written here."""
-    if not config:
-        return "" if has_answers else " data.answer_key=null"
-    data = load_config(config).data
-    plain = {key: DataConfig.model_fields[key].default for key in ("prompt_key", "answer_key", "answer_pattern")}
-    plain["answer_key"] = plain["answer_key"] if has_answers else None
-    changed = {key: value for key, value in plain.items() if getattr(data, key) != value}
-    return "".join(f" data.{key}={'null' if value is None else value}" for key, value in changed.items())
+    data = job.prompts or DataConfig(train=job.source)
+    overrides = {"train": str(job.out)} | overrides_of(data, job.problem_set.layouts)
+    changes = [
+        f"{prefix}data.{key}={value or 'null'}"
+        for key, value in overrides.items()
+        if key == "train" or getattr(data, key) != value
+    ]
+    console.print(f"train with {' '.join(changes)}")
 
 
 def _positive(text: str) -> int:

@@ -76,7 +76,7 @@ class Layout:
         answer, truth, reply = ("", None, ()) if self.answer is None else self._answer(where, row, self.answer)
         if self.answer is not None and self.rule is None and not reply:
             truth = value_of(values, self.answer)
-        tools = tools_of(_as_written(row, "tools")) if "tools" in row else ()
+        tools = tools_of(as_written(row, "tools")) if "tools" in row else ()
         return Problem(where, text, answer, "", turns, {}, truth, values, tools, reply)
 
     def turns(self, where: str, row: Row) -> tuple[Turn, ...]:
@@ -132,12 +132,12 @@ class Layout:
 
 def _messages(where: str, row: Row, column: str, setting: str) -> tuple[Turn, ...]:
     try:
-        return messages_of(_as_written(row, column))
+        return messages_of(as_written(row, column))
     except BadMessage as error:
         raise UnusableRow(f"{where}: column '{column}'{setting}: {error}") from None
 
 
-def _as_written(row: Row, column: str) -> Any:
+def as_written(row: Row, column: str) -> Any:
     """Return a column of messages or tools as it was before it was stored.
 
     A typed table adds null fields, which a chat template would write out; a CSV file holds the list as text.

@@ -133,12 +133,12 @@ class RowImages:
     def taken(self, where: str, row: Row, folder: Path | None) -> tuple[Row, tuple[Image, ...]]:
         """Return the row with references in its image column and MARKs for its messages' image parts, and the images
         in their order. Raises UserError."""
-        data, column = self._data, self._column(where, row)
+        data, column = self._data, self.column_of(where, row)
         value = _unpacked(row, column) if column else None
         given = [one for one in (value if isinstance(value, list) else [value]) if not is_blank(one)]
         of_column = [self._reference(where, f"{i} of {column}", one, folder) for i, one in enumerate(given, 1)]
         if column:
-            row = _with(row, column, of_column if isinstance(value, list) else next(iter(of_column), None))
+            row = with_value(row, column, of_column if isinstance(value, list) else next(iter(of_column), None))
         messages, images = _unpacked(row, data.prompt_key) if has(row, data.prompt_key) else None, of_column
         if parts := list(_image_parts(messages)):
             own = [any(map(part.get, HOLDERS)) for part in parts]
@@ -152,7 +152,7 @@ class RowImages:
                 self._reference(where, f"{i} of {data.prompt_key}", part, folder) if has_own else next(left)
                 for i, (part, has_own) in enumerate(zip(parts, own, strict=True), 1)
             ]
-            row = _with(row, data.prompt_key, [_marked(message) for message in messages or ()])
+            row = with_value(row, data.prompt_key, [_marked(message) for message in messages or ()])
         if data.answer_key and data.answer_key != data.prompt_key and has(row, data.answer_key):
             for _ in _image_parts(_unpacked(row, data.answer_key)):
                 raise UserError(f"{where} has an image in {data.answer_key} (data.answer_key); move it to the prompt")
@@ -168,7 +168,7 @@ class RowImages:
         self.count += len(images)
         return row, tuple(images)
 
-    def _column(self, where: str, row: Row) -> str | None:
+    def column_of(self, where: str, row: Row) -> str | None:
         if key := self._data.image_key:
             return key if has(row, key) else None
         found = [name for name in COLUMNS if has(row, name)]
@@ -240,14 +240,14 @@ def _marked(message: Any) -> Any:
     return message | {"content": [{"type": "text", "text": MARK} if is_part(p) else p for p in message["content"]]}
 
 
-def _with(holder: Any, column: str, value: Any) -> Any:
+def with_value(holder: Any, column: str, value: Any) -> Any:
     """Return a copy of a row, of its own type, with another value where `value_of` finds the column."""
     first, _, rest = (column, "", "") if isinstance(holder, dict) and column in holder else column.partition(".")
     key: Any = int(first) if isinstance(holder, list) else first
     if isinstance(holder, dict) and key not in holder:
         key = next(name for name in holder if folded(name) == folded(first))
     changed = copy(holder)
-    changed[key] = _with(holder[key], rest, value) if rest else value
+    changed[key] = with_value(holder[key], rest, value) if rest else value
     return changed
 
 

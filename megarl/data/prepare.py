@@ -5,7 +5,7 @@ split. After the last row, the problems that overlap with an evaluation problem 
 rows are written beside the result with the reason. Memory holds a hash of each distinct problem and the evaluation
 problems, never the rows, so the source may be larger than memory.
 
-    FILE.jsonl            id, question and answer, as `data.train` reads them, and what reward and templates need
+    FILE.jsonl            id, question and answer, and the columns that the config reads
     FILE.eval.jsonl       the held-out part, with eval_fraction > 0
     FILE.dropped.jsonl    where, reason, detail, question
     FILE.manifest.json    source, settings, counts, hashes, versions; appears last, so it vouches for the others
@@ -19,27 +19,31 @@ import hashlib
 import json
 import os
 import platform
+import sys
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
 from megarl.config import DataConfig, RewardConfig
+from megarl.config.environment import EnvironmentConfig
 from megarl.data.benchmarks import MissingColumn, ProblemSet, UnusableRow
 from megarl.data.columns import has, value_of
 from megarl.data.conversations import Turn
-from megarl.data.decontamination import NGRAM, EvaluationProblems, Instructions, canonical, digest
+from megarl.data.decontamination import FEWEST, NGRAM, EvaluationProblems, Instructions, Match, canonical, digest
 from megarl.data.images import unread_column
 from megarl.data.loading import load_problems
 from megarl.data.prepared_rows import RowReader
 from megarl.data.problems import Problem, Problems
 from megarl.data.prompts import encode_prompts, stable_hash
+from megarl.data.shown import shown_text
 from megarl.data.sources import Rows, files_of, is_file_name
 from megarl.data.token_counts import is_overlong
 from megarl.data.tokenizer import load_tokenizer
@@ -75,6 +79,7 @@ class Preparation:
     tokenizer: str | None = None
     reward: RewardConfig | None = None  # that rows are checked against; None: math, or code for rows without answers
     keeps_all_columns: bool = False  # a function of the user's may read any
+    environment: EnvironmentConfig | None = None
 
     def beside(self, kind: str) -> Path:
         return self.out.with_suffix(f".{kind}")
@@ -98,7 +103,9 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     rows.expected = job.problem_set.columns
     files = files_of("SOURCE", job.source) if is_file_name(job.source) else []
     source_hash = hashlib.sha256()
-    checks, reader = _Checks(job), RowReader(job.problem_set, rows, job.prompts, job.reward, job.keeps_all_columns)
+    reader = RowReader(job.problem_set, rows, job.prompts, job.reward, job.keeps_all_columns, job.environment)
+    checks = _Checks(job, reader)
+    compares = bool(job.decontaminate or job.eval_fraction)  # rows are then written twice, first with their texts
     counts: Counter[str] = Counter(dict.fromkeys(("read", *REASONS, "train", "eval"), 0))
     first_unusable, unread = "", None
     with ExitStack() as stack:
@@ -111,13 +118,13 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 source_hash.update(json.dumps(row, sort_keys=True, default=str).encode())
             if advance:
                 advance("read", counts["read"], rows.done, rows.total)
-            if not unread and (unread := unread_column(row)):
-                warn(f"{where}: the output won't have the images of {unread}; to keep them, train on the source itself")
+            if not (unread or job.prompts and job.prompts.images) and (unread := unread_column(row)):
+                warn(f"{where}: the output won't have the images of {unread}; give a --config with data.images=true")
             layout = job.problem_set.layout_of(row)
             try:
-                problem, columns = reader.read(where, row, layout)
-                question = problem.text
-                reason, detail = checks.reason_to_drop(problem)
+                as_read, problem, columns = reader.read(where, row, layout)
+                question, texts = problem.text, checks.texts_of(as_read, problem)
+                reason, detail = checks.reason_to_drop(problem.replaced(id=rows.id_of(where)), texts, counts["read"])
             except UnusableRow as error:
                 if isinstance(error, MissingColumn) and counts["read"] == counts["unusable"] + 1 >= FIRST_ROWS:
                     raise
@@ -128,11 +135,15 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
                 counts[reason] += 1
                 outputs["dropped"].write({"where": where, "reason": reason, "detail": detail, "question": question})
                 continue
-            kind = "eval" if _draw(job.seed, question) < job.eval_fraction else "train"
+            drawn = "\n".join([*(passage for passage in texts.passages if passage not in question), question])
+            kind = "eval" if _draw(job.seed, drawn) < job.eval_fraction else "train"
             counts[kind] += 1
-            outputs[kind].write({"id": rows.id_of(where), **columns})
+            columns = {"id": rows.id_of(where), **columns}
+            if compares:
+                columns = {"where": rows.id_of(where), "texts": texts, "columns": columns}
+            outputs[kind].write(columns)
         reader.report()
-        if checks.evaluation or counts["eval"]:
+        if compares:
             _drop_contaminated(outputs, stack, checks, counts, advance)
         if not counts["train"]:
             told = [f"{counts[reason]} {reason}" for reason in REASONS if counts[reason]]
@@ -175,6 +186,58 @@ def _asked(question: str | Sequence[Turn]) -> str:
     return question if isinstance(question, str) else "\n".join(t["content"] for t in question if t["role"] == "user")
 
 
+class _Texts(NamedTuple):
+    """What is compared of a problem."""
+
+    passages: list[str]
+    question: str
+    additions: list[str]  # its options, or its starter code
+
+    @property
+    def digest(self) -> bytes:
+        return digest("\n".join([*self.passages, self.question, *self.additions]))
+
+
+class _Source:
+    """What the problems of one source have in common, which therefore is no part of any."""
+
+    def __init__(self, problems: Iterable[_Texts]) -> None:
+        problems = [*problems]
+        counts = Counter(part for texts in problems for part in {*texts.passages, *texts.additions})
+        self._usual = {part for part, count in counts.items() if count >= FEWEST and count * 2 > len(problems)}
+        self.instructions = Instructions(map(self.whole, problems))
+
+    def whole(self, texts: _Texts) -> str:
+        passages, additions = (
+            [part for part in parts if part not in self._usual] for parts in (texts.passages, texts.additions)
+        )
+        return "\n".join([*passages, texts.question, *additions])
+
+
+class _Contamination:
+    """Finds evaluation problems by their whole texts, or by their questions if only one of the two has more."""
+
+    def __init__(self, ngram: int) -> None:
+        self._whole, self._of_longer = EvaluationProblems(ngram), EvaluationProblems(ngram)
+        self._bare = EvaluationProblems(sys.maxsize)  # only the same text: `_whole` has their n-grams
+        self._copies: dict[bytes, str] = {}  # with the parts that are usual in one of two sources
+
+    def add(self, problem: str, texts: _Texts, source: _Source) -> None:
+        whole = source.whole(texts)
+        self._copies.setdefault(texts.digest, problem)
+        self._whole.add(problem, whole, source.instructions)
+        questions = self._bare if whole == texts.question else self._of_longer
+        questions.add(problem, texts.question, source.instructions)
+
+    def find(self, texts: _Texts, source: _Source) -> Match | None:
+        if problem := self._copies.get(texts.digest):
+            return Match(problem, "same text")
+        whole = source.whole(texts)
+        questions = self._of_longer if whole == texts.question else self._bare
+        match = self._whole.find(whole, source.instructions)
+        return questions.find(texts.question, source.instructions) if questions and not match else match
+
+
 def _drop_contaminated(
     outputs: dict[str, _Output], stack: ExitStack, checks: _Checks, counts: Counter[str], advance: Advance | None
 ) -> None:
@@ -185,25 +248,28 @@ def _drop_contaminated(
     kept = {kind: outputs[kind] for kind in ("eval", "train")}
     every, compared = sum(output.rows for output in kept.values()), 0
     written = chain.from_iterable(output.written() for output in kept.values())
-    instructions = Instructions(_asked(row["question"]) for row in islice(written, 0, None, every // SOME + 1))
+    source = _Source(_Texts(*row["texts"]) for row in islice(written, 0, None, every // SOME + 1))
     for kind, output in kept.items():
         outputs[kind] = stack.enter_context(_Output(output.path))
+        held_out: dict[str, _Texts] = {}
         for row in output.written():
             compared += 1
             if advance:
                 advance("compared", compared, compared, every)
-            match = checks.evaluation.find(_asked(row["question"]), instructions)
+            texts = _Texts(*row["texts"])
+            match = checks.evaluation.find(texts, source)
             if match is None:
-                outputs[kind].write(row)
+                outputs[kind].write(row["columns"])
+                if kind == "eval":
+                    held_out[row["where"]] = texts
                 continue
             counts[kind] -= 1
             counts["contaminated"] += 1
             checks.contaminated[match.problem.partition(":")[0]] += 1
-            dropped = {"where": row["id"], "reason": "contaminated", "detail": f"{match.problem}: {match.how}"}
-            outputs["dropped"].write({**dropped, "question": row["question"]})
-        if kind == "eval":
-            for row in outputs[kind].written():
-                checks.evaluation.add(f"held out:{row['id']}", _asked(row["question"]), instructions)
+            dropped = {"where": row["where"], "reason": "contaminated", "detail": f"{match.problem}: {match.how}"}
+            outputs["dropped"].write({**dropped, "question": texts.question})
+        for where, texts in held_out.items():
+            checks.evaluation.add(f"held out:{where}", texts, source)
 
 
 class _Checks:
@@ -212,9 +278,11 @@ class _Checks:
     `sets` and `prompt` describe the checks for the manifest.
     """
 
-    def __init__(self, job: Preparation) -> None:
+    def __init__(self, job: Preparation, reader: RowReader) -> None:
+        self._job, self._reader = job, reader
+        self._data = job.prompts or DataConfig(train=job.source)
         self._answers: dict[bytes, bytes] = {}  # hash of a problem -> hash of its answer
-        self.evaluation = EvaluationProblems(job.ngram)
+        self.evaluation = _Contamination(job.ngram)
         self._prompts, self._kept_rates = job.prompts, job.pass_rate
         self._rates = _pass_rates(job.evaluation) if job.evaluation else None
         self._tokenizer: Any = None
@@ -226,16 +294,23 @@ class _Checks:
         if job.tokenizer:
             self._read_tokenizer(job)
 
-    def reason_to_drop(self, problem: Problem) -> tuple[str | None, str]:
+    def texts_of(self, problem: Problem, completed: Problem) -> _Texts:
+        question = _asked(problem.turns or problem.text)
+        added = _asked(completed.turns or completed.text).removeprefix(question.rstrip()).strip()
+        return _Texts(self._reader.passages(problem), question, self._reader.options(problem) or [added] * bool(added))
+
+    def reason_to_drop(self, problem: Problem, texts: _Texts, number: int) -> tuple[str | None, str]:
         """Return one of REASONS and the evidence for it, or None and an empty string for a problem to keep."""
-        key, answer_key = digest(problem.text), digest(problem.answer)[:8]
+        options = texts.additions if self._job.reward is None else []  # a template may yet show them
+        read = "\0".join([shown_text(self._data, problem), *texts.passages, *options])
+        key, answer_key = digest(read), digest(problem.answer)[:8]
         if key in self._answers:
             differs = self._answers[key] != answer_key
             self.conflicts += differs
             return "duplicate", "of an earlier row" + (", with another answer" if differs else "")
         self._answers[key] = answer_key
         if self._rates is not None:
-            rate, (least, most) = self._rates.get(key), self._kept_rates
+            rate, (least, most) = self._pass_rate(problem, number), self._kept_rates
             if rate is None:
                 return "difficulty", "not in the evaluation"
             if not least <= rate <= most:
@@ -248,25 +323,33 @@ class _Checks:
                 return "too_long", f"{tokens} tokens"
         return None, ""
 
+    def _pass_rate(self, problem: Problem, number: int) -> float | None:
+        """Return the pass rate of the evaluated problems with this text: of this row, else of those with its answer."""
+        candidates = (self._rates or {}).get(digest(problem.text), [])
+        alike = [row for row in candidates if row.answer == problem.answer] or candidates
+        own = [row for row in alike if row.id.endswith(f"/{problem.id}") or row.id == problem.id]
+        own = own or [row for row in alike if row.id.endswith(f":{number}")]  # a named set numbers its rows
+        return fmean(row.rate for row in own or alike) if alike else None
+
     def _read_evaluation_sets(self, job: Preparation) -> None:
         if not job.decontaminate:
             return
-        plain = job.prompts or DataConfig(train=job.source)
         changes: dict[str, Any] = {"eval": list(job.decontaminate), "eval_limit": None}
-        changes |= {"answer_key": None, "auto_format": False, "options_key": None}  # only the questions are compared
+        changes |= {"answer_key": None, "auto_format": False, "options_key": None}  # `texts_of` reads the columns
+        changes |= {"prompt_template": "{problem}", "system_prompt": None}
         try:
-            data = DataConfig.model_validate(plain.model_dump() | changes)
+            data = DataConfig.model_validate(self._data.model_dump() | changes)
         except ValidationError as error:
             raise UserError(f"--decontaminate: {error.errors()[0]['ctx']['error']}") from None
         files = {chosen.name: Path(chosen.source) for chosen in data.eval_sets}
         texts = defaultdict(list)
         loaded: list[Problems] = []
-        for finding in findings_of(lambda: loaded.append(load_problems(data, "eval", whole_rows=False, strict=False))):
+        for finding in findings_of(lambda: loaded.append(load_problems(data, "eval", strict=False))):
             if finding.key != "data.prompt_template":
                 warn(finding.message, finding.key)
         for problem in (problems := loaded[0]):
-            texts[problem.source].append(_asked(problem.turns or problem.text))
-        instructions = {source: Instructions(of_source) for source, of_source in texts.items()}
+            texts[problem.source].append(self.texts_of(problem, problem))
+        sources = {source: _Source(of_source) for source, of_source in texts.items()}
         for problem in problems:
             if problem.source not in self.sets:
                 path = files[problem.source]
@@ -276,7 +359,7 @@ class _Checks:
                     "sha256": sha256(path) if path.is_file() else None,
                 }
             self.sets[problem.source]["problems"] += 1
-            self.evaluation.add(problem.id, _asked(problem.turns or problem.text), instructions[problem.source])
+            self.evaluation.add(problem.id, self.texts_of(problem, problem), sources[problem.source])
 
     def _read_tokenizer(self, job: Preparation) -> None:
         assert job.tokenizer and self._prompts
@@ -287,13 +370,21 @@ class _Checks:
         self.prompt = {"tokenizer": job.tokenizer, **{key: getattr(self._prompts, key) for key in keys}}
 
 
-def _pass_rates(evaluation: Path) -> dict[bytes, float]:
-    """Read an evaluation: the hash of each problem -> the share of its samples that are correct."""
-    file = evaluation / "problems.jsonl"
+class _Evaluated(NamedTuple):
+    id: str
+    answer: str
+    rate: float  # the share of its samples that are correct
+
+
+def _pass_rates(evaluation: Path) -> dict[bytes, list[_Evaluated]]:
+    """Read an evaluation: the hash of a text -> the problems that have it."""
+    file, rates = evaluation / "problems.jsonl", defaultdict(list)
     try:
         with file.open("rb") as lines:
-            rows = map(json.loads, lines)
-            return {digest(row["problem"]): row["correct"] / len(row["samples"]) for row in rows}
+            for row in map(json.loads, lines):
+                rate = row["correct"] / len(row["samples"])
+                rates[digest(row["problem"])].append(_Evaluated(row.get("id", ""), row.get("answer", ""), rate))
+        return rates
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UserError(
             f"--evaluation {evaluation}: {file} can't be read ({error}); name a megarl eval's run.dir"

@@ -376,7 +376,7 @@ def test_messages_and_dotted_columns_are_kept_as_texts_and_longer_conversations_
     columns = ["--problem-column", "prompt", "--answer-column", "reward.truth"]
     tool.main([str(tmp_path / "shards"), "--out", str(tmp_path / "out.jsonl"), *columns])
     rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
-    assert [tuple(row.values()) for row in rows] == [("0.jsonl:1", "1+2?", "3"), ("1.jsonl:1", "2+2?", "4")]
+    assert [tuple(row.values()) for row in rows] == [("0.jsonl:1", "1+2?", "3"), ("1.jsonl:1", "2+2?", 4)]
     talks = [[{"role": "system", "content": "x"}, turn | {"content": text}] for text in ("1+2?", "Is 7 prime?")]
     source = write(tmp_path / "talk.jsonl", [{"prompt": talk, "reward": {"truth": True}} for talk in talks])
     held_out = write(tmp_path / "held.jsonl", [{"question": "1+2?", "answer": "3"}])

@@ -259,6 +259,61 @@ def test_an_unused_passage_is_pointed_out(load):
     rows = [row | {"passage": "A story."} for row in GOOD]
     assert "add {row.passage}" in load(rows)[2]
     assert load(rows, data={"prompt_template": "{row.passage} {problem}"})[2] == ""
+    rows = [*[GOOD[0] | {"passage": ""}] * 99, rows[0]]
+    assert "1 of 100 prompts lack the column passage" in load(rows)[2] and "warning" in load(rows)[2]
+    assert load(rows, data={"prompt_template": "{row.passage} {problem}"})[2] == ""
+
+
+LAST_RELEASE = {CHECKED_ROWS: "true"}  # what a run of that release has recorded
+
+
+def test_one_row_with_several_right_options_changes_the_instruction_of_its_source(load):
+    rows = [*rows_of(LAYOUTS["MMLU"]), {"question": "Which?", "choices": ANIMALS, "answer": [0, 2]}]
+    problems, prompts, _ = load(rows, data={"train_limit": 1})
+    assert prompts[0].endswith("One or more options are right. Put the letters of all right options in \\boxed{}.")
+    assert load(rows, data={"train_limit": 1}, begun=problems.origins)[1] == prompts
+    problems, prompts, _ = load(rows, begun=LAST_RELEASE)
+    assert prompts[4].endswith("Put the letter of the right option in \\boxed{}.") and problems.origins == LAST_RELEASE
+
+
+@pytest.mark.parametrize("count", [2, 4])
+def test_one_hot_labels_are_not_read_as_indices(load, count):
+    rows = rows_of(
+        lambda place: {"choices": ANIMALS[:count], "answer": [int(i == place % count) for i in range(count)]}
+    )
+    with pytest.raises(UserError, match="has a label for each option; write the letters or indices"):
+        load(rows)
+    assert [problem.answer for problem in load([row | {"answer": [row["answer"].index(1)]} for row in rows])[0]][
+        :2
+    ] == [*"AB"]
+    problems, _, said = load(rows, begun=LAST_RELEASE)
+    assert problems[0].answer == "A, B" and "misread as indices" in said
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("sqlite3", {"tests": "assert isinstance(connect(), sqlite3.Connection)"}),
+        ("Decimal", {"tests": "assert connect() == Decimal(1)", "solution": "from decimal import Decimal"}),
+    ],
+)
+def test_starter_code_defines_no_module_and_no_imported_name(load, name, row):
+    rows = [{"question": "Write connect(), with sqlite3 or Decimal.", **row}]
+    assert load(rows, **CODE)[1:] == ([rows[0]["question"]], "")
+    assert f"def {name}(" in load(rows, begun=LAST_RELEASE, **CODE)[1][0]
+
+
+def test_a_missing_value_is_unusable_in_a_new_run(load):
+    rows = [*GOOD, {"question": "Why?", "answer": "NaN"}]
+    assert [len(load(rows, "rows.csv", begun=begun)[0]) for begun in (None, LAST_RELEASE)] == [5, 6]
+
+
+def test_open_questions_that_become_multiple_choice_for_a_judge_are_counted(load):
+    rows = [{"question": "Why?", "answer": "It flies.", "Incorrect Answers": wrong} for wrong in ("a; b", "It is so.")]
+    judge = {"name": "judge", "judge": {"url": "http://127.0.0.1:1/v1", "model": "judge"}}
+    said = load(rows, reward=judge)[2]
+    assert "1 questions became multiple choice" in said and "auto_format=false" in said and "{row." not in said
+    assert load(rows, reward=judge, data={"auto_format": False})[1:] == (["Why?"] * 2, "")
 
 
 @pytest.mark.parametrize(
@@ -276,6 +331,6 @@ def test_prepared_rows_become_the_same_prompts(load, tmp_path, rows, flags, sett
     source = written(tmp_path / "source.jsonl", [row | {"rationale": "unused"} for row in rows])
     prepare_data.main([source, "--out", str(tmp_path / "out.jsonl"), *flags])
     prepared = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
-    assert prepared[0].keys() == {"id", *rows[0]}
+    assert prepared[0].keys() == {"id", *rows[0], *["choice_format"] * ("choices" in rows[0])}
     expected, again = load(rows, **settings), load(prepared[-1:], **settings)
     assert (again[0][0].answer, again[1]) == (expected[0][-1].answer, expected[1][-1:])
