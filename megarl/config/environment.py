@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from megarl.config.section import PathText, Runtime, Section
+from megarl.config.section import Changeable, PathText, Runtime, Section
 from megarl.environments.verifiers.loading import module_of
 from megarl.plugins.loader import FUNCTION
 from megarl.services.policy import WAIT_MINUTES
@@ -103,7 +103,9 @@ class EnvironmentConfig(Section):
     python: Runtime[PathText | None] = Field(
         None, description="interpreter that runs your function, Python 3.10 or later; null: megarl's"
     )
-    seconds: float = Field(60, gt=0, description="timeout for the environment's reply; slower episodes are masked out")
+    seconds: Changeable[float] = Field(
+        60, gt=0, description="timeout for the environment's reply; slower episodes are masked out"
+    )
     tool_parser: str = Field(
         "auto",
         min_length=1,
