@@ -19,15 +19,10 @@ WORKDIR /megarl
 # Compiler processes of the two builds below.
 ARG MAX_JOBS=4
 
-# Transformer Engine's extension comes last: it is compiled against the installed torch, cuDNN and NCCL.
+# The locked wheels, FlashInfer's kernels and Transformer Engine's extension, in a layer that outlives edits of megarl.
 COPY requirements-gpu.lock .
-RUN grep -v '^transformer-engine-torch==' requirements-gpu.lock > wheels.txt \
-    && pip install --no-cache-dir --no-deps -r wheels.txt \
-    && NVTE_PYTORCH_FORCE_BUILD=TRUE NVTE_BUILD_USE_NVIDIA_WHEELS=1 \
-        pip install --no-cache-dir --no-deps --no-build-isolation -r requirements-gpu.lock
-
-# FlashInfer's precompiled kernels, which PyPI lacks. Without them, engines compile at their first start on each node.
-RUN PIP_NO_CACHE_DIR=1 python -m flashinfer download-kernels
+COPY tools/install_gpu.py tools/
+RUN PIP_NO_CACHE_DIR=1 python tools/install_gpu.py --dependencies-only
 
 ARG APEX=""
 ARG TORCH_CUDA_ARCH_LIST="8.0;9.0;10.0"
@@ -41,4 +36,4 @@ COPY megarl megarl
 COPY configs configs
 COPY launch launch
 COPY tools tools
-RUN pip install --no-cache-dir --no-deps --no-build-isolation -e .
+RUN PIP_NO_CACHE_DIR=1 python tools/install_gpu.py --no-flashinfer-kernels

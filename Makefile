@@ -29,7 +29,7 @@ help:
 	@echo "make soak         train new random configs for MINUTES=60; make case CASE=... repeats one"
 	@echo "make env          set up only: $(VENV) with the locked CPU environment"
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
-	@echo "make libraries    install verifiers, agent libraries and reasoning-gym for test-full, apart from the environment"
+	@echo "make libraries    install verifiers, agent libraries, reasoning-gym and fla for test-full, apart from the environment"
 	@echo "make lint         run ruff and mypy"
 	@echo "make lock         generate the lock files from pyproject.toml; UPGRADE='a b' or UPGRADE=all takes newer versions"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
@@ -94,8 +94,18 @@ $(CURRENT)/.ready: tests/requirements/current.lock tests/requirements/current-em
 	@$(UV_INSTALL) --no-build-isolation -e .
 	@touch $@
 
-test-current: env-current
+test-current: env-current $(VENV)/te-library/.ready $(CURRENT)/te-library/.ready
 	@CI=true $(subst $(VENV),$(CURRENT),$(PYTEST)) --tier=current $(ARGS)
+
+# Transformer Engine's compiled library of each stack, with the CUDA libraries that its environment lacks (3 GB).
+$(VENV)/te-library/.ready: requirements-gpu.lock | env
+	@$(VENV)/$(INSTALL) --upgrade --target $(@D) \
+		$$(grep -E '^(transformer-engine-cu13|nvidia-(cublas|cudnn-cu13|nccl-cu13|cuda-runtime|cuda-nvrtc))==' $<)
+	@touch $@
+$(CURRENT)/te-library/.ready: tests/requirements/current-emulated.lock $(CURRENT)/.ready
+	@$(VENV)/$(INSTALL) --upgrade --target $(@D) $$(sed -n 's/^transformer-engine==/transformer-engine-cu13==/p' $<) \
+		$$(grep -o 'nvidia-cublas==[0-9.]*' megarl/commands/doctor.py)
+	@touch $@
 
 # System programs that tests start, as PROGRAM:DEBIAN_PACKAGE.
 PROGRAMS := bwrap:bubblewrap chromium:chromium slurmctld:slurm-wlm munged:munge ip:iproute2
@@ -111,13 +121,17 @@ $(VENV)/trl/.ready: tests/requirements/trl.lock | env
 	@touch $@
 
 # Libraries of environments, agents and tasks, which test-full trains on. Some need other releases of openai and mcp.
-libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready
+libraries: $(VENV)/verifiers/.ready $(VENV)/agents/.ready $(VENV)/reasoning-gym/.ready $(VENV)/fla/.ready
 $(VENV)/verifiers/.ready $(VENV)/agents/.ready: $(VENV)/%/.ready: tests/requirements/%.lock | env
 	@$(VENV)/bin/python -m venv --clear $(@D)
 	@$(@D)/$(INSTALL) -r $<
 	@touch $@
 $(VENV)/reasoning-gym/.ready: tests/requirements/reasoning-gym.lock | env
 	@$(VENV)/$(INSTALL) --upgrade --target $(VENV)/reasoning-gym -r tests/requirements/reasoning-gym.lock
+	@touch $@
+# flash-linear-attention, whose kernels test-full runs in Triton's interpreter. Apart, or Megatron would import it.
+$(VENV)/fla/.ready: requirements-gpu.lock | env
+	@$(VENV)/$(INSTALL) --upgrade --target $(@D) $$(grep '^fla-core==' $<)
 	@touch $@
 
 test-faults: env

@@ -53,6 +53,7 @@ FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
 FREE_GIB = 1.0  # disk space for a run whose config isn't given
 PORT = 29500  # where ranks on several nodes meet, unless MASTER_PORT is set
+SOUND_CUBLAS = "nvidia-cublas==13.8.2.12"
 KERNEL_SECONDS = 300
 KERNEL_TRIAL = """
 import torch
@@ -288,6 +289,19 @@ def optimizer() -> Finding:
     return Finding(used)
 
 
+def _cublas(version: str, is_blackwell: bool) -> Finding:
+    """Check the release of cuBLAS's wheel against its known faults."""
+    fix = f"pip install --no-deps {SOUND_CUBLAS}"
+    library = package_versions(["transformer-engine-cu13"]).get("transformer-engine-cu13")
+    if library and satisfies(library, ">=2.21") and satisfies(version, "<13.2"):
+        return Finding(
+            f"{version} lacks a function without which Transformer Engine {library} doesn't load", "fails", fix
+        )
+    if is_blackwell and (satisfies(version, ">=12.8.3,<13.6.3") or satisfies(version, ">=13.7,<13.8.2")):
+        return Finding(f"{version} may give wrong gradients on Blackwell (cuBLAS bug 6854729)", "warning", fix)
+    return Finding(version)
+
+
 def token_losses() -> Finding:
     """Compile and launch one kernel, which takes a C compiler and Python's headers on this node."""
     if not find_spec("triton"):
@@ -366,6 +380,8 @@ def parts() -> dict[str, Finding]:
     on_gpu = torch.cuda.is_available()
     for part, (otherwise, check) in PARTS.items():
         found[part] = _finding(check) if on_gpu else Finding(f"{otherwise}: there is no GPU")
+    for version in package_versions(["nvidia-cublas"]).values():  # also on a login node; a container may have no wheel
+        found["cuBLAS"] = _cublas(version, on_gpu and torch.cuda.get_device_capability()[0] >= 10)
     found["engine"] = engine("gpu" if on_gpu else "cpu")
     if on_gpu:
         found["engine kernels"] = engine_kernels()

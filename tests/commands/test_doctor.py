@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 import torch
@@ -141,6 +142,28 @@ def test_flashinfer_needs_the_precompiled_kernels_of_its_release(monkeypatch, in
     monkeypatch.setattr(doctor, "package_versions", lambda _: {f"flashinfer-{n}": v for n, v in installed.items()})
     found = doctor.engine_kernels()
     assert found.severity == severity and found.fix.endswith("flashinfer download-kernels") == (severity != "ok")
+
+
+@pytest.mark.parametrize(
+    ("cublas", "transformer_engine", "major", "severity"),
+    [
+        ("13.1.1.3", "2.17.1", 9, "ok"),
+        ("13.1.1.3", "2.21.0", None, "fails"),
+        ("13.1.1.3", "2.17.1", 10, "warning"),
+        ("13.6.3.1", None, 10, "ok"),
+        ("13.8.1.7", None, 10, "warning"),
+        ("13.8.2.12", "2.21.0", 10, "ok"),
+    ],
+)
+def test_a_cublas_that_is_known_to_fail_is_named(monkeypatch, cublas, transformer_engine, major, severity):
+    installed = {"nvidia-cublas": cublas, "transformer-engine-cu13": transformer_engine}
+    monkeypatch.setattr(doctor, "package_versions", lambda names: {n: installed[n] for n in names if installed.get(n)})
+    monkeypatch.setattr(doctor, "PARTS", {})
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: major is not None)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (major, 0))
+    found = doctor.parts()["cuBLAS"]
+    assert found.severity == severity and cublas in found.message
+    assert severity == "ok" or found.fix in (Path(__file__).parents[2] / "docs/install.md").read_text()
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU that torch can use")

@@ -29,8 +29,9 @@ def test_all_that_the_image_copies_is_here():
     assert copied and all((ROOT / path).exists() for paths in copied for path in paths.split())
 
 
-def test_the_image_installs_by_the_commands_of_the_manual():
-    image = " ".join((ROOT / "Dockerfile").read_text().replace("\\\n", " ").replace("--no-cache-dir", "").split())
-    manual = (ROOT / "docs/install.md").read_text().partition("## GPUs")[2].split("```")[1].replace("\\\n", " ")
-    commands = [" ".join(line.split()) for line in manual.splitlines() if re.search("pip install|grep|python", line)]
-    assert len(commands) == 5 and [command for command in commands if command not in image] == []
+def test_the_image_installs_by_the_command_of_the_manual():
+    steps = re.findall(r"^(?:RUN|COPY) .*", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
+    command = (ROOT / "docs/install.md").read_text().partition("## GPUs")[2].split("```")[1].splitlines()[-1]
+    first, last = (place for place, step in enumerate(steps) if command in step)
+    assert {"COPY requirements-gpu.lock .", "COPY tools/install_gpu.py tools/"} <= {*steps[:first]}
+    assert steps[first].endswith("--dependencies-only") and last == len(steps) - 1

@@ -1,0 +1,44 @@
+"""Transformer Engine's compiled library loads beside the cuBLAS that megarl's install or its manual gives it."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from megarl.commands.doctor import SOUND_CUBLAS
+from megarl.runtime.versions import LIBRARIES
+
+pytestmark = [pytest.mark.processes, pytest.mark.current]
+ROOT = Path(__file__).parents[2]
+LOCKED, CURRENT = ROOT / ".venv/te-library", ROOT / ".venv-current/te-library"  # see the Makefile
+LOAD = """
+import ctypes, os, sys
+ctypes.CDLL("libnvrtc.so.13", os.RTLD_GLOBAL)
+print(ctypes.CDLL(sys.argv[1], os.RTLD_GLOBAL | os.RTLD_LAZY).nvte_cublas_gemm)  # as `import transformer_engine` does
+"""
+
+
+def load(library, sites, scratch):
+    """Load the library in the folder `library`, with the CUDA libraries of the first of `sites` that has each."""
+    subprocess.run(["c++", "-shared", "-x", "c++", os.devnull, "-o", scratch / "libcuda.so.1"], check=True)  # no driver
+    folders = [*(folder for site in sites for folder in site.glob("nvidia/*/lib")), scratch]
+    command = [sys.executable, "-c", LOAD, next(library.rglob("libtransformer_engine.so"))]
+    variables = os.environ | {"LD_LIBRARY_PATH": os.pathsep.join(map(str, folders))}
+    return subprocess.run(command, env=variables, capture_output=True, text=True)
+
+
+def test_the_locked_library_loads_with_the_locked_cublas(tmp_path):
+    assert (LOCKED / f"transformer_engine_cu13-{LIBRARIES['transformer-engine'].locked}.dist-info").is_dir()
+    done = load(LOCKED, [LOCKED], tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_current_library_needs_the_cublas_that_doctor_names(tmp_path):
+    (site,) = CURRENT.parent.glob("lib/*/site-packages")
+    assert (CURRENT / f"transformer_engine_cu13-{LIBRARIES['transformer-engine'].current}.dist-info").is_dir()
+    assert (CURRENT / f"nvidia_cublas-{SOUND_CUBLAS.partition('==')[2]}.dist-info").is_dir()
+    done = load(CURRENT, [CURRENT, site], tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "undefined symbol: cublasLt" in load(CURRENT, [site], tmp_path).stderr, "torch's own cuBLAS is enough now"
