@@ -319,6 +319,11 @@ class RecipeFields(BaseModel):
         return self.mismatch != "none" or self.rejection != "none"
 
     @property
+    def allows_other_sampler(self) -> bool:
+        """Whether the engine's policy may differ from the learner's. DPO learns from any policy's samples."""
+        return self.mismatch != "none" or self.old_policy == "rollout" or self.objective == "dpo"
+
+    @property
     def compares_tokens(self) -> bool:
         """Whether the treatment of a token depends on all other tokens of the step."""
         return self.entropy_share < 1 or self.covariance_clip > 0 or self.proximal_share < 1

@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from megarl.algorithms.clips import CLIP_RULES
+from megarl.algorithms.clips import CLIP_BOUNDS, CLIP_RULES
 from megarl.algorithms.fields import CENTRED, RecipeFields
 
 
@@ -89,6 +89,24 @@ def effective(fields: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     return kept, warnings
 
 
+def mismatch_correction(r: RecipeFields) -> str:
+    """Return the overrides that correct the mismatch token by token. seq_tis would discard most long responses."""
+    if r.ratio != "sequence":
+        return "recipe.mismatch=token_tis"
+    if r.clip == "token_log":  # it allows no weights of tokens, and clips each token's own ratio
+        others = [f"recipe.{field}=none" for field in ("mismatch", "rejection") if getattr(r, field) != "none"]
+        return " ".join(["recipe.old_policy=rollout", *others])
+    return f"{_sequence_token(r)} recipe.mismatch=token_tis"
+
+
+def _sequence_token(r: RecipeFields) -> str:
+    """Return the overrides for GSPO-token. They repeat the recipe's own bounds, which an override of ratio resets."""
+    own = [
+        f"recipe.{bound}={getattr(r, bound)}" for bound in CLIP_BOUNDS if getattr(r, bound) != r.default(bound, vars(r))
+    ]
+    return " ".join(["recipe.ratio=sequence_token", *own])
+
+
 def contradictions(r: RecipeFields) -> Iterable[str]:
     """Yield each contradiction as one line that names the fields and the fix."""
     for field, off in (("covariance_clip", 0), ("proximal_share", 1)):
@@ -102,7 +120,7 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
     if r.sample_filter == "positive" and r.baseline in among_kept:
         yield (
             f"recipe.baseline={r.baseline} compares only correct samples, as recipe.sample_filter=positive keeps no "
-            f"others; use {'pool_mean' if r.samples_adaptively else 'none, or mean'}"
+            f"others; use recipe.baseline={'pool_mean' if r.samples_adaptively else 'mean'}"
         )
     if r.objective == "dpo" and r.overlong == "soft":
         yield "recipe.overlong=soft changes rewards, which recipe.objective=dpo ignores; use overlong=mask"
@@ -133,9 +151,9 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
             "or group_filter=both, with it"
         )
     if r.token_fields and r.ratio == "sequence":
-        instead = "ratio=sequence_token, which is the same otherwise, or token"
+        instead = f"{_sequence_token(r)}, which is the same otherwise"
         if r.clip == "token_log":
-            instead = "mismatch=none old_policy=rollout" if r.mismatch.startswith("token") else "another clip"
+            instead = mismatch_correction(r) if r.mismatch.startswith("token") else "another clip"
         yield (
             f"recipe.{r.token_fields[0]} makes tokens count differently, but recipe.ratio=sequence gives "
             f"all tokens of a response the same gradient weight; use {instead}"
@@ -146,12 +164,12 @@ def contradictions(r: RecipeFields) -> Iterable[str]:
             "or baseline=batch_token_mean and scale=batch_token_std, which apply after it"
         )
     if r.baseline == "critic" and r.kl_in != "loss":
-        yield f"recipe.kl_in={r.kl_in} changes rewards that the critic doesn't see; with baseline=critic use loss"
+        yield f"recipe.kl_in={r.kl_in} changes rewards that baseline=critic doesn't see; use recipe.kl_in=loss"
     if r.baseline == "critic" and r.reward_coef != 1:
-        yield f"recipe.baseline=critic whitens advantages, so recipe.reward_coef={r.reward_coef:g} has no effect"
+        yield f"recipe.reward_coef={r.reward_coef:g} has no effect, as recipe.baseline=critic whitens advantages; use 1"
     if r.whitens and r.advantage_clip:
         own = "baseline=critic" if r.baseline == "critic" else "scale=batch_token_std with kl_in=reward"
-        yield f"recipe.{own} whitens token advantages, so recipe.advantage_clip={r.advantage_clip:g} can't apply"
+        yield f"recipe.advantage_clip={r.advantage_clip:g} can't apply, as recipe.{own} whitens advantages; remove it"
     if r.kl_top_k and r.kl_in != "loss":
         yield f"recipe.kl_top_k={r.kl_top_k} is a term of the loss, but recipe.kl_in={r.kl_in}; use recipe.kl_in=loss"
     if r.reward_coef == 0 and (r.kl_coef == 0 or r.kl_in == "loss" and not r.kl_top_k):

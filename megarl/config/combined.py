@@ -171,3 +171,8 @@ class Sections(Section):
     def max_sample_tokens(self) -> int:
         """What a micro-batch must hold: an episode with branches may have more tokens than any one context."""
         return max(self.max_sequence_tokens, self.data.max_prompt_tokens + max(self.response_limits.values()))
+
+    @property
+    def least_micro_batch_tokens(self) -> int:
+        """The lowest learner.micro_batch_tokens: DPO's pairs share a micro-batch."""
+        return self.max_sample_tokens * (2 if self.recipe.objective == "dpo" else 1)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from megarl.algorithms.clips import CLIP_BOUNDS
 from megarl.algorithms.recipe import Recipe
+from megarl.algorithms.validation import mismatch_correction
 from megarl.config.combined import Sections
-from megarl.config.rollout import START_SECONDS, USUAL_TOP_K
+from megarl.config.rollout import START_SECONDS, UNTRUNCATED, USUAL_TOP_K
 from megarl.config.scores import score_contradictions
 from megarl.config.tasks import about
 from megarl.config.vllm_arguments import OF_PIXELS
@@ -27,14 +27,6 @@ def contradictions(config: Sections) -> Iterator[str]:
             f"rounds cannot reach schedule.samples_per_prompt={n}; raise one of them, or lower samples_per_prompt"
         )
     truncated = config.rollout.truncates_without_mask
-    masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
-    if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
-        yield (
-            f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: the sampler renormalises "
-            f"and the trainer does not, so the ratios of recipe {recipe.name} would be biased "
-            f"({', '.join(recipe.off_policy_fields)}); set {masks}, or use top_p=1 and top_k=0, or set "
-            "rollout.allow_truncated_sampling=true"
-        )
     if (truncated or config.rollout.sampling_mask) and recipe.kl_coef and recipe.kl_in != "loss":
         yield (
             f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: "
@@ -43,31 +35,39 @@ def contradictions(config: Sections) -> Iterator[str]:
             + ", or recipe.kl_in=loss"
             * bool(recipe.reward_coef)  # without rewards, that would leave nothing to learn
         )
+    masks = "rollout.sampling_mask=true" + f" and rollout.top_k={USUAL_TOP_K}" * (not config.rollout.top_k)
+    if truncated and recipe.off_policy_fields and not config.rollout.allow_truncated_sampling:
+        yield (
+            f"rollout.top_p={config.rollout.top_p:g}, rollout.top_k={config.rollout.top_k}: the sampler renormalises "
+            f"and the trainer does not, so the ratios of recipe {recipe.name} would be biased "
+            f"({', '.join(recipe.off_policy_fields)}); set {masks}, or use top_p=1 and top_k=0, or set "
+            "rollout.allow_truncated_sampling=true"
+        )
     limit, cache = config.rollout.max_response_tokens, recipe.overlong_cache_tokens
     if recipe.overlong == "soft" and cache is not None and cache > max(limit, *config.response_limits.values()):
         yield (f"recipe.overlong_cache_tokens={cache} is more than rollout.max_response_tokens={limit}; use less")
+    yield from _tasks(config)
     sequences = 2 if recipe.objective == "dpo" else 1  # number of sequences that must share a micro-batch
-    if config.learner.micro_batch_tokens < sequences * config.max_sample_tokens:
+    if config.learner.micro_batch_tokens < config.least_micro_batch_tokens:
         longest = f"{'eval' if (config.eval.max_response_tokens or 0) > limit else 'rollout'}.max_response_tokens"
         longest = "environment.max_tokens" if config.max_sample_tokens > config.max_sequence_tokens else longest
         yield (
             f"learner.micro_batch_tokens={config.learner.micro_batch_tokens} is less than the longest "
             f"{'pair of sequences, 2 x (' if sequences == 2 else 'sequence, '}data.max_prompt_tokens + "
-            f"{longest}{')' if sequences == 2 else ''} = {sequences * config.max_sample_tokens}; use at least that"
+            f"{longest}{')' if sequences == 2 else ''} = {config.least_micro_batch_tokens}; use at least that"
         )
-    yield from _tasks(config)
     yield from _images(config)
     if config.model.reference and not recipe.needs_reference and not config.run.track_kl:
         yield (
-            f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use recipe.kl_coef "
-            "above 0, or run.track_kl=true to measure it"
+            f"model.reference={config.model.reference}, but recipe {recipe.name} has no KL to it; use "
+            f"{_ways_to_a_kl(recipe)}"
         )
     if config.learner.share_prompts is True and not config.learner.packing:
         yield "learner.share_prompts=true needs sequence packing, but learner.packing=false; use true"
     if config.critic.head_start_steps and not recipe.needs_critic:
         yield (
             f"critic.head_start_steps={config.critic.head_start_steps}, but recipe {recipe.name} has no critic; "
-            f"{'' if recipe.advantage else 'use recipe.baseline=critic, or '}leave it at 0"
+            f"{'' if recipe.advantage else 'use recipe=ppo, or '}leave it at 0"
         )
     if config.run.epochs is None:
         yield from length_contradictions(config)
@@ -77,12 +77,12 @@ def contradictions(config: Sections) -> Iterator[str]:
     yield from _engines(config)
     if config.learner.offload != "none" and not config.engines_sleep:
         cause = f"schedule.max_staleness={config.schedule.max_staleness}"
+        fix = "rollout.weight_update=carry_over, or learner.offload=none"
         if config.rollout.placement != "colocated":
-            cause = f"rollout.placement={config.rollout.placement}"
+            cause, fix = f"rollout.placement={config.rollout.placement}", "learner.offload=none"
         yield (
             f"learner.offload={config.learner.offload} frees memory for colocated engines that sleep, but under "
-            f"{cause} none do; use offload=none, or colocated engines with max_staleness=0 or "
-            "rollout.weight_update=carry_over"
+            f"{cause} none do; use {fix}"
         )
     if (m := config.schedule.minibatch_prompts) is not None and m > config.schedule.prompts_per_step:
         yield (
@@ -153,18 +153,19 @@ def _taught(config: Sections) -> Iterator[str]:
         return
     if not recipe.needs_reference and not config.run.track_kl:
         yield (
-            f"teacher.url is set, but recipe {recipe.name} has no KL to it; use recipe=on_policy_distillation, "
-            "recipe.kl_coef above 0, or run.track_kl=true to measure it"
+            f"teacher.url is set, but recipe {recipe.name} has no KL to it; use recipe=on_policy_distillation, or "
+            f"{_ways_to_a_kl(recipe)}"
         )
+    local = "remove teacher, and name its folder in model.reference"
     if recipe.group_hook:
-        yield "recipe.group_hook adds samples that teacher.url doesn't score; name the teacher in model.reference"
+        yield f"recipe.group_hook adds samples that teacher.url doesn't score; {local}"
     if rollout.temperature != 1:
         yield (
             f"rollout.temperature={rollout.temperature:g}: vLLM gives the log-probs of teacher.url at temperature 1; "
-            "use rollout.temperature=1, or name the teacher's folder in model.reference"
+            f"use rollout.temperature=1, or {local}"
         )
     if recipe.kl_top_k and rollout.sampling_mask:
-        yield f"recipe.kl_top_k={recipe.kl_top_k} compares untruncated distributions; use rollout.sampling_mask=false"
+        yield f"recipe.kl_top_k={recipe.kl_top_k} compares untruncated distributions; use {UNTRUNCATED}"
 
 
 def length_contradictions(config: Sections) -> Iterator[str]:
@@ -214,11 +215,10 @@ def _replayed(config: Sections) -> Iterator[str]:
 def _engines(config: Sections) -> Iterator[str]:
     """Engine settings that vLLM refuses, or with which the learner would misread the samples."""
     recipe, rollout = config.recipe, config.rollout
-    corrected = recipe.mismatch != "none" or recipe.old_policy == "rollout" and recipe.off_policy_fields
-    if rollout.fp8_setting and not corrected and recipe.objective != "dpo":  # DPO learns from any policy's samples
+    if rollout.fp8_setting and not recipe.allows_other_sampler:
         yield (
             f"{rollout.fp8_setting}: the engines sample from a quantized policy, which recipe {recipe.name} would "
-            f"treat as the learner's; set {_correction(recipe)}"
+            f"treat as the learner's; set {mismatch_correction(recipe)}"
         )
     if rollout.quantization != "none" and config.model.precision == "fp32":
         yield f"rollout.quantization={rollout.quantization}: vLLM can't quantize fp32 weights; set model.precision=bf16"
@@ -258,29 +258,23 @@ def _stale(config: Sections) -> Iterator[str]:
     if not recipe.off_policy_fields and schedule.epochs > 1:
         yield (
             f"schedule.max_staleness={behind} with schedule.epochs={schedule.epochs}: recipe {recipe.name} has no "
-            "importance ratio to the sampling policy; use epochs=1, max_staleness=0, or recipe.ratio=token with a clip"
+            "importance ratio to the sampling policy; use schedule.epochs=1, or recipe.ratio=token recipe.clip=ppo "
+            "recipe.old_policy=rollout"
         )
     if recipe.off_policy_fields and recipe.old_policy == "trainer" and recipe.mismatch == "none":
-        # A rejection excludes it, and the mismatch alone would push a sequence's ratio beyond its narrow clip.
-        may_use_rollout = recipe.rejection == "none" and not recipe.ratio.startswith("sequence")
+        # A rejection excludes it. Over a whole response, the mismatch alone would exceed a narrow clip, or swamp the
+        # advantage in a proximal term; a custom objective may have either.
+        may_use_rollout = recipe.off_policy_fields == ["ratio=token"]
         simpler = "recipe.old_policy=rollout, or " if may_use_rollout else ""
         yield (
             f"schedule.max_staleness={behind}: recipe {recipe.name} takes its importance ratio against the policy at "
-            f"the start of the step, not the sampling policy; use {simpler}{_correction(recipe)}"
+            f"the start of the step, not the sampling policy; use {simpler}{mismatch_correction(recipe)}"
         )
 
 
-def _correction(recipe: Recipe) -> str:
-    """Return the overrides that correct the mismatch token by token. seq_tis would discard most long responses."""
-    if recipe.ratio != "sequence":
-        return "recipe.mismatch=token_tis"
-    if recipe.clip == "token_log":  # it allows no weights of tokens, and clips each token's own ratio
-        return "recipe.old_policy=rollout" + ("" if recipe.rejection == "none" else " recipe.rejection=none")
-    overrides = ["recipe.ratio=sequence_token", "recipe.mismatch=token_tis"]
-    for bound in CLIP_BOUNDS:  # an override of the ratio resets them
-        if getattr(recipe, bound) != Recipe.default(bound, vars(recipe)):
-            overrides.append(f"recipe.{bound}={getattr(recipe, bound)}")
-    return " ".join(overrides)
+def _ways_to_a_kl(recipe: Recipe) -> str:
+    """Return the settings that give a reference a use. DPO ignores recipe.kl_coef."""
+    return "recipe.kl_coef above 0, or " * (recipe.objective != "dpo") + "run.track_kl=true to measure it"
 
 
 def _images(config: Sections) -> Iterator[str]:

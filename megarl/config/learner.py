@@ -172,8 +172,9 @@ class LearnerConfig(Section):
     def data_parallel_size(self, world_size: int) -> int:
         """Return how many groups, each learning from other sequences, `world_size` ranks form."""
         size = self.model_parallel_size * self.context_parallel_size
+        lower = world_size // self.fewest_ranks * self.fewest_ranks
+        upper = lower + self.fewest_ranks
         if world_size % size:
-            lower, upper = world_size // size * size, (world_size // size + 1) * size
             nearest = f"{lower} or {upper}" if lower else f"{upper}"
             raise UserError(
                 f"learner.world_size={world_size} is not a multiple of {self.factors} = {size}; use {nearest} ranks"
@@ -181,9 +182,8 @@ class LearnerConfig(Section):
         copies = world_size // self.pipeline_model_parallel_size // self.expert_tp_size
         experts = self.expert_model_parallel_size
         if copies % experts:
-            enough = -(-world_size // self.fewest_ranks) * self.fewest_ranks
             raise UserError(
                 f"learner.expert_model_parallel_size={experts} does not divide the {copies} ranks that have the same "
-                f"layers with learner.world_size={world_size}; use a divisor, or {enough} ranks"
+                f"layers with learner.world_size={world_size}; use a divisor, or {upper} ranks"
             )
         return world_size // size

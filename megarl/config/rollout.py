@@ -13,6 +13,7 @@ from megarl.types import UserError
 LOWEST_TEMPERATURE = 0.01  # vLLM raises lower ones, except 0, to this
 START_SECONDS = 1800
 USUAL_TOP_K = 512  # bounds a sampling mask, and seldom cuts what top_p keeps
+UNTRUNCATED = "rollout.sampling_mask=false rollout.top_p=1 rollout.top_k=0"  # the first alone would bias the ratios
 
 
 def used_temperature(given: float) -> float:
@@ -148,6 +149,8 @@ class RolloutConfig(Section):
             raise UserError(f"rollout.nodes_per_engine={self.nodes_per_engine} does not divide {size}; change one")
         if self.expert_parallel and self.tensor_parallel_size == 1:
             raise UserError(f"rollout.expert_parallel=true shards experts over an engine's GPUs, but {size}; raise it")
+        if self.sampling_mask and not self.top_k and self.top_p == 1:
+            raise UserError("rollout.sampling_mask=true has no use without rollout.top_p or rollout.top_k; use false")
         if self.sampling_mask and not self.top_k:
             raise UserError(
                 f"rollout.sampling_mask=true stores the tokens that each position kept, so it needs a bound; set "

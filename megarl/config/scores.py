@@ -8,6 +8,8 @@ from megarl.config.combined import Sections
 from megarl.config.reward import RewardConfig
 from megarl.plugins.loader import gives_scores, terms
 
+_BY_SCORES = {"group_filter": "zero_variance", "retire_at": "null", "length_penalty": "0"}  # need no correctness
+
 
 def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[str]:
     reward, recipe = config.reward, config.recipe
@@ -15,7 +17,9 @@ def score_contradictions(config: Sections, is_trained: bool = True) -> Iterator[
     if reward.correct_at not in (1, None) and not gives_scores(reward.name) and not config.environment.may_score:
         yield f"reward.correct_at is for a function or an environment of yours, not for {reward.name}; remove it"
     if reward.correct_at is None and needs:
-        other = "recipe.group_filter=zero_variance" if needs[0].startswith("group_filter") else "recipe=grpo"
+        fields, other = [need.partition("=")[0] for need in needs], "recipe=grpo"
+        if all(field in _BY_SCORES for field in fields):
+            other = " ".join(f"recipe.{field}={_BY_SCORES[field]}" for field in fields)
         yield (
             f"reward.correct_at=null makes no response correct, but recipe {recipe.name} counts correct responses "
             f"({', '.join(needs)}); set a threshold, or {other}"
@@ -52,6 +56,8 @@ def ambiguity(reward: RewardConfig) -> str | None:
     if not _is_bounded(reward):
         words = f"{name}: a response counts as correct if the whole sum reaches {at}"
         return f"{words}; {fix}, or confirm it with reward.correct_term=sum" if len(weights) > 1 else None
+    if reward.correct_at > 1:  # which no term reaches alone
+        fix += " reward.correct_at=1"
     if round(most, 9) < reward.correct_at:
         return f"{name} gives {most:g} at most, so that nothing would be correct with {at}; {fix}"
     if round(most - weights[main], 9) >= reward.correct_at:
@@ -67,8 +73,9 @@ def penalty_decides(reward: RewardConfig) -> str | None:
         return None
     if round(weights[main] + penalties, 9) >= reward.correct_at:
         return None
+    threshold = " reward.correct_at=1" if reward.correct_at > 1 and _is_bounded(reward) else ""
     return (
         f"reward.name={reward.name}: a penalty makes a right answer count as wrong, because its score falls below "
-        f"reward.correct_at={reward.correct_at:g}; set reward.correct_term={main}, or confirm it with "
+        f"reward.correct_at={reward.correct_at:g}; set reward.correct_term={main}{threshold}, or confirm it with "
         "reward.correct_term=sum"
     )

@@ -9,7 +9,10 @@ from typing import Any
 
 from pydantic import Field
 
+from megarl.config.data import DataConfig
+from megarl.config.environment import EnvironmentConfig
 from megarl.config.mistakes import validated
+from megarl.config.reward import RewardConfig
 from megarl.config.section import Section
 from megarl.config.teacher import TeacherConfig
 from megarl.plugins.loader import terms
@@ -29,6 +32,12 @@ OF_ALL_TASKS = (  # keys of `data`
 )
 OF_ONE_REWARD = ("correct_at", "correct_term", "grade_truncated")  # a task with another reward doesn't inherit them
 OF_TERMS = {"judge": "judge", "code": "code", "lenient": "math"}  # nor these keys, unless it has that term
+_TASK_KEYS = [  # as patterns
+    rf"{section}\.{key}"
+    for section, kind in zip(SECTIONS, (DataConfig, RewardConfig, EnvironmentConfig, TeacherConfig), strict=True)
+    for key in kind.model_fields
+    if section != "data" or key not in OF_ALL_TASKS
+]
 
 
 class TaskConfig(Section):
@@ -107,9 +116,13 @@ def naming(task: str) -> Iterator[None]:
 
 
 def about(task: str, line: str) -> str:
-    """Return a message about a task's sections with the task's name."""
+    """Return a message about a task's sections with the task's name, also in the keys that it advises setting."""
     if not task:
         return line
+    facts, separator, advice = line.rpartition("; ")
+    if separator:
+        advice = re.sub(rf"(?<![\w./])(?=({'|'.join(_TASK_KEYS)})\b)", f"tasks.{task}.", advice)
+        line = f"{facts}; {advice.replace('rollout.max_response_tokens=', f'tasks.{task}.max_response_tokens=')}"
     return f"tasks.{task}{'.' if line.startswith(tuple(f'{key}.' for key in SECTIONS)) else ': '}{line}"
 
 

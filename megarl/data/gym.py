@@ -68,7 +68,8 @@ def check_held_out(sections: Iterable[DataConfig]) -> None:
     train, held_out = ([(s, *parsed(s, split)) for s in sources[split] if s.startswith(GYM)] for split in sources)
     for (trained, task, a), (tested, other, b) in product(train, held_out):
         if task == other and a["seed"] < b["seed"] + b["size"] and b["seed"] < a["seed"] + a["size"]:
+            unused = max(settings["seed"] + settings["size"] for _, name, settings in train if name == task)
             raise UserError(
                 f"data.eval={tested} shares problems with data.train={trained}, as problem i has the seed `seed + i`; "
-                f"give it a seed of at least {a['seed'] + a['size']}"
+                f"give it a seed of at least {unused}"
             )

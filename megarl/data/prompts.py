@@ -130,7 +130,8 @@ class PromptSet:
             if not places:
                 raise UserError(f"{part.source} has no {what}; raise the limit, or remove it from data.train")
             if not 0 < size <= len(places):
-                enough = math.ceil(round(sum(one.share for one in self.parts) / part.share, 9))
+                shares = [one.share for one in self.parts]
+                enough = math.ceil(round(sum(shares) / min(shares), 9))
                 raise UserError(
                     f"schedule.prompts_per_step={count}: {part.source} has {len(places)} {what}, and would supply "
                     f"{size} per step; change its share in data.train, or its task's weight"

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 
 from megarl.config import Config, RewardConfig
 from megarl.config.evaluation_sets import VERIFIERS
-from megarl.data.loading import Splits
+from megarl.data.loading import Split, Splits
 from megarl.data.prompts import checked_prompts
 from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, render
 from megarl.data.tokenizer import load_tokenizer
 from megarl.data.turn_frame import messages_behind
+from megarl.models.family import architecture, read_hf_config
 from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import check_environment
 from megarl.runtime.terminal import warn
 from megarl.types import Prompt, UserError
+
+_Lengths = Callable[[Config, Split], list[tuple[int, int]]]
 
 
 def check_episodes(config: Config, problems: Splits) -> None:
@@ -67,14 +70,18 @@ def _check_tools(config: Config, schemas: Mapping[str, Tools], problems: Splits)
             raise UserError(f"{setting}: {words}; use a model whose template has tools") from None
         with closing(Parser(config, Reader(config, tokenizer))) as parser:
             asyncio.run(parser.parse("1", tools))
-    for split, members in problems.items():
-        prompts = checked_prompts(config, split, tokenizer, members).prompts
+
+    def lengths(config: Config, split: Split) -> list[tuple[int, int]]:
+        """Return the tokens of each prompt that is kept, without and with the tools."""
+        prompts = checked_prompts(config, split, tokenizer, problems[split]).prompts
         own = [length(prompt.tools) - bare if prompt.tools else 0 for prompt in prompts]  # which the tools replace
-        lengths = [
-            len(prompt.token_ids) - replaced + added[_factory_of(prompt, [*added], split)]
+        return [
+            (len(prompt.token_ids), len(prompt.token_ids) - replaced + added[_factory_of(prompt, [*added], split)])
             for prompt, replaced in zip(prompts, own, strict=True)
         ]
-        _check_lengths(config, split, lengths)
+
+    for split in problems:
+        _check_lengths(config, split, [*problems], lengths)
 
 
 def _factory_of(prompt: Prompt, names: Sequence[str], split: str) -> str:
@@ -87,13 +94,26 @@ def _factory_of(prompt: Prompt, names: Sequence[str], split: str) -> str:
     return str(name)
 
 
-def _check_lengths(config: Config, split: str, lengths: list[int]) -> None:
-    limit = config.data.max_prompt_tokens
-    if too_long := sum(length > limit for length in lengths):
+def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of: _Lengths) -> None:
+    limit, lengths = config.data.max_prompt_tokens, lengths_of(config, split)
+    if too_long := sum(length > limit for _, length in lengths):
+        every, enough = lengths, limit
+        with suppress(UserError):  # in a row that this run drops
+            widest = _with_limit(config, architecture(read_hf_config(config.model.path)).max_position_embeddings)
+            every = [pair for name in splits for pair in lengths_of(widest, name)]
+        for bare, length in sorted(every):
+            if bare <= enough:  # a higher limit keeps more prompts, which must fit too
+                enough = max(enough, length)
         words = (
             f"data.max_prompt_tokens={limit}: with the tools' schemas, {too_long} of {len(lengths)} prompts of "
-            f"data.{split} are longer, so their episodes fail; raise it to {max(lengths)}"
+            f"data.{split} are longer, so their episodes fail; raise it to {enough}"
         )
+        if (tokens := _with_limit(config, enough).least_micro_batch_tokens) > config.learner.micro_batch_tokens:
+            words += f", with learner.micro_batch_tokens={tokens}"
         if too_long > len(lengths) / 2:
             raise UserError(words)
         warn(words, "data.max_prompt_tokens")
+
+
+def _with_limit(config: Config, tokens: int) -> Config:
+    return config.model_copy(update={"data": config.data.model_copy(update={"max_prompt_tokens": tokens})})

@@ -122,6 +122,6 @@ def check_precision(config: Config) -> None:
     if config.model.precision == "bf16" and not (torch.cuda.is_available() or has_bf16_products()):
         warn(
             "model.precision=bf16: this CPU has no native bf16 matmul (AMX or AVX-512) and "
-            "emulates it: fp32 is as fast here, and more exact",
+            "emulates it: unless vLLM serves this model only in bf16, fp32 is as fast here, and more exact",
             "model.precision",
         )

@@ -268,10 +268,13 @@ REFUSED = [
         }.items()
     ),
     ({**GRPO, "kl_coef": 1.0, "kl_in": "reward"}, "recipe.scale=group_std .*kl_in=reward .*use scale=none"),
-    ({**IN_REWARD, "advantage_clip": 2.0}, "scale=batch_token_std with kl_in=reward .*recipe.advantage_clip=2 can't"),
+    ({**IN_REWARD, "advantage_clip": 2.0}, "recipe.advantage_clip=2 can't .*scale=batch_token_std with kl_in=reward"),
     ({**IN_REWARD, "group_filter": "both", "dropped": "zero"}, "recipe.kl_in=reward .*use dropped=remove"),
-    ({"baseline": "critic", "kl_coef": 1.0, "kl_in": "reward"}, "recipe.kl_in=reward .*with baseline=critic use loss"),
-    ({"baseline": "critic", "advantage_clip": 2.0}, "recipe.baseline=critic .*recipe.advantage_clip=2 can't apply"),
+    (
+        {"baseline": "critic", "kl_coef": 1.0, "kl_in": "reward"},
+        "recipe.kl_in=reward .*baseline=critic .*use recipe.kl_in=loss",
+    ),
+    ({"baseline": "critic", "advantage_clip": 2.0}, "recipe.advantage_clip=2 can't apply.* recipe.baseline=critic"),
     ({"reward_coef": 0.0}, "recipe.reward_coef=0 leaves nothing to learn; .*kl_in=advantage"),
     ({"baseline": "mean", "scale": "group_mean", "length_penalty": 0.5}, "recipe.scale=group_mean .*length_penalty"),
     # Fields without a meaning for pairs.
@@ -280,7 +283,7 @@ REFUSED = [
     ({"baseline": "critic", "sample_filter": "positive"}, "only correct samples, as recipe.sample_filter=positive"),
     (
         {"baseline": "critic", "ratio": "sequence"},
-        "recipe.baseline=critic .*recipe.ratio=sequence .*use ratio=sequence_token",
+        "recipe.baseline=critic .*recipe.ratio=sequence .*use recipe.ratio=sequence_token",
     ),
 ]
 IGNORED = [

@@ -11,6 +11,7 @@ from megarl.types import UserError
 
 STALE, FP8 = ["schedule.max_staleness=1", "rollout.weight_update=carry_over"], ["rollout.kv_cache_dtype=fp8"]
 ROWS, TOKENS = 32, 8192
+WITH_RATIOS = ["grpo", "gspo", "gmpo", "cispo", "sapo", "kimi_k2"]  # one of each clip and proximal term
 
 
 def gradient_weights(recipe, kl):
@@ -23,7 +24,7 @@ def gradient_weights(recipe, kl):
 
 
 @pytest.mark.parametrize("wanted", [STALE, FP8], ids=["stale", "fp8"])
-@pytest.mark.parametrize("recipe", ["grpo", "gspo", "gmpo", "{name: gspo, clip_high: 0.001}"])
+@pytest.mark.parametrize("recipe", [*WITH_RATIOS, "{name: gspo, clip_high: 0.001}"])
 def test_an_advised_correction_keeps_the_gradient_and_the_clip(recipe, wanted):
     plain = load_config("qwen3_30b_a3b", [f"recipe={recipe}"]).recipe
     with pytest.raises(UserError) as refused:

@@ -270,6 +270,18 @@ def test_tools_that_cannot_work_are_refused_before_the_run(here, environment, mo
 
 
 @pytest.mark.full
+def test_the_advised_limit_holds_the_prompts_that_it_lets_in(here):
+    def findings(limit):
+        rows = [{"question": "1? " * count} for count in (*[1] * 8, *range(20, 140, 20))]
+        config = config_in(here, {"tools": ["kit:divide"]}, rows, max_prompt_tokens=limit)
+        return findings_of(lambda: check_episodes(config, load_tasks(config, "train")))
+
+    with pytest.raises(UserError, match="with the tools' schemas") as refused:
+        findings(60)
+    assert not findings(int(str(refused.value).rpartition("raise it to ")[2]))
+
+
+@pytest.mark.full
 def test_a_reward_that_a_factory_replaces_is_warned_of(here):
     config = config_in(here, {"factory": "kit:Counter"})
     assert not findings_of(lambda: check_episodes(config, {}))

@@ -37,7 +37,7 @@ def ways_on(line, settings):
     for pattern, follow in IN_WORDS.items():
         if re.search(pattern, line):
             return follow(named, settings)
-    ways = []
+    ways, advice = [], re.sub(r"tasks\.\w+\.", "", advice)  # the tasks inherit these settings
     for alternative in re.split(r",? or (?=[\w.]+=)|, or |, (?=[\w.]+=)", advice):
         changes = {
             _full(key, named): yaml.safe_load(value) for key, value in re.findall(rf"([\w.]+)=({VALUE})", alternative)

@@ -41,8 +41,8 @@ def model_folder(path: str, key: str = "model.path=", *, weights: bool = True) -
         return download(path, key, weights=weights)
     if not (Path(path) / "config.json").is_file() and _has_checkpoints(Path(path)):
         raise UserError(
-            f"{key}{path} holds Megatron checkpoints; continue from them with run.init_from={path}, or name the "
-            f"output of `megarl convert to-hf {path} MODEL`"
+            f"{key}{path} holds Megatron checkpoints; continue from them with run.init_from={path} and that run's "
+            f"model.path, or name the output of `megarl convert to-hf {path} MODEL`"
         )
     return path
 
