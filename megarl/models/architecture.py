@@ -282,6 +282,10 @@ class Architecture:
         """Raises UserError for options with which this model can't be trained on any machine."""
         if config.learner.share_prompts is True and not self.shares_prompts:
             raise UserError("learner.share_prompts=true, but this model's layers can't share a prompt; use auto")
+        if self.experts and config.learner.sequence_parallel is False and config.learner.tensor_model_parallel_size > 1:
+            raise UserError(
+                "learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto"
+            )
 
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         """Raises UserError for options with which vLLM can't serve this model, on GPUs or on CPUs."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from megarl.algorithms.validation import mismatch_correction
 from megarl.config import Config
 from megarl.models.family import Architecture
 from megarl.planner.drafts import USUAL_DRAFTS
@@ -48,9 +49,10 @@ def engine_advice(
         yield f"At {basis}, rollout.speculative_tokens={drafts} changes the generation time by {-saved:+.0%}."
     has_fp8 = gpu.capability >= (8, 9) and config.model.precision != "fp32"
     if has_fp8 and (saved := 1 - seconds(kv_cache_dtype="fp8") / seconds()) >= WORTHWHILE:
+        needs = "" if config.recipe.allows_other_sampler else f", and needs {mismatch_correction(config.recipe)}"
         yield (
-            f"An FP8 cache (rollout.kv_cache_dtype) would save {saved:.0%} of the generation time, but it changes the "
-            "sampled policy, and needs recipe.mismatch."
+            f"An FP8 cache (rollout.kv_cache_dtype=fp8) would save {saved:.0%} of the generation time, but it changes "
+            f"the sampled policy{needs}."
         )
 
 

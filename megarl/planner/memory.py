@@ -294,13 +294,16 @@ def check_budget(config: Config, of: Budget) -> None:
     if of.engine_weights + of.longest > of.engine:
         raise UserError(
             f"{share} gives an engine {of.engine:.1f} GiB of a GPU, but its weights take {of.engine_weights:.1f} and "
-            f"the KV cache of the longest response {of.longest:.1f}; raise it, or rollout.tensor_parallel_size"
+            f"the KV cache of the longest response {of.longest:.1f}; raise it, or use fewer rollout.engines of "
+            "a larger rollout.tensor_parallel_size"
         )
     weights = of.engine_weights * of.engines  # wake for a sync, beside what the learner hasn't offloaded
     if max(of.learner, (of.weights if config.lends_memory else resting) + weights) + processes > of.total:
         lends = config.engines_sleep and not config.lends_memory and of.learner + processes < of.total
         more = ", or use learner.offload=optimizer" * lends
         more += ", or train adapters (learner.lora.rank=32 optim.lr=1e-4)" * (config.learner.lora is None)
+        if of.weights + weights + processes > of.total:  # neither shrinks the weights
+            more = ", or use fewer rollout.engines of a larger rollout.tensor_parallel_size"
         copies = f", fp8 copies of the weights ({of.fp8:.1f})" if of.fp8 else ""
         raise UserError(
             f"the learner's weights ({of.weights:.1f} GiB), gradients ({of.gradients:.1f}) and moments "

@@ -140,6 +140,8 @@ def plan(options: argparse.Namespace, config: Config) -> None:
     for one in _ranked([layout for layout in found if layout.refusal is None]):
         best.setdefault(one.name, one)
     fitting = list(best.values())
+    if not found:  # a setting may rule out every layout, and more GPUs wouldn't help
+        arch.check_training(config)
     if not fitting:
         closest = min(found, key=_shortfall, default=None)
         why = closest.refusal if closest else "no parallel layout uses this number of GPUs"
@@ -213,7 +215,7 @@ def _advice(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> str:
     enough = next((count for count in counts if fits(config, count)), None)
     ways = [f"more GPUs ({enough} fit)"] if enough else []
     if not config.learner.lora and fits(_changed(config, learner={"lora": LoraConfig()}), gpus):
-        ways.append(f"learner.lora.rank={LoraConfig().rank}")
+        ways.append(f"learner.lora.rank={LoraConfig().rank} optim.lr=1e-4")
     return f"use {', or '.join(ways)}" if ways else "more GPUs don't help; use larger GPUs, or shorter sequences"
 
 
@@ -243,6 +245,7 @@ def layouts(
     sizes = [2**i for i in range(11) if 2**i <= gpus]
     experts = [ep for ep in sizes if arch.experts and arch.experts.count % ep == 0] or [1]
     tensor = [(tp, etp) for tp in sizes if tp <= NODE for etp in sorted({tp, 1} if arch.experts else {tp})]
+    reference = planned_architecture(config.model.reference) if config.model.reference else arch
     for (tp, etp), pp, chunks, cp, ep, recompute in itertools.product(
         tensor, sizes, (1, 2), sizes, experts, RECOMPUTED
     ):
@@ -254,6 +257,7 @@ def layouts(
             continue
         try:
             arch.check_layout(tp, pp, ep, chunks)
+            reference.check_layout(tp, pp, ep if reference.experts else 1, chunks)
         except UserError:
             continue
         changes = {
@@ -270,6 +274,7 @@ def layouts(
         try:
             learner = type(config.learner).model_validate(config.learner.model_dump() | changes)
             arch.check_training(changed := config.model_copy(update={"learner": learner}))
+            reference.check_training(changed)
         except (ValidationError, UserError):
             continue
         if not any(contradictions(changed)):
@@ -317,7 +322,7 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengt
 def _engine_sizes(arch: Architecture, expert_parallel: bool, gpus: int, gib: float) -> list[int]:
     """Return the powers of two by which vLLM can shard the model, and whose GPUs hold its weights; else the largest."""
     legal = []
-    for size in (2**i for i in range(gpus.bit_length())):
+    for size in (2**i for i in range(int(expert_parallel), gpus.bit_length())):
         with suppress(UserError):
             arch.check_engine_layout(size, expert_parallel)
             legal += [size] * (size <= NODE or gpus % size == 0)

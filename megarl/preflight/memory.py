@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 import torch
 
 from megarl.config import Config
 from megarl.config.attention import has_fused_layers
 from megarl.config.checkpoint_format import choose_format
-from megarl.models.family import architecture, read_hf_config
+from megarl.config.contradictions import contradictions
+from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.planner.engines import state_blocks_gib
 from megarl.planner.memory import (
     ENGINE_GIB,
     RESERVE,
+    SPARE_GIB,
     Budget,
     budget,
     check_budget,
@@ -22,11 +28,14 @@ from megarl.planner.memory import (
     of_update,
     parameters,
 )
+from megarl.planner.search import refusal_of
 from megarl.run.launcher import rank_count
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.memory import GIB
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
+
+_Options = dict[str, list[Any]]  # section.key -> values, the mildest first
 
 
 def check_state_blocks(config: Config) -> None:
@@ -67,19 +76,29 @@ def check_gpu_memory(config: Config, command: str) -> None:
     total = min(torch.cuda.get_device_properties(gpu).total_memory for gpu in range(gpus)) / GIB
     arch = architecture(read_hf_config(config.model.path))
     own_layers = not has_fused_layers(arch, config.learner, torch.bfloat16)
-    of = budget(config, arch, ranks, gpus * (ranks // here), total, own_layers)
+
+    def budget_of(config: Config) -> Budget:
+        return budget(config, arch, ranks, gpus * (ranks // here), total, own_layers)
+
+    of = budget_of(config)
     check_budget(config, of)
     if (updating := of_update(config, of)) > total * (1 - RESERVE):
+        smaller = [
+            max(config.learner.micro_batch_tokens // 2**n, config.least_micro_batch_tokens) for n in range(1, 32)
+        ]
+        options: _Options = {"learner.micro_batch_tokens": smaller, "learner.recompute": ["selective", "full"]}
         warn(
-            f"an update may take {updating:.0f} GiB of a GPU's {total:.0f}: lower "
-            "learner.micro_batch_tokens, use learner.recompute=selective or full, or another layout (megarl plan)",
+            f"an update may take {updating:.0f} GiB of a GPU's {total:.0f}; "
+            + _remedies(config, arch, options, budget_of),
             "learner.micro_batch_tokens",
         )
     if config.engines_sleep and (generating := of_rollout(config, of)) > total:
+        share = math.floor(100 * (config.engine_share - (generating + SPARE_GIB - total) / total / of.engines)) / 100
+        options = {"rollout.gpu_memory_utilization": [share], "learner.offload": ["optimizer", "all"]}
         warn(
             f"engines may fail to wake after the first step: with about {of.nccl:.0f} GiB for NCCL, "
-            f"they and the learner take {generating:.0f} GiB of a GPU's {total:.0f}; lower "
-            f"rollout.gpu_memory_utilization={config.engine_share:g}",
+            f"they and the learner take {generating:.0f} GiB of a GPU's {total:.0f}; "
+            + _remedies(config, arch, options, budget_of),
             "rollout.gpu_memory_utilization",
         )
     host = host_gib(config, arch, of, ranks, here, choose_format(config, arch, ranks, here, memory_limit()))
@@ -88,3 +107,18 @@ def check_gpu_memory(config: Config, command: str) -> None:
             f"this node has {memory_limit() / GIB:,.0f} GiB of memory, and the run may take "
             f"{describe(host)}; ask for more memory, or use more nodes"
         )
+
+
+def _remedies(config: Config, arch: Architecture, options: _Options, budget_of: Callable[[Config], Budget]) -> str:
+    """Return advice with the first value of each key that is accepted, and with which everything fits."""
+    remedies = []
+    for key, values in options.items():
+        section, field = key.split(".")
+        for value in dict.fromkeys(values):
+            changed = config.model_copy(update={section: getattr(config, section).model_copy(update={field: value})})
+            with suppress(UserError):
+                arch.check_training(changed)
+                if not any(contradictions(changed)) and refusal_of(changed, budget_of(changed)) is None:
+                    remedies.append(f"{key}={value}")
+                    break
+    return f"use {', or '.join([*remedies, 'another layout (megarl plan)'])}"

@@ -149,8 +149,6 @@ def _check_learner(config: Config, hf_config: Any, arch: Architecture, expert_pa
         learner.virtual_pipeline_model_parallel_size,
     )
     arch.check_training(config)
-    if arch.experts and learner.sequence_parallel is False and learner.tensor_model_parallel_size > 1:
-        raise UserError("learner.sequence_parallel=false: Megatron needs it for MoE under tensor parallelism; use auto")
     options = learner.megatron or learner.megatron_ddp or learner.megatron_optimizer
     if options or learner.precision_aware_optimizer or learner.optimizer_cpu_offload or torch.cuda.is_available():
         with without_wandb():

@@ -109,7 +109,7 @@ def nearest_layout(
 def _options(config: Config) -> Iterator[Changes]:
     """Yield changes that save memory and leave the algorithm as it is, the mildest first."""
     learner, rollout = config.learner, config.rollout
-    least = config.max_sample_tokens * (2 if config.recipe.objective == "dpo" else 1)
+    least = config.least_micro_batch_tokens
     for tokens in dict.fromkeys([*(max(learner.micro_batch_tokens // part, least) for part in (2, 4, 8)), least]):
         yield {"learner.micro_batch_tokens": tokens}
     yield {"run.checkpoint_format": PER_RANK}

@@ -122,7 +122,7 @@ def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware
     more = plan.budget.activations * (1 - step.fullest / limit)
     lines = [f"Micro-batches: up to {step.fullest:,} of {limit:,} tokens; full ones add a calculated {more:.1f} GiB."]
     if plan.gpu and update.gpu + more > hardware.gpu_gib:
-        safe = max(step.fullest, plan.config.max_sample_tokens * (2 if plan.config.recipe.objective == "dpo" else 1))
+        safe = max(step.fullest, plan.config.least_micro_batch_tokens)
         lines.append(
             f"warning: shorter responses may fill them and cause an OOM; set learner.micro_batch_tokens={safe}"
         )

@@ -119,8 +119,14 @@ def rank_count(learner: LearnerConfig, gpus: int) -> int:
     ranks = learner.world_size or max(gpus // size, 1) * size
     if 0 < gpus < ranks:
         what = "world_size" if learner.world_size else learner.factors
-        one = "; on one GPU learner.world_size=1 learner.tensor_model_parallel_size=1" if gpus == 1 else ""
-        raise UserError(f"learner.{what}={ranks} is more than this machine's {gpus} GPUs; use at most that{one}")
+        fewer = f"learner.world_size={gpus // size * size}"
+        if gpus < size:
+            sizes = [name for name, value in learner if name.endswith("_parallel_size") and value not in (None, 1)]
+            fewer = " ".join([f"learner.world_size={gpus}", *(f"learner.{name}=1" for name in sizes)])
+        raise UserError(
+            f"learner.{what}={ranks} is more than this machine's {gpus} GPUs; use a layout of megarl plan CONFIG "
+            f"--gpus {gpus}, or for a small model {fewer}"
+        )
     return ranks
 
 

@@ -139,6 +139,6 @@ def why_killed(code: int) -> str:
     if code != -signal.SIGKILL or not had_oom_kill():
         return ""
     return (
-        f", probably out of memory (of {memory_limit() / 2**30:.1f} GiB): lower learner.micro_batch_tokens, "
-        "rollout.engines or rollout.kv_cache_gib, or request more memory"
+        f", probably out of memory (of {memory_limit() / 2**30:.1f} GiB): lower rollout.engines, or request more "
+        "memory; megarl rehearse finds other settings that need less"
     )

@@ -4,8 +4,9 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from advised import alternatives
 
-from megarl.config import LearnerConfig
+from megarl.config import LearnerConfig, load_config
 from megarl.run.launcher import rank_count, rank_environment
 from megarl.run.torchrun import RankLogs, first_cause
 from megarl.types import UserError
@@ -31,8 +32,17 @@ def test_a_machine_gets_the_ranks_asked_for_or_all_that_it_has_gpus_for(world_si
 @pytest.mark.parametrize(("world_size", "words"), [(9, "learner.world_size=9"), (None, "parallel_size=3")])
 def test_more_ranks_than_gpus_are_refused(world_size, words):
     learner = LearnerConfig(world_size=world_size, pipeline_model_parallel_size=3)
-    with pytest.raises(UserError, match=f"{words} is more than this machine's 2 GPUs; use at most that"):
+    with pytest.raises(UserError, match=f"{words} is more than this machine's 2 GPUs; use a layout of megarl plan"):
         rank_count(learner, 2)
+
+
+@pytest.mark.parametrize("gpus", [1, 3, 4])
+@pytest.mark.parametrize("name", ["qwen3_4b", "qwen3_32b", "qwen3_235b_a22b", "moonlight_16b_a3b"])
+def test_the_advice_for_fewer_gpus_is_accepted(name, gpus):
+    with pytest.raises(UserError) as refused:
+        rank_count(load_config(name).learner, gpus)
+    (advised,) = alternatives(str(refused.value))
+    assert rank_count(load_config(name, advised).learner, gpus) <= gpus
 
 
 def test_ranks_share_the_cores_of_a_gpu_machine_and_take_one_thread_each_on_cpus():

@@ -1,0 +1,125 @@
+"""What the checks of GPU memory and `megarl plan` advise for the shipped configs is accepted, and fits."""
+
+import json
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+from advised import alternatives, followed
+from published_models import MODELS
+
+from megarl.config import load_config
+from megarl.planner.engine_advice import engine_advice
+from megarl.planner.flops import GPUS
+from megarl.planner.memory import budget, planned_architecture
+from megarl.planner.search import layouts, plan
+from megarl.planner.step_time import Lengths
+from megarl.preflight.memory import check_gpu_memory, check_state_blocks
+from megarl.runtime.memory import GIB
+from megarl.runtime.terminal import findings_of
+from megarl.types import UserError
+
+
+@pytest.fixture
+def shipped(tmp_path):
+    def load(name, *overrides):
+        (tmp_path / "config.json").write_text(json.dumps(MODELS[name][1]))
+        return load_config(name, [f"model.path={tmp_path}", *overrides])
+
+    return load
+
+
+@pytest.fixture
+def complaints(shipped, monkeypatch):
+    """What the checks say on a config's own nodes of eight H100s."""
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda gpu: SimpleNamespace(total_memory=79.1 * GIB))
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
+    monkeypatch.setattr("megarl.ops.implementation.uses_transformer_engine", lambda dtype: True)
+    monkeypatch.setattr("megarl.preflight.memory.memory_limit", lambda: 2048 * GIB)
+
+    def check(name, *overrides):
+        config = shipped(name, *overrides)
+        for variable, value in {"RANK": 0, "WORLD_SIZE": config.learner.world_size, "LOCAL_WORLD_SIZE": 8}.items():
+            monkeypatch.setenv(variable, str(value))
+        try:
+            findings = findings_of(lambda: (check_gpu_memory(config, "train"), check_state_blocks(config)))
+        except UserError as error:
+            return [str(error)]
+        planned_architecture(config.model.path).check_training(config)
+        return [finding.message for finding in findings]
+
+    return check
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_advice_for_too_large_an_update_fits(name, complaints):
+    overrides = ["learner.micro_batch_tokens=4000000"]
+    (line,) = complaints(name, *overrides)
+    assert "an update may take" in line and alternatives(line)
+    for advised in alternatives(line):
+        assert not complaints(name, *followed(overrides, advised)), (line, advised)
+
+
+def test_smaller_micro_batches_are_not_advised_if_they_hold_one_sequence(complaints):
+    (line,) = complaints("qwen3_32b", "rollout.max_response_tokens=31744", "learner.micro_batch_tokens=32768")
+    assert "an update may take" in line and "micro_batch_tokens" not in line and "learner.recompute=" in line
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_advice_for_engines_that_may_not_wake_fits(name, shipped, complaints):
+    shares = (shipped(name).engine_share + more / 100 for more in range(2, 34, 2))
+    for overrides in ([f"rollout.gpu_memory_utilization={share:.2f}"] for share in shares):
+        if lines := complaints(name, *overrides):
+            break
+    assert "may fail to wake" in lines[0] and "rollout.gpu_memory_utilization=" in lines[0]
+    for advised in alternatives(lines[0]):
+        assert not complaints(name, *followed(overrides, advised)), (lines, advised)
+
+
+@pytest.mark.parametrize("name", ["qwen3_5_4b", "nemotron_3_nano"])
+def test_the_advised_number_of_sequences_has_its_recurrent_states(name, complaints):
+    (line,) = complaints(name, "rollout.max_sequences=8192")
+    (advised,) = alternatives(line)
+    assert not complaints(name, *advised)
+
+
+def test_offloading_and_adapters_are_not_advised_if_the_weights_alone_are_too_large(complaints):
+    overrides = ["learner.tensor_model_parallel_size=2", "learner.pipeline_model_parallel_size=1"]
+    overrides += ["rollout.tensor_parallel_size=1", "rollout.engines=32", "rollout.gpu_memory_utilization=0.9"]
+    (line,) = complaints("qwen3_32b", *overrides)
+    assert "don't fit a GPU" in line and not alternatives(line) and "larger rollout.tensor_parallel_size" in line
+
+
+@pytest.mark.parametrize("name", ["qwen3_4b", "moonlight_16b_a3b"])
+def test_the_planned_fp8_cache_is_accepted(name, shipped):
+    config, gpu = shipped(name), GPUS["h100"]
+    arch = planned_architecture(config.model.path)
+    sentences = engine_advice(config, arch, budget(config, arch, 8, 8, gpu.gib), gpu, Lengths.assumed(config), {})
+    (sentence,) = [sentence for sentence in sentences if "FP8" in sentence]
+    assert shipped(name, *re.findall(r"[\w.]+=\w+", sentence)).rollout.kv_cache_dtype == "fp8"
+
+
+def test_a_plan_names_the_setting_that_rules_out_every_layout(shipped):
+    with pytest.raises(UserError, match="model.precision=fp8.*use bf16"):
+        plan(SimpleNamespace(gpus=8, gpu="h100"), shipped("gemma4_12b", "model.precision=fp8"))
+
+
+@pytest.mark.full
+def test_planned_layouts_respect_the_other_settings(shipped, tmp_path):
+    (reference := tmp_path / "reference").mkdir()
+    (reference / "config.json").write_text(json.dumps(MODELS["qwen2_5_math_7b"][1]))  # 28 heads
+
+    def planned(name, *overrides):
+        config = shipped(name, *overrides)
+        found = [layout.config for layout in layouts(config, planned_architecture(config.model.path), 8, GPUS["h100"])]
+        assert found
+        return found
+
+    overrides = ["rollout.expert_parallel=true", "rollout.tensor_parallel_size=2", "learner.sequence_parallel=false"]
+    for config in planned("moonlight_16b_a3b", *overrides):
+        assert config.rollout.tensor_parallel_size > 1 and config.learner.tensor_model_parallel_size == 1
+    for config in planned("llama_3_2_3b", f"model.reference={reference}"):
+        assert config.learner.tensor_model_parallel_size <= 4
