@@ -233,7 +233,7 @@ class Trainer:
             warn_once(
                 f"an episode's branches take {plan.oversized:,} tokens without shared prefixes, "
                 "more than learner.micro_batch_tokens; after an OOM, lower environment.max_tokens or "
-                "rollout.max_response_tokens",
+                "rollout.max_response_tokens in a new stage (run.init_from)",
                 topic="oversized",
             )
 
@@ -340,7 +340,10 @@ def _export_again(job: Job, state: TrainState) -> None:
         if state.stopped:
             log.say(f"a callback has ended {log.folder} after step {job.done}; to continue, name it in run.init_from")
         else:
-            log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue")
+            optim = config.optim
+            is_planned = optim.lr_schedule != "constant" or optim.warmup_ratio and not optim.warmup_steps
+            stage = " in a new stage (run.init_from), as its learning rates depend on run.steps" if is_planned else ""
+            log.say(f"{log.folder} has all of its {job.done} steps; increase run.steps to continue{stage}")
         if job.mesh.rank == 0:
             Journal(log.folder, log.say).close()  # deletes saved steps that a killed run left in the journal
         if config.run.export or job.lacks_export():

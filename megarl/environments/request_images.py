@@ -23,7 +23,10 @@ class RequestImages:
         if not is_part(value) and "image_url" not in value:
             return value | {key: self.taken_from(value[key]) for key in NESTED if isinstance(value.get(key), list)}
         if not self._takes_images:
-            raise ValueError("content of type image_url needs data.images=true; set it, or send text")
+            raise ValueError(
+                "content of type image_url needs data.images=true; send text, or set it in a new run or stage "
+                "(run.init_from)"
+            )
         url = f"{IMAGE_URL}{len(self._files)}"
         (self._files[url],) = marked({"content": value | {"type": "image"}})[IMAGE_FILES]
         if self._api == "responses":

@@ -116,7 +116,8 @@ class Trainable:
         if self.refused > self.optim.max_refused_updates:
             raise Diverged(
                 f"the gradients of {self.refused} updates in a row were NaN or Inf, and the updates were skipped: "
-                "start another run from an earlier checkpoint with a lower optim.lr, or check for a faulty GPU"
+                "start a new stage from an earlier checkpoint (run.init_from) with a lower optim.lr, or check for a "
+                "faulty GPU"
             )
         return grad_norm
 

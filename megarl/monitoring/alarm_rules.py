@@ -14,12 +14,15 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from megarl.algorithms.fields import RecipeFields
+from megarl.algorithms.validation import mismatch_correction
 from megarl.types import Metrics
 
 WINDOW = 10  # steps that are averaged, at the beginning and at the end
 GRAD_NORM = "optim/grad_norm_max"
 FAILED_VERDICTS = 0.01  # share of a step's verdicts that may be timeout or error
 OFF_POLICY = 0.05  # nats per token between engine and learner
+_STAGE = "in a new stage (run.init_from)"  # where a setting can change that a resume must keep
 
 
 class Run(Protocol):
@@ -100,6 +103,18 @@ def is_unrewarded(rows: Iterable[Metrics]) -> bool:
     return len(mean_scores) == 1 and all(step.get("groups/zero_variance", 1) == 1 for step in steps)
 
 
+def _correction(run: Run) -> str:
+    """Return a sentence with the overrides that correct a mismatch in this run's recipe, unless it has them all."""
+    given = {field: run.settings.get(f"recipe.{field}") for field in RecipeFields.model_fields}
+    recipe = RecipeFields.model_construct(**{key: value for key, value in given.items() if type(value) in (str, float)})
+    overrides = [*mismatch_correction(recipe).split(), "recipe.rejection=none"]
+    present = {f"recipe.{field}={getattr(recipe, field)}" for field in ("mismatch", "rejection")}
+    missing = [override for override in dict.fromkeys(overrides) if override not in present]
+    if not missing or recipe.allows_other_sampler and recipe.mismatch == "none":
+        return ""
+    return f" To correct for the mismatch, set {' '.join(missing)} {_STAGE}."
+
+
 @dataclass(frozen=True)
 class Rule:
     """An alarm if `measure` of all values of a metric, a pattern as in charts, is above or below a limit."""
@@ -108,7 +123,7 @@ class Rule:
     measure: Callable[..., float]
     says: str  # may contain {value} and {metric}
     means: str
-    try_this: str
+    try_this: str  # may contain {correction}
     above: float = inf
     below: float = -inf
     bounds: tuple[str, ...] = ()  # of the metric, if it has any; `measure` takes their values too
@@ -147,21 +162,22 @@ NO_REWARD = Rule(
     recent,
     f"No response of the last {WINDOW} steps was correct",
     "Their scores are all equal, so the reward teaches nothing.",
-    "If earlier steps had correct responses, the policy has collapsed: restart with a lower optim.lr, or with a recipe "
-    "that ignores all-wrong groups, such as grpo. Otherwise read the samples, and use easier problems.",
+    "If earlier steps had correct responses, the policy has collapsed: restart from an earlier checkpoint "
+    "(run.init_from) with a lower optim.lr, or with a recipe that ignores all-wrong groups, such as grpo. "
+    "Otherwise read the samples, and use easier problems.",
     below=1,
     unless=lambda run: may_ignore_scores(run) or not is_unrewarded(run.rows),
 )
 ALARMS = (
     ZERO_GRADIENT,
     NO_REWARD,
-    Jump("optim/loss", 0.01, "inspect the step's samples, and lower optim.lr if it persists"),
-    Jump(GRAD_NORM, 0.01, "lower optim.lr if it persists; run.on_spike=skip skips such updates"),
-    Jump("policy/kl_k1", 0.01, "lower optim.lr, or raise recipe.kl_coef", witness="policy/kl_k3"),
+    Jump("optim/loss", 0.01, f"inspect the step's samples, and if it persists lower optim.lr {_STAGE}"),
+    Jump(GRAD_NORM, 0.01, f"if it persists, lower optim.lr {_STAGE}; run.on_spike=skip skips such updates"),
+    Jump("policy/kl_k1", 0.01, f"lower optim.lr or raise recipe.kl_coef {_STAGE}", witness="policy/kl_k3"),
     Jump(
         "mismatch/mean",
         1e-4,
-        "locate the mismatch with megarl diff, or correct it with recipe.mismatch",
+        "locate the mismatch with megarl diff",
         least_with_experts=OFF_POLICY,
     ),
     Rule(
@@ -169,7 +185,7 @@ ALARMS = (
         total,
         "Refused updates: {value:.0f}",
         "Their gradient was NaN or Inf, or a spike (run.on_spike=skip), so they were skipped.",
-        "Lower optim.lr; check loss and gradient norm in the steps before.",
+        f"Check loss and gradient norm in the steps before; lower optim.lr {_STAGE}.",
         above=0,
         is_reported_at_once=True,
     ),
@@ -178,7 +194,7 @@ ALARMS = (
         total,
         "Spikes of loss, gradient norm, KL or mismatch: {value:.0f}",
         "A few outlier responses or a shift in the data can cause one; many in a row mean that the run diverges.",
-        "Read the step's samples; lower optim.lr, or set run.on_spike=skip.",
+        f"Read the step's samples; lower optim.lr {_STAGE}, or resume with run.on_spike=skip.",
         above=0,
         is_reported_at_once=True,
     ),
@@ -187,7 +203,8 @@ ALARMS = (
         total,
         f"Steps in which the verifier failed on over {FAILED_VERDICTS:.0%} of the responses: {{value:.0f}}",
         "Responses without a verdict are masked out of the loss, and count as not correct.",
-        "Read samples with the status timeout or error; raise reward.cpu_seconds or reward.memory_mib.",
+        "Read samples with the status timeout or error; raise the limit that they have hit, such as "
+        "reward.cpu_seconds or reward.memory_mib.",
         above=0,
         is_reported_at_once=True,
     ),
@@ -204,7 +221,7 @@ ALARMS = (
         recent,
         "{value:.0%} of the responses have no answer that the verifier finds",
         "They count as wrong, whatever their reasoning.",
-        "Ask for the answer format in data.prompt_template, or try reward.lenient=true.",
+        f"Ask for the answer format in data.prompt_template {_STAGE}, or for the math reward try reward.lenient=true.",
         above=0.3,
         unless=distils,
     ),
@@ -213,8 +230,9 @@ ALARMS = (
         recent,
         "{value:.0%} of the responses are truncated",
         "They end before their answer and count as wrong, so the reward depends on length as well as on correctness.",
-        "Raise rollout.max_response_tokens, or mask them out of the loss with recipe.overlong=mask. If wrong "
-        "responses have grown longer under Reinforce, use recipe.aggregation=token_mean, which doesn't favour them.",
+        "Raise rollout.max_response_tokens, and learner.micro_batch_tokens with it, or mask them out of the loss with "
+        f"recipe.overlong=mask, {_STAGE}. If wrong responses have grown longer under Reinforce, use "
+        "recipe.aggregation=token_mean, which doesn't favour them.",
         above=0.2,
         unless=distils,
     ),
@@ -223,8 +241,8 @@ ALARMS = (
         recent,
         "Only {value:.0%} of the groups have correct and wrong responses",
         "The others have zero advantage, so most of the rollout gives no gradient.",
-        "Use problems that the model sometimes solves, or raise schedule.samples_per_prompt. Dynamic sampling "
-        "(recipe.backfill) fills the batch, but only by generating more.",
+        f"Use problems that the model sometimes solves, or raise schedule.samples_per_prompt, {_STAGE}. "
+        "Dynamic sampling (recipe.backfill) fills the batch, but only by generating more.",
         below=0.1,
         unless=lambda run: has_no_groups(run) or has_varied_scores(run),
     ),
@@ -233,7 +251,7 @@ ALARMS = (
         recent,
         "{value:.0%} of the steps had nothing to learn from",
         "The recipe's filters dropped all of their samples.",
-        "Use easier problems or more samples, or a recipe that also learns from wrong responses.",
+        f"Use easier problems, more samples, or a recipe that also learns from wrong responses, {_STAGE}.",
         above=0.2,
     ),
     Rule(
@@ -241,8 +259,8 @@ ALARMS = (
         of_beginning,
         "Entropy has fallen to {value:.0%} of its initial value",
         "Entropy collapse: the policy repeats nearly the same responses and no longer explores.",
-        "While held-out accuracy rises, let the run continue. Once it stalls, lower optim.lr, or with several updates "
-        "per step raise recipe.clip_high.",
+        f"While held-out accuracy rises, let the run continue. Once it stalls, lower optim.lr {_STAGE}, "
+        "or with a clip and several updates per step raise recipe.clip_high.",
         below=0.2,
         unless=is_sft,
     ),
@@ -251,8 +269,7 @@ ALARMS = (
         recent,
         "Engine and learner differ by {value:.2g} nats per token",
         "Training is off-policy: the sampling policy differs from the one that is updated.",
-        "Correct for it with recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token); lower "
-        "schedule.max_staleness; compare them with megarl diff.",
+        f"Compare them with megarl diff, or lower any schedule.max_staleness {_STAGE}.{{correction}}",
         above=OFF_POLICY,
     ),
     Rule(
@@ -260,7 +277,7 @@ ALARMS = (
         recent,
         "The mismatch correction keeps only {value:.0%} of the gradient's weight",
         "Its importance weights are near 0, as a product of the ratios of a long response is.",
-        "Use recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token) and recipe.rejection=none.",
+        "Compare engine and learner with megarl diff.{correction}",
         below=0.5,
     ),
     Rule(
@@ -268,7 +285,7 @@ ALARMS = (
         _rejected_share,
         "{value:.0%} of the samples are rejected for their mismatch",
         "They give no gradient, and those that remain are mostly short.",
-        "Use recipe.rejection=none and recipe.mismatch=token_tis (for GSPO, with recipe.ratio=sequence_token).",
+        "Compare engine and learner with megarl diff.{correction}",
         above=0.5,
         others=("samples/kept",),
     ),
@@ -277,7 +294,8 @@ ALARMS = (
         below_best,
         "Held-out accuracy is {value:.3f} below its best",
         "The latest updates don't generalise: overfitting, reward hacking or collapse.",
-        "Go back to the checkpoint of the best step; lower optim.lr; read samples with high rewards.",
+        f"Read samples with high rewards; continue from an earlier checkpoint {_STAGE}, with a lower "
+        "optim.lr. Only run.keep_best makes sure that the best one is kept.",
         above=0.05,
         bounds=("low", "high"),
     ),
@@ -294,8 +312,8 @@ ALARMS = (
         recent,
         "{value:.0%} of the episodes' prompt tokens are prefilled again",
         "Their histories are evicted between turns: the KV cache can't hold all episodes that wait for slow tools.",
-        "Raise rollout.gpu_memory_utilization or rollout.tensor_parallel_size (on CPUs, rollout.kv_cache_gib); don't "
-        "use rollout.load_balancing=round_robin.",
+        "Raise rollout.gpu_memory_utilization or, with fewer rollout.engines, rollout.tensor_parallel_size (on CPUs, "
+        "rollout.kv_cache_gib); keep rollout.load_balancing=auto.",
         above=0.5,
     ),
     Rule(
@@ -303,7 +321,7 @@ ALARMS = (
         recent,
         "{value:.0%} of the experts get no tokens",
         "The MoE router is unbalanced, so only part of the parameters is trained.",
-        "Raise learner.router_aux_loss.",
+        f"Raise learner.router_aux_loss {_STAGE}.",
         above=0.2,
     ),
 )
@@ -322,5 +340,6 @@ def alarms(run: Run, rules: Iterable[Rule] = RULES) -> list[dict[str, str]]:
             value = rule.measure(*map(np.array, ([metrics[metric] for metrics in rows], *bounds, *others)))
             if not rule.below <= value <= rule.above:
                 says = rule.says.format(value=value, metric=metric)
-                found.append({"says": says, "means": rule.means, "try": rule.try_this, "metric": metric})
+                advice = rule.try_this.format(correction=_correction(run))
+                found.append({"says": says, "means": rule.means, "try": advice, "metric": metric})
     return found

@@ -109,10 +109,7 @@ class Alarms:
         if checkpoint is None:
             return f"{ended}; there is no checkpoint yet: restart with other settings"
         go_on = f"{ended}; continue from {checkpoint} with --resume run.on_spike=skip"
-        return (
-            f"{go_on}, or from its model in a run with other settings: megarl convert to-hf {checkpoint} MODEL, then "
-            "model.path=MODEL"
-        )
+        return f"{go_on}, or with other settings in another run.dir, with run.init_from={checkpoint}"
 
     def _slow_ranks(self, reports: list[Report]) -> Iterable[str]:
         replicas = [

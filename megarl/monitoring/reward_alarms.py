@@ -55,8 +55,8 @@ def nothing_to_reward(
     ):  # scores of the user's function or environment
         return (
             f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong because "
-            f"they are below reward.correct_at={correct_at:g}; lower the threshold, or recipes that filter have "
-            "nothing to learn"
+            f"they are below reward.correct_at={correct_at:g}; start a run with a lower threshold, or recipes "
+            "that filter have nothing to learn"
         )
     scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
     if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
@@ -82,8 +82,8 @@ def nothing_to_reward(
     cut = sum(verdict.status is RewardStatus.TRUNCATED for verdict in verdicts)
     return (
         f"reward alarm: none of the first {len(verdicts)} responses has {wanted} ({cut} truncated), so nothing can be "
-        f"learned from them; ask for it in data.prompt_template, start from a model that knows it, or raise "
-        f"rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}"
+        f"learned from them; start a run that asks for it in data.prompt_template, from a model that knows it, or "
+        f"with a higher rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}"
     )
 
 

@@ -10,6 +10,7 @@ import importlib.util
 import math
 import os
 import re
+import resource
 import sys
 import traceback
 from collections.abc import Callable
@@ -61,9 +62,10 @@ def load_function(setting: str, name: str) -> Callable[..., Any]:
     try:
         module = _import(module_name)
     except (Exception, SystemExit) as error:  # the user's module may raise anything
-        if isinstance(error, MemoryError) or "failed to map segment" in str(error):
+        if setting == "reward.name" and (isinstance(error, MemoryError) or "failed to map segment" in str(error)):
+            enough = max(16384, 2 * (resource.getrlimit(resource.RLIMIT_AS)[0] >> 20))
             raise Unusable(
-                f"{setting}={name}: importing {module_name} needs more than reward.memory_mib; try 16384"
+                f"{setting}={name}: importing {module_name} needs more than reward.memory_mib; try {enough}"
             ) from None
         reason = f"{type(error).__name__}: {first_line(error)}"
         package = module_name.partition(".")[0]

@@ -120,7 +120,7 @@ def _spikes(config: Config, result: Replayed, texts: Texts) -> Iterator[Cause]:
                 f"; no small set of prompts explains it, and {largest} has {gradient.of_parameters[largest]:.3g} of it"
             )
             skip = "resume with run.on_spike=skip, or " * (config.run.on_spike != "skip")
-            yield Cause(result.step, what, f"{skip}start a run with a lower optim.lr")
+            yield Cause(result.step, what, f"{skip}start a new stage (run.init_from) with a lower optim.lr")
 
 
 def _other_spikes(result: Replayed, texts: Texts) -> Iterator[Cause]:

@@ -101,7 +101,10 @@ class Judge:
         choice = await self._choice(_with_images(_encodable(text), prompt.images))
         reply = self._server.at(choice, "message", "content")
         if (end := choice.get("finish_reason")) == "length":  # a score in it may be a quote, or a first thought
-            raise CallFailed("its reply was truncated; raise max_tokens in reward.judge.request")
+            raise CallFailed(
+                "its reply was truncated; raise max_tokens in reward.judge.request, in a new run or stage "
+                "(run.init_from)"
+            )
         if end in UNFINISHED:
             raise CallFailed(f"its reply was cut off ({end})")
         verdict = _verdict_text(reply)

@@ -16,6 +16,7 @@ import numpy as np
 from megarl.algorithms.additions import Given, Resample
 from megarl.algorithms.custom import custom_function
 from megarl.config import Config
+from megarl.config.rollout import UNTRUNCATED
 from megarl.data.problems import Problem
 from megarl.data.prompts import encode_prompts
 from megarl.data.turn_frame import response_end
@@ -151,7 +152,9 @@ class GroupHook:
         try:
             if isinstance(request, Given):
                 if task.rollout.sampling_mask:
-                    raise ValueError("it has no sampling mask; set rollout.sampling_mask=false")
+                    raise ValueError(
+                        f"it has no sampling mask; in a new run or stage (run.init_from), set {UNTRUNCATED}"
+                    )
                 return Addition(group, group.prompt, response=self._response(group.prompt, request, step))
             if not isinstance(request, Resample):
                 raise TypeError("expected Resample or Given of megarl.algorithms, a list of them, or None")
@@ -161,7 +164,8 @@ class GroupHook:
                 raise ValueError("an episode has its own prompts; set under_original=False")
             if "{problem}" not in task.data.prompt_template and not _problem_columns(group.prompt):
                 raise ValueError(
-                    "the prompt doesn't show the text that it replaces; add {problem} to data.prompt_template"
+                    "the prompt doesn't show the text that it replaces; in a new run or stage (run.init_from), add "
+                    "{problem} to data.prompt_template"
                 )
         except (TypeError, ValueError) as error:
             raise UserError(f"{self._function} returned an unusable {type(request).__name__}: {error}") from None

@@ -164,7 +164,10 @@ def _text(result: Any) -> str:
     blocks = result if isinstance(result, list) else []
     kinds = [block.get("type") if isinstance(block, dict) else None for block in blocks]
     if "image" in kinds or hides_image(result):
-        raise TypeError("a tool has returned an image; set data.images=true, and return it alone or in a list")
+        raise TypeError(
+            "a tool has returned an image; return it alone or in a list, and set data.images=true in a new run or "
+            "stage (run.init_from)"
+        )
     if kinds and all(kind == "text" and "text" in block for kind, block in zip(kinds, blocks, strict=True)):
         result = "".join(block["text"] for block in blocks)
     return str(result).encode(errors="replace").decode()

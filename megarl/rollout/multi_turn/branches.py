@@ -103,7 +103,8 @@ class Branches:
             case Reward(_, turn, value):
                 if not self._config.environment.turn_rewards:
                     raise UserError(
-                        "the environment calls episode.reward; set environment.turn_rewards=true, with recipe=ppo"
+                        "the environment calls episode.reward; set environment.turn_rewards=true, with recipe=ppo, in "
+                        "a new run"
                     )
                 call = self._after[turn].last
                 assert call

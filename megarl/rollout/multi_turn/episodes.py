@@ -223,7 +223,10 @@ class Episodes:
                     case Outage():
                         raise ServiceDown(message.reason)
                     case Unseen():
-                        self._warn_once("a tool returns images, which the policy doesn't see; set data.images=true")
+                        self._warn_once(
+                            "a tool returns images, which the policy doesn't see; set data.images=true in a new run or "
+                            "stage (run.init_from)"
+                        )
                     case _:
                         await branches.follow(message, inbox.put_nowait)
                         if isinstance(message, Over | Failed):

@@ -41,7 +41,10 @@ class ImageReceiver:
         if IMAGE_FILES not in turn:
             return turn
         if not (store := self._store):
-            raise BadImage("can't be shown to the policy; set data.images=true, or return text")
+            raise BadImage(
+                "can't be shown to the policy; return text, or set data.images=true in a new run or stage "
+                "(run.init_from)"
+            )
         files = [vars(store.reference(one, None)) if isinstance(one, bytes) else one for one in turn[IMAGE_FILES]]
         return turn | {IMAGE_FILES: files}
 

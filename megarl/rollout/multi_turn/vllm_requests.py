@@ -148,7 +148,10 @@ class RequestReader:
             if "reasoning_effort" in wanted:  # vLLM derives this from it
                 usual = {"enable_thinking": wanted["enable_thinking"]} | usual
             if other := [f"{name}={value!r}" for name, value in wanted.items() if usual.get(name) != value]:
-                raise ValueError(f"{other[0]} differs from the run's; set it in data.chat_template_kwargs")
+                raise ValueError(
+                    f"{other[0]} differs from the run's; set it in data.chat_template_kwargs, in a new run or stage "
+                    "(run.init_from)"
+                )
         for item in request.input if api == "responses" else request.messages:
             if isinstance(item, dict):  # pydantic's lazy lists can be read only once
                 item |= {key: [*value] for key, value in item.items() if isinstance(value, Iterator)}

@@ -52,7 +52,8 @@ class Teacher:
             if not self._top_k:
                 warn_once(
                     "a served teacher's log-probs are not renormalised over a grammar, which overstates the "
-                    "KL of constrained tokens; use recipe.kl_top_k, or model.reference"
+                    "KL of constrained tokens; in a new stage (run.init_from), use recipe.kl_top_k with "
+                    "recipe.kl_in=loss, or model.reference in place of teacher"
                 )
         return taught
 
