@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.config.load import read_yaml
+from megarl.config.overrides import NAME_HASH
 from megarl.report.sample_files import parse_row
 from megarl.run.metrics_file import METRICS, metric_lines
 from megarl.run.resume import HELD, held_by
@@ -97,6 +98,7 @@ def _settings(folder: Path, remarks: list[str]) -> dict[str, Any]:
         settings |= flatten(read_json(folder / "versions.json"), "versions.")
     except UserError as error:
         remarks.append(f"{error}: the {'versions' if settings else 'settings'} of {folder} are left out")
+    settings.pop(f"recipe.{NAME_HASH}", None)  # not a setting
     made = str(settings.get("versions.megarl", VERSION))
     if not satisfies(made, f">=0.1,<={VERSION}"):  # earlier releases are migrated
         remarks.append(f"{folder} was written by megarl {made}: what version {VERSION} doesn't know is left out")

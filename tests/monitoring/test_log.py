@@ -45,6 +45,14 @@ def test_the_file_has_the_checks_warnings_and_continues_after_a_restart(tmp_path
     assert shown.err == "megarl: warning: 100% of a check\nmegarl: resumed\n"
 
 
+def test_another_commit_of_megarl_raises_the_alarm_of_changed_packages(tmp_path, monkeypatch, capsys):
+    for start, commit in enumerate(("1a2b", "1a2b", "3c4d")):
+        monkeypatch.setattr("megarl.runtime.versions._commit", lambda commit=commit: commit)
+        with run_log(tmp_path, start=start):
+            assert f'"megarl-commit": "{commit}"' in (tmp_path / "versions.json").read_text()
+        assert ("alarm: packages have changed" in capsys.readouterr().out) == (commit == "3c4d")
+
+
 def test_lines_wait_while_the_file_cannot_be_written(tmp_path):
     (tmp_path / LOG_FILE).mkdir(parents=True)
     with run_log(tmp_path) as log:

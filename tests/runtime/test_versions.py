@@ -12,6 +12,7 @@ from megarl.cli import _parse
 from megarl.runtime.versions import VERSION, package_versions
 
 ROOT = Path(__file__).parents[2]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SHOW = "from megarl.runtime.versions import recorded_versions; print(recorded_versions().get('megarl-commit'))"
 
 
@@ -27,11 +28,12 @@ def commit_in(folder):
 def checkout(tmp_path):
     """A repository with the files that a build imports."""
     folder = tmp_path / "checkout"
-    files = ["pyproject.toml", "setup.py", "README.md", "LICENSE", ".gitattributes", "megarl/COMMIT"]
+    files = ["pyproject.toml", "setup.py", "LICENSE", ".gitattributes", "megarl/COMMIT"]
     files += [f"megarl/{name}.py" for name in ("__init__", "_compat/__init__", "_compat/paths")]
     for name in (*files, "megarl/runtime/__init__.py", "megarl/runtime/versions.py"):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
+    (folder / PROJECT["readme"]).touch()
     (folder / "megarl/COMMIT").write_text("$Format:%H$\n")  # also if these tests come from an archive
     for arguments in (["init"], ["add", "."], ["commit", "-m", "First"]):
         output(folder, "git", "-c", "user.name=A", "-c", "user.email=a@example.invalid", *arguments)
@@ -39,7 +41,7 @@ def checkout(tmp_path):
 
 
 def test_the_version_is_that_of_the_project(capsys):
-    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == VERSION
+    assert PROJECT["version"] == VERSION
     assert package_versions()["megarl"] == VERSION
     with pytest.raises(SystemExit, match="0"):
         _parse(["--version"])

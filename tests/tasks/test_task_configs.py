@@ -98,10 +98,11 @@ def test_a_resume_may_change_in_a_task_what_it_may_at_the_top_level():
         ]
 
     assert changed("reward.workers=1", "tasks.sums.reward.concurrency=2") == []
-    assert changed("reward.cpu_seconds=1", "tasks.tests.weight=2") == [
-        "tasks.sums.reward.cpu_seconds",
+    assert changed("reward.cpu_seconds=1", "tasks.tests.reward.code.seconds=9") == []
+    assert changed("reward.correct_at=0.5", "tasks.tests.weight=2") == [
+        "tasks.sums.reward.correct_at",
         "tasks.tests.weight",
-        "tasks.tests.reward.cpu_seconds",
+        "tasks.tests.reward.correct_at",
     ]
     assert "tasks" in changed("tasks.more.weight=0")
 
