@@ -99,10 +99,10 @@ def test_a_resume_may_change_in_a_task_what_it_may_at_the_top_level():
 
     assert changed("reward.workers=1", "tasks.sums.reward.concurrency=2") == []
     assert changed("reward.cpu_seconds=1", "tasks.tests.reward.code.seconds=9") == []
-    assert changed("reward.correct_at=0.5", "tasks.tests.weight=2") == [
-        "tasks.sums.reward.correct_at",
+    assert changed("reward.as_messages=true", "tasks.tests.weight=2") == [
+        "tasks.sums.reward.as_messages",
         "tasks.tests.weight",
-        "tasks.tests.reward.correct_at",
+        "tasks.tests.reward.as_messages",
     ]
     assert "tasks" in changed("tasks.more.weight=0")
 
