@@ -118,7 +118,7 @@ def test_many_lists_get_a_warning_until_the_setting_is_made(load):
         ("54\u00a0Mbit/s", r"\text{54 Mbit/s}", r"\text{45 Mbit/s}"),
         ("(1) Al is a knight (2) Bo lies", r"\text{(1) Al is a knight (2) Bo lies}", r"\text{(1) Al is a knight}"),
         ('"Billy" Corgan', r'\; "Billy" Corgan', '"Bob" Corgan'),
-        ("a man with a dog", r"\text{a man with a dog}", r"\text{a man with a gun}"),
+        ("a man with a dog", r"\text{a man with a dog}", "a man with a gun"),
         ("J. Edgar Hoover", r"\text{J. edgar hoover}", r"\text{J. Smith}"),
         ('"Lend a hand!"', r'\text{"Lend a hand!"}', r"\text{Lend a foot!}"),
         ([2.0, 1.32], "[2.0, 1.32]", "[1.32, 2.0]"),
