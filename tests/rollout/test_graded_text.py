@@ -92,7 +92,7 @@ def test_every_turn_begins_with_the_tag_that_its_own_context_has_left_open(famil
     tokenizer, first, later = make(), opening_of(family, thinks), opening_of(family, thinks, OPENINGS_AFTER_RESULT)
     policy = Policy(tokenizer, thinks, tools=[TOOL])
     policy.takes_turn(probe_call(policy.config.data, tokenizer))
-    call = policy.dialogue.last.message["content"]
+    call = policy.reader.text_of(policy.dialogue.last.response.token_ids)
     policy.dialogue.say([RESULT])
     policy.takes_turn("6")
     assert policy.graded().text == f"{later}6"

@@ -173,14 +173,14 @@ class Dialogue:
         return Request(prompt_ids, seed, tree.request.step, self._routes_from, codes.images(context))
 
     def hear(self, turn: Response) -> str:
-        """Add the policy's turn, and return its text."""
-        message = {"role": "assistant", "content": self._reader.text_of(turn.token_ids)}
+        """Add the policy's turn, and return its text. For rewards, it begins with the tag that was left open."""
+        text = self._reader.text_of(turn.token_ids)
+        message = {"role": "assistant", "content": self._opening + text}
         after = self.last.index if self.last else None
         self.last = self.tree.add(self._tip, turn, self._routes_from, after, self._given, message)
-        self.last.opening = self._opening
         self._tip = Tip(len(self.tree.read) - 1, self._tip.depth + len(turn.token_ids))
         self._calls, self._given, self._repeats, self._since = [], [], False, time.monotonic()
-        return message["content"]
+        return text
 
     def message(self, parsed: Parsed) -> Turn:
         """Return the policy's last turn as a message of OpenAI's API."""
@@ -200,10 +200,10 @@ class Dialogue:
         message: Turn = {"role": "assistant", "content": parsed.content or (None if self._calls else "")}
         message |= {"reasoning_content": parsed.reasoning} if parsed.reasoning else {}
         calls = {"tool_calls": calls_of({"tool_calls": self._calls})} if self._calls else {}  # arguments as in TRL
-        content = (parsed.content or "").strip()
-        if parsed.reasoning or not content or not self.last.message["content"].lstrip().startswith(content):
-            self.last.opening = ""  # a parser has taken the reasoning out of the content
-        self.last.message = message | {"content": parsed.content or ""} | calls
+        content, text = parsed.content or "", self.last.message["content"].removeprefix(self._opening)
+        if content.strip() and not parsed.reasoning and text.lstrip().startswith(content.strip()):
+            content = self._opening + content  # no parser has taken the reasoning out
+        self.last.message = message | {"content": content} | calls
         return message | ({"tool_calls": self._calls} if self._calls else {})
 
     def response(self, version: int, end: Over | Failed | None, is_cut: bool = False) -> Response:

@@ -53,7 +53,6 @@ class Call:
     start: int  # the position of the turn's first token in `Tree.read`
     response: Response
     reward: float | None = None
-    opening: str = ""  # the tag that the turn's context has left open, if `message` begins within it
 
 
 class _TokenArrays(NamedTuple):
@@ -192,8 +191,7 @@ class Tree:
             new_messages = _new_input_messages(call, prompt_keys)
             if call.index > 0:
                 messages += [message for message in new_messages if id(message) not in seen_ids]
-            opened = {"content": call.opening + call.message["content"]} if call.opening else {}
-            messages.append(call.message | opened)
+            messages.append(call.message)
             seen_ids.update(id(message) for message in new_messages)
         return messages
 
