@@ -20,6 +20,15 @@ class Load:
 
 
 @dataclass(frozen=True)
+class Loaded:
+    """What a worker says of its reward, once it is ready."""
+
+    batched: bool = False
+    call: str = ""  # how a function of the user's is called
+    is_warning: bool = False  # the user may expect another call
+
+
+@dataclass(frozen=True)
 class Call:
     number: int
     argument: Any  # a Batch for a scorer, else (answer, reference)

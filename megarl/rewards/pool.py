@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards import Reward, parts_of, reward_named
-from megarl.rewards.messages import Load
+from megarl.rewards.messages import Load, Loaded
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
 from megarl.runtime.terminal import warn_once
@@ -161,6 +161,11 @@ class RewardPool:
             await asyncio.gather(*(workers.ready() for workers in self._workers.values()))
 
         self._run_blocking(wait_for_workers())
+
+    @property
+    def loaded(self) -> dict[str, Loaded]:
+        """What the workers of each part have said of it; after `check`, of all parts."""
+        return {name: workers.loaded for name, workers in self._workers.items() if workers.loaded}
 
     def submit(self, group: Group, index: int, completion: Completion) -> Future[Verdict]:
         """Start grading the group's response `index` in the background, and return the future of its verdict.

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.plugins.snapshot import Snapshot
-from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Waiting
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
 from megarl.rewards.scoring import Limits, Score
 from megarl.runtime.phases import report_progress
 from megarl.services.waits import note_wait
@@ -91,7 +91,7 @@ class Workers:
         self._workers: list[_Worker] = []
         self._waiting: deque[_Call] = deque()
         self._checks: list[asyncio.Future[bool]] = []  # who waits for a worker to be ready
-        self._batched: bool | None = None
+        self.loaded: Loaded | None = None  # None until a worker is ready
         self._running = 0
         self._numbers = itertools.count()
         self._failed_starts: Counter[Node] = Counter()
@@ -105,7 +105,7 @@ class Workers:
         return await check
 
     async def is_batched(self) -> bool:
-        return await self.ready() if self._batched is None else self._batched
+        return await self.ready() if self.loaded is None else self.loaded.batched
 
     async def call(self, argument: Any, responses: int = 1) -> list[Score]:
         """Return the scores of these responses.
@@ -128,9 +128,9 @@ class Workers:
                     break
                 self._begin(worker, call)
             self._waiting.popleft()
-        if self._checks and any(worker.process for worker in self._workers):
+        if self._checks and self.loaded and any(worker.process for worker in self._workers):
             while self._checks:
-                _settle(self._checks.pop(), self._batched)
+                _settle(self._checks.pop(), self.loaded.batched)
         wanted = max(min(len(self._waiting), self._limits.concurrency - self._running), bool(self._checks))
         while wanted and (node := self._node_with_room()) and wanted > sum(not one.process for one in self._workers):
             self._workers.append(worker := _Worker(node))
@@ -182,7 +182,7 @@ class Workers:
     async def _serve(self, worker: _Worker) -> None:
         try:
             process = await worker.node.spawn(self._spec.on(worker.node))
-            self._batched = await load_code(process, self._files, self._load)
+            self.loaded = await load_code(process, self._files, self._load)
         except (UserError, WorkerDied) as error:
             self._not_started(worker.node, error)
             return

@@ -1,6 +1,7 @@
 """The user's own reward function, `reward.name: module:function`. Its parameters decide how it is called.
 
     function(response, answer, **columns) -> score                                  megarl's own
+    function(prompt, response, answer, **columns) -> score                          likewise, by these or like names
     function(prompts, completions, completion_ids, **columns) -> scores             TRL's GRPOTrainer, for a group
     function(data_source, solution_str, ground_truth, extra_info) -> score          verl
     function(data_sources, solution_strs, ground_truths, extra_infos) -> scores     verl's batch manager, for a group
@@ -20,10 +21,12 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache, partial
+from itertools import takewhile
 from typing import Any
 
 from megarl.plugins.images import IMAGE_FILES, has_pillow, in_parts, placed, with_pixels
 from megarl.plugins.loader import Unusable, load_function, number_of
+from megarl.rewards.parameter_names import GROUND_TRUTH, PROMPT, RESPONSE, named_roles, role_of
 from megarl.rewards.scoring import (
     Batch,
     Completion,
@@ -48,11 +51,14 @@ UNAVAILABLE = {  # parameter -> why it isn't passed
 told = reference_of
 
 
-def scorer(name: str, as_messages: bool = False) -> Scorer:
-    """Return the scorer of `module:function`. Raises Unusable if there is no function that fits."""
+def scorer(name: str, as_messages: bool = False, by_position: bool = False) -> Scorer:
+    """Return the scorer of `module:function`. Raises Unusable if there is no function that fits.
+
+    `by_position`: as in earlier releases, megarl's convention begins with (response, answer) under any names.
+    """
     function = load(name)
     parameters = _parameters(function)
-    form = _form(parameters)
+    form = _form(parameters, by_position)
     scores = partial(form, function, parameters)
     if as_messages and form is _trl:
         return Scorer(lambda batch: scores(_as_conversation(batch)), batched=True)
@@ -76,6 +82,29 @@ def load(name: str) -> Function:
     return function
 
 
+def describe_call(name: str, by_position: bool = False) -> tuple[str, bool]:
+    """Return how `module:function` is called, and whether the user should be warned of that."""
+    parameters = _parameters(load(name))
+    form = _form(parameters, by_position)
+    if form not in (_own, _by_name):
+        calls = "each response" if form is _verl else "each group"
+        return f"is called for {calls}, as in {'TRL' if form is _trl else 'verl'}", False
+    placed = dict(zip(parameters, (RESPONSE, GROUND_TRUTH), strict=False))
+    if len(placed) < 2 or any(parameters[one].kind is inspect.Parameter.VAR_POSITIONAL for one in placed):
+        return f"is called with {RESPONSE} and {GROUND_TRUTH}", False
+    roles = named_roles(parameters) if form is _by_name else placed
+    words = "gets " + ", ".join(f"{role} as `{parameter}`" for parameter, role in roles.items())
+    first, second = placed
+    if form is _by_name:
+        earlier = f"{RESPONSE} as `{first}` and {GROUND_TRUTH} as `{second}`"
+        return f"{words}; earlier releases passed {earlier}", True
+    if named_roles(parameters):
+        return f"{words}, as when this run began; a new run passes what these names say, so start one", True
+    if PROMPT in map(role_of, placed) or role_of(second) == RESPONSE != role_of(first):
+        return f"{words}; if that is not meant, name its parameters prompt, response and answer", True
+    return words, False
+
+
 def score(name: str, response: str, reference: str) -> float | None:
     """Score one response in the caller's process; None: no verdict. Raises TypeError for a result that is no score."""
     found: Any = scorer(name).score(Batch(prompt_of(reference), [Completion(response)]))
@@ -85,7 +114,7 @@ def score(name: str, response: str, reference: str) -> float | None:
     return None if only.value is None else float(only.value)
 
 
-def _form(parameters: Parameters) -> Callable[[Function, Parameters, Batch], Scores]:
+def _form(parameters: Parameters, by_position: bool = False) -> Callable[[Function, Parameters, Batch], Scores]:
     first = next(iter(parameters.values()), None)
     if "solution_strs" in parameters:
         return _verl_batch
@@ -99,7 +128,7 @@ def _form(parameters: Parameters) -> Callable[[Function, Parameters, Batch], Sco
         and (first.name == "prompts" or first.kind is first.VAR_KEYWORD)
     ):
         return _trl
-    return _own
+    return _by_name if named_roles(parameters) and not by_position else _own
 
 
 def _as_conversation(batch: Batch) -> Batch:
@@ -109,12 +138,31 @@ def _as_conversation(batch: Batch) -> Batch:
 
 def _own(function: Function, parameters: Parameters, batch: Batch) -> Scores:
     prompt, taken = batch.prompt, list(parameters)[:2]
-    answer = prompt.ground_truth if isinstance(prompt.ground_truth, (dict, list, bool)) else prompt.answer
-    known = {name: value for name, value in columns_of(prompt).items() if name not in taken}
+    asked = {name: prompt.text for name, p in parameters.items() if p.default is p.empty and role_of(name) == PROMPT}
+    known = {name: value for name, value in (asked | columns_of(prompt)).items() if name not in taken}
     known |= {"trainer_state": batch.state} if "trainer_state" in parameters else {}
     further = {name: p for name, p in parameters.items() if name not in taken or p.kind is p.VAR_KEYWORD}
-    result = _called(function, further, known, batch.completions[0].text, answer)
+    result = _called(function, further, known, batch.completions[0].text, _answer_of(prompt))
     return _then(result, lambda value: [_score_of(value)])
+
+
+def _by_name(function: Function, parameters: Parameters, batch: Batch) -> Scores:
+    """Call a function that names the prompt and the response. Its other names mean the row's columns, if it has any."""
+    prompt, known = batch.prompt, columns_of(batch.prompt)
+    truth = _answer_of(prompt) if prompt.answer else ground_truth_of(prompt)
+    values = {PROMPT: prompt.text, RESPONSE: batch.completions[0].text, GROUND_TRUTH: truth}
+    for name, role in named_roles(parameters).items():
+        if role == RESPONSE or known.get(name) is None or name in ("answer", "ground_truth") and prompt.answer:
+            known[name] = values[role]
+    known |= {"trainer_state": batch.state} if "trainer_state" in parameters else {}
+    positional = [name for name, p in parameters.items() if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+    given = {name: known.pop(name) for name in takewhile(known.__contains__, positional)}
+    further = {name: p for name, p in parameters.items() if name not in given}
+    return _then(_called(function, further, known, *given.values()), lambda value: [_score_of(value)])
+
+
+def _answer_of(prompt: Prompt) -> Any:
+    return prompt.ground_truth if isinstance(prompt.ground_truth, (dict, list, bool)) else prompt.answer
 
 
 def _verl(function: Function, parameters: Parameters, batch: Batch) -> Scores:

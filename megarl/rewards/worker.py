@@ -20,8 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from megarl.plugins.loader import own_line
-from megarl.rewards import reward_named
-from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Waiting
+from megarl.rewards import reward_named, user
+from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
 from megarl.rewards.scoring import Score, Scorer
 from megarl.services.policy import CALLER, Caller
 from megarl.types import ServiceDown
@@ -30,7 +30,7 @@ from megarl.workers.user_code import MAX_ERROR, join_parent
 THREAD_BYTES = 32 << 20  # of the address space for each thread of asyncio.to_thread; its stack takes a quarter
 
 
-def load(what: Load) -> tuple[Scorer, bool]:
+def load(what: Load) -> tuple[Scorer, Loaded]:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _, hard = resource.getrlimit(resource.RLIMIT_AS)
     resource.setrlimit(resource.RLIMIT_AS, (what.memory_bytes if hard < 0 else min(what.memory_bytes, hard), hard))
@@ -38,11 +38,15 @@ def load(what: Load) -> tuple[Scorer, bool]:
         logging.disable(logging.CRITICAL)
     asyncio.get_event_loop().set_default_executor(ThreadPoolExecutor(max(what.memory_bytes // THREAD_BYTES, 1)))
     if what.module:
-        return importlib.import_module(what.module).scorer(what.settings), False
+        return importlib.import_module(what.module).scorer(what.settings), Loaded()
+    if ":" in what.name:
+        by_position = what.settings.get("by_position", False)
+        scorer = user.scorer(what.name, what.settings.get("as_messages", False), by_position)
+        return scorer, Loaded(scorer.batched, *user.describe_call(what.name, by_position))
     reward = reward_named(what.name)
     if reward.scorer:
         scorer = reward.scorer(what.settings)
-        return scorer, scorer.batched
+        return scorer, Loaded(scorer.batched)
     reward.prepare()
 
     def check(question: tuple[str, str]) -> list[Score]:
@@ -50,7 +54,7 @@ def load(what: Load) -> tuple[Scorer, bool]:
         assert not isinstance(verdict, dict), "a worker runs no sum"
         return [Score(verdict)]
 
-    return Scorer(check), False
+    return Scorer(check), Loaded()
 
 
 class Selector(selectors.DefaultSelector):  # type: ignore[misc,valid-type]

@@ -15,6 +15,7 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.multi_turn.episodes import Episodes
 from megarl.rollout.teacher.served import Teacher
+from megarl.run.resume import calls_rewards_by_position
 from megarl.runtime.cgroups import cores
 from megarl.runtime.log import is_first
 from megarl.types import RewardStatus, SampleGroup
@@ -27,7 +28,8 @@ class Task:
     ) -> None:
         """`config`: the one that has only this task."""
         self.config, self.reader, self._say = config, reader, lambda text: say(about(name, text))
-        self.rewards = reward_pool(config.reward, pool.other_nodes, self._say, logs / "reward.log")
+        by_position = calls_rewards_by_position(config)
+        self.rewards = reward_pool(config.reward, pool.other_nodes, self._say, logs / "reward.log", by_position)
         self.episodes = (
             Episodes(config, reader, pool, logs, self._say, pool.other_nodes, pool.admit)
             if config.environment.has_episodes
@@ -64,7 +66,11 @@ class Task:
 
 
 def reward_pool(
-    reward: RewardConfig, nodes: Sequence[Node] = (), say: Callable[[str], object] = print, log: Path | None = None
+    reward: RewardConfig,
+    nodes: Sequence[Node] = (),
+    say: Callable[[str], object] = print,
+    log: Path | None = None,
+    by_position: bool = False,
 ) -> RewardPool:
     return RewardPool(
         workers=reward.workers or worker_count(cores()),
@@ -77,7 +83,7 @@ def reward_pool(
         grade_truncated=reward.grade_truncated,
         wall_seconds=reward.timeout_seconds,
         concurrency=reward.concurrency,
-        settings=reward.model_dump(),
+        settings=reward.model_dump() | {"by_position": by_position},
         nodes=nodes if reward.all_nodes else (),
         say=say,
         correct_term=reward.correct_term,

@@ -146,7 +146,8 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
 def test_what_is_ambiguous_or_cannot_work_is_said_before_the_run(settings, said):
     try:
         config = load_config("quickstart", ["data.train_limit=2", "data.eval=null", *settings.split()])
-        found = "".join(map(str, findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))))
+        findings = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
+        found = "".join(str(finding) for finding in findings if not str(finding).startswith("reward own:"))
     except UserError as error:
         found = f"error: {error}"
     assert re.match(said, found) if said else not found
@@ -250,5 +251,6 @@ def test_the_reward_is_tried_on_every_data_source(tmp_path):
     rows = [{"question": "1+1=", "answer": "2", "data_source": name} for name in ("known", "known", "new")]
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     config = load_config("quickstart", ["data.train=rows.jsonl", "data.eval=null", "reward.name=own:by_source"])
-    (found,) = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
+    call, found = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
+    assert call.severity == "note" and call.message.startswith("reward own:by_source ")
     assert re.search(r"fails on rows.*3 .*KeyError.*'new'", found.message)
