@@ -37,9 +37,11 @@ from megarl.types import UserError
 PROMPTS = ["12+7=", "The quick brown fox", "Problem: What is 17 times 23?\nSolution:", "def main():\n"]
 WORST = 5
 PAIRS = (("engine", "learner"), ("learner", "transformers"), ("engine", "transformers"))
+WIDENED = "learner in fp32 - transformers"  # the bf16 model with float32 parameters
 EXAMPLES = """\
 The engine samples the tokens; learner and transformers score them. The exit status is 1 where log-probs differ by more
-than a training run would accept (rollout.max_logprob_difference), beyond transformers' own rounding.
+than a training run would accept (rollout.max_logprob_difference), beyond transformers' own rounding. Where memory
+allows, megarl's own bf16 layers also run in fp32, and must then agree with transformers as closely as an fp32 run.
 
 examples:
   megarl diff models/qwen3-4b --prompt "$(cat problem.txt)" --tokens 256
@@ -123,7 +125,14 @@ def _keeping_named_logs(scratch: Path) -> Iterator[None]:
 
 
 def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list[slice], by_engine: Tensor) -> bool:
-    from megarl.learner.conversion.compare import ROUNDINGS, first_parted, read_by_megarl, read_by_transformers
+    from megarl.learner.conversion.compare import (
+        ROUNDINGS,
+        first_parted,
+        fp32_difference,
+        read_by_megarl,
+        read_by_transformers,
+        read_widened,
+    )
     from megarl.learner.mesh import Mesh
     from megarl.learner.mismatch_limits import LIMITS
     from megarl.learner.model import build_model, params_dtype, transformer_config
@@ -135,6 +144,11 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
     model = build_model(hf_config, transformer_config(hf_config, config.learner, precision), mesh)
     load_hf_weights(model, arch, mesh, folder)
     ours = [read_by_megarl(model, arch, mesh, sequence) for sequence in sequences]
+    fp32_bytes = sum(param.numel() for param in model.parameters()) * torch.float32.itemsize
+    has_room, widened = fp32_bytes <= memory_left(), None
+    fits_device = mesh.device.type == "cpu" or 2 * fp32_bytes <= torch.cuda.mem_get_info(mesh.device)[0]
+    if dtype != torch.float32 and has_room and fits_device and not model.config.with_transformer_engine:
+        widened = read_widened(model, arch, mesh, Path(folder), sequences)
     theirs = read_by_transformers(Path(folder), dtype, sequences)
     mesh.close()
 
@@ -147,8 +161,7 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
     by = {"engine": by_engine, "learner": of_responses(ours), "transformers": of_responses(theirs)}
     limits, rounding = dict.fromkeys(PAIRS, LIMITS[precision]), None
     rounded: list[Any] = [None] * len(sequences)
-    has_room = sum(param.numel() for param in model.parameters()) * torch.float32.itemsize <= memory_left()
-    if dtype != torch.float32 and has_room and (first_difference() or not _agree(by, limits)):
+    if dtype != torch.float32 and has_room and (widened or first_difference() or not _agree(by, limits)):
         rounded, theirs = theirs, read_by_transformers(Path(folder), torch.float32, sequences)
         rounding = (by["transformers"] - of_responses(theirs)).abs()
         by["transformers"] = of_responses(theirs)
@@ -156,10 +169,15 @@ def report(config: Config, tokenizer: Any, sequences: list[Tensor], places: list
             pair: max(limits[pair], ROUNDINGS * float(rounding.mean())) for pair in PAIRS if "transformers" in pair
         }
     console, agree, parted = PlainConsole(), _agree(by, limits), first_difference()
+    rows = {f"{one} - {other}": (by[one] - by[other]).abs() for one, other in PAIRS}
+    if widened:
+        rows[WIDENED] = (of_responses(widened) - by["transformers"]).abs()
+        if not fp32_difference(rows[WIDENED], arch) <= LIMITS["fp32"]:
+            agree = False
+            parted = next(filter(None, map(first_parted, widened, theirs, repeat(torch.float32))), parted)
     table = Table(title=f"log-probs of {len(by_engine)} sampled tokens, {precision}", title_justify="left")
     for column in ("difference", "mean", "largest"):
         table.add_column(column, justify="left" if column == "difference" else "right")
-    rows = {f"{one} - {other}": (by[one] - by[other]).abs() for one, other in PAIRS}
     for name, difference in (rows | ({} if rounding is None else {"transformers' own rounding": rounding})).items():
         table.add_row(name, f"{difference.mean():.2g}", f"{difference.max():.2g}")
     console.print(table)

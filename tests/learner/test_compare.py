@@ -9,8 +9,9 @@ from model_families import DISTINCT
 
 from megarl.config import LearnerConfig
 from megarl.learner.conversion.certificate import certificate
-from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers
+from megarl.learner.conversion.compare import first_parted, read_by_megarl, read_by_transformers, read_widened
 from megarl.learner.model import build_model, transformer_config
+from megarl.learner.modules import layers
 from megarl.learner.weights import load_hf_weights
 from megarl.models.family import architecture, read_hf_config
 from megarl.types import UserError
@@ -36,6 +37,30 @@ def test_every_part_puts_out_what_transformers_does(request, mesh, family):
     assert len(ours.parts) == 1 + parts_per_layer * arch.num_layers and ours.parts.keys() == theirs.parts.keys()
     assert (ours.logprobs - theirs.logprobs).abs().max() < 1e-5
     assert first_parted(ours, theirs, torch.float32) is None
+
+
+@pytest.mark.parametrize("family", DISTINCT)
+def test_a_bf16_model_that_is_widened_to_fp32_is_as_exact_as_an_fp32_model(request, mesh, family):
+    folder = request.getfixturevalue(family)
+    model, arch = make(folder, mesh, "bf16")
+    before = [param.clone() for param in model.parameters()]
+    (ours,) = read_widened(model, arch, mesh, folder, [TOKENS])
+    (theirs,) = read_by_transformers(folder, torch.float32, [TOKENS])
+    assert (ours.logprobs - theirs.logprobs).abs().max() < 1e-5
+    assert all(map(torch.equal, before, model.parameters()))
+
+
+def test_no_certificate_for_a_fault_that_the_noise_of_bf16_hides(mesh, qwen3, monkeypatch):
+    model, arch = make(qwen3, mesh, "bf16")
+    sound = json.loads(certificate(model, arch, "bf16", qwen3, qwen3, mesh))["logprobs_against_transformers"]
+    assert sound["both_widened_to_fp32"]["largest_difference"] < 1e-5
+    rotate = layers._rotate
+    monkeypatch.setattr(layers, "_rotate", lambda x, places, frequencies: rotate(x, places, frequencies.bfloat16()))
+    with pytest.raises(UserError, match="log-probs differ"):
+        certificate(model, arch, "bf16", qwen3, qwen3, mesh)
+    bf16_bytes = sum(param.nbytes for param in model.parameters())
+    monkeypatch.setattr("megarl.learner.conversion.certificate.memory_left", lambda: bf16_bytes)
+    assert "both_widened" not in certificate(model, arch, "bf16", qwen3, qwen3, mesh)
 
 
 @pytest.mark.parametrize("family", DISTINCT)

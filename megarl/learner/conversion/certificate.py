@@ -9,7 +9,14 @@ from typing import Any
 import torch
 
 from megarl.config import Precision
-from megarl.learner.conversion.compare import Reading, first_parted, read_by_megarl, read_by_transformers
+from megarl.learner.conversion.compare import (
+    Reading,
+    first_parted,
+    fp32_difference,
+    read_by_megarl,
+    read_by_transformers,
+    read_widened,
+)
 from megarl.learner.mesh import Mesh
 from megarl.learner.mismatch_limits import LIMITS
 from megarl.learner.model import params_dtype
@@ -23,6 +30,7 @@ from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
 PROBE_TOKENS = 64
+WIDENED_TOKENS = 256  # of the comparison in float32: a fault of positions grows with them
 SIGNATURE = r'\{\s*"precision": "\w+",\s*"(source|tensors_equal_bit_for_bit)"'  # how a certificate begins
 
 
@@ -74,40 +82,54 @@ def _compare(model: Any, arch: Architecture, precision: Precision, hf_folder: Pa
     count, dtype = sum(param.numel() for param in model.parameters()), params_dtype(precision)
     if count * dtype.itemsize > memory_left():
         return "not compared: the model doesn't fit the memory that is left here"
-    probe = torch.randint(arch.vocab_size, (PROBE_TOKENS,), generator=torch.Generator().manual_seed(0))
+    long_probe = torch.randint(arch.vocab_size, (WIDENED_TOKENS,), generator=torch.Generator().manual_seed(0))
+    probe, long_probe = long_probe[:PROBE_TOKENS], long_probe[: arch.max_position_embeddings]
     ours, own_dtype = read_by_megarl(model, arch, mesh, probe), model.config.params_dtype
     coarser = own_dtype if own_dtype.itemsize < dtype.itemsize else dtype
     limit = LIMITS["fp32" if coarser == torch.float32 else "bf16"]
     (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
-    agree = (ours.logprobs - theirs.logprobs).abs().mean() <= limit
-    if not agree and dtype != torch.float32 and count * torch.float32.itemsize <= memory_left():
-        dtype = torch.float32  # transformers' own bf16 rounding can exceed the limit
-        (theirs,) = read_by_transformers(hf_folder, dtype, [probe])
-    can_widen = own_dtype != dtype == torch.float32 and not model.config.with_transformer_engine
-    if can_widen and not (ours.logprobs - theirs.logprobs).abs().mean() <= limit and 4 * count <= memory_left():
-        ours, own_dtype = _read_in_float32(model, arch, mesh, probe), dtype  # rounding can change a token's experts
-    difference = (ours.logprobs - theirs.logprobs).abs()
-    if not difference.mean() <= limit:
-        where, _ = first_parted(ours, theirs, coarser) or ("output layer", 0.0)
-        raise UserError(
-            f"log-probs differ from those of transformers by {difference.mean():.2g} on average, from the {where} on; "
-            "nothing was written"
-        )
+    has_room = count * torch.float32.itemsize <= memory_left()
+    widened, exact = [], []
+    if has_room and own_dtype != torch.float32 and not model.config.with_transformer_engine:
+        widened = read_widened(model, arch, mesh, hf_folder, [probe, long_probe])
+    if widened or (has_room and dtype != torch.float32 and not _agree(ours, theirs, limit)):
+        exact = read_by_transformers(hf_folder, torch.float32, [probe, long_probe])
+    if exact and not _agree(ours, theirs, limit):  # transformers' own bf16 rounding can exceed the limit
+        theirs, dtype = exact[0], torch.float32
+    if widened and not _agree(ours, theirs, limit):  # rounding can change a token's experts
+        ours, own_dtype = widened[0], torch.float32
+    if not _agree(ours, theirs, limit):
+        raise _refusal(ours, theirs, coarser)
     by_megarl, by_transformers = ("source", "output") if to_hf else ("output", "source")
+    compared = f"megarl on the {by_megarl} in {own_dtype}, transformers on the {by_transformers} in {dtype}"
+    comparison = {"compared": compared} | _summary(ours, theirs)
+    if not widened or model.adapters:  # the output has adapters merged, and rounded
+        return comparison
+    if not fp32_difference(_differences(widened[1], exact[1]), arch) <= LIMITS["fp32"]:
+        raise _refusal(widened[1], exact[1], torch.float32)
+    return comparison | {"both_widened_to_fp32": _summary(widened[1], exact[1])}
+
+
+def _differences(ours: Reading, theirs: Reading) -> torch.Tensor:
+    return (ours.logprobs - theirs.logprobs).abs()
+
+
+def _agree(ours: Reading, theirs: Reading, limit: float) -> bool:
+    return bool(_differences(ours, theirs).mean() <= limit)
+
+
+def _refusal(ours: Reading, theirs: Reading, coarser: torch.dtype) -> UserError:
+    where, _ = first_parted(ours, theirs, coarser) or ("output layer", 0.0)
+    return UserError(
+        f"log-probs differ from those of transformers by {_differences(ours, theirs).mean():.2g} on average, from the "
+        f"{where} on; nothing was written"
+    )
+
+
+def _summary(ours: Reading, theirs: Reading) -> dict[str, Any]:
+    differences = _differences(ours, theirs)
     return {
-        "compared": f"megarl on the {by_megarl} in {own_dtype}, transformers on the {by_transformers} in {dtype}",
-        "tokens": len(difference),
-        "mean_difference": float(difference.mean()),
-        "largest_difference": float(difference.max()),
+        "tokens": len(differences),
+        "mean_difference": float(differences.mean()),
+        "largest_difference": float(differences.max()),
     }
-
-
-def _read_in_float32(model: Any, arch: Architecture, mesh: Mesh, probe: torch.Tensor) -> Reading:
-    stored = [(param, param.data) for param in model.parameters()]
-    try:
-        for param, values in stored:
-            param.data = values.float()
-        return read_by_megarl(model, arch, mesh, probe)
-    finally:
-        for param, values in stored:
-            param.data = values

@@ -18,12 +18,14 @@ from megarl.learner.families import builder_of
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, output_weight
 from megarl.learner.modules.layers import PackedSequences
+from megarl.learner.weights import load_hf_weights, named_weights
 from megarl.models.family import FAMILIES, Architecture, architecture, read_hf_config
 from megarl.models.vision import whole_config
 from megarl.models.wrappers import wrapper_of
 from megarl.ops.linear import linear_logprob
 
 PARTED = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # relative difference of outputs that rounding can't explain
+PLACEHOLDERS = ("image_token_id", "video_token_id", "audio_token_id")
 ROUNDINGS = 2  # times transformers' own rounding error, which another implementation's may be
 
 
@@ -52,6 +54,33 @@ def read_by_megarl(model: Stage, arch: Architecture, mesh: Mesh, tokens: Tensor)
     return _read(parts, logprobs)
 
 
+def read_widened(
+    model: Stage, arch: Architecture, mesh: Mesh, folder: Path, sequences: Sequence[Tensor]
+) -> list[Reading]:
+    """Run a bf16 model of megarl's own layers with float32 parameters. All else stays as it was built for bf16.
+
+    The noise of bf16 would hide a fault such as rounded RoPE frequencies. Unless the model has adapters, the parameters
+    get the values in `folder`, which transformers reads too, and which bf16 may have rounded.
+    """
+    tensors = {*model.parameters(), *(tensor for _, tensor in named_weights(model, arch))}  # with stored buffers
+    stored = [(param, param.data) for param in tensors]
+    try:
+        for param, values in stored:
+            param.data = values.to(torch.float32, copy=True)
+        if not model.adapters:
+            load_hf_weights(model, arch, mesh, folder)
+        return [read_by_megarl(model, arch, mesh, tokens) for tokens in sequences]
+    finally:
+        for param, values in stored:
+            param.data = values
+
+
+def fp32_difference(differences: Tensor, arch: Architecture) -> float:
+    """Return the mean of float32 log-probs' absolute differences; with experts the median, since even float32's
+    rounding changes the experts of a few tokens. NaN if any is."""
+    return float(differences.median() if arch.experts else differences.mean())
+
+
 def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[Tensor]) -> list[Reading]:
     """Run the transformers model in `folder` on several sequences, on the CPU."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM, AutoModelForImageTextToText
@@ -65,6 +94,8 @@ def read_by_transformers(folder: Path, dtype: torch.dtype, sequences: Sequence[T
     named = {} if wrapper_of(folder) else {"config": hf_config}  # transformers doesn't know a family's aliases
     with _hidden("fla"):  # transformers would call its GPU kernels on the CPU, too
         model = auto.from_pretrained(folder, dtype=dtype, local_files_only=True, **named).eval()
+    # The sequences are text, but a multimodal Gemma 4 would embed these tokens as padding.
+    model.config.update({key: -1 for key in PLACEHOLDERS if hasattr(model.config, key)})
     builder, decoder = builder_of(architecture(hf_config)), model.get_decoder()
     parts = {"embedding": decoder.get_input_embeddings()}
     for i, layer in enumerate(decoder.layers):

@@ -47,8 +47,7 @@ class Gemma3Builder(Builder):
             norm_class = TENorm
             _rotate_windows_apart(model, device)
         if model.pre_process:
-            scale = torch.tensor(math.sqrt(config.hidden_size), dtype=config.params_dtype).item()  # rounded as a weight
-            model.embedding.register_forward_hook(lambda _, __, output: output * scale)
+            model.embedding.register_forward_hook(_scaled_embedding)
         for layer in model.decoder.layers:
             for name in ("self_attention", "mlp"):
                 norm = norm_class(config, config.hidden_size, config.layernorm_epsilon)
@@ -57,6 +56,12 @@ class Gemma3Builder(Builder):
 
     def compared_parts(self, hf_layer: Any) -> tuple[torch.nn.Module, torch.nn.Module]:
         return hf_layer.post_attention_layernorm, hf_layer.post_feedforward_layernorm
+
+
+def _scaled_embedding(embedding: Any, _: Any, output: torch.Tensor) -> torch.Tensor:
+    """transformers rounds the scale as it does the weights."""
+    scale = torch.tensor(math.sqrt(output.size(-1)), dtype=embedding.word_embeddings.weight.dtype)
+    return output * scale.item()
 
 
 def _rotate_windows_apart(model: GPTModel, device: torch.device) -> None:
