@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from megarl.config import Config
+from megarl.models.families.nemotron_h import NemotronH
 from megarl.models.family import Architecture
 from megarl.models.mtp import uses_head
 from megarl.planner.engine_rates import EngineRates, engine_rates
@@ -22,7 +23,7 @@ NGRAM_ACCEPTANCE, MTP_ACCEPTANCE = 1.37, 2.0
 DECAY = 0.45  # each further draft is accepted this much less often; fitted to replays with 2, 4 and 8 drafts
 KERNELS = 3e-4  # seconds of a step's lookup and rejection sampling
 LOGITS = 3e-6  # seconds for the logits of a drafted token
-GRAPH_TOKENS = 1024  # the most tokens of a step with drafts; CUDA graphs are captured for all such steps
+GRAPH_TOKENS = 1024  # the most tokens of a step with drafts, where their number can vary
 Schedule = list[tuple[int, int, int]]  # (fewest sequences, most sequences, drafts), as vLLM takes it
 
 
@@ -34,6 +35,7 @@ class Drafter:
     first_accepted: float  # the probability that a step's first draft is accepted
     head_share: float = 0.0  # of the time of a plain step, that an MTP head takes for each draft
     attention_slowdown: float = 1.0  # of the KV cache's reads in a step that verifies drafts
+    is_constant: bool = False  # every batch gets `most`: vLLM's Mamba backend has CUDA graphs for no other number
 
     @classmethod
     def of(cls, config: Config, arch: Architecture, acceptance: float | None = None) -> Drafter | None:
@@ -43,7 +45,7 @@ class Drafter:
         has_head = uses_head(config)
         assumed = MTP_ACCEPTANCE if has_head else NGRAM_ACCEPTANCE
         gained = (assumed - 1) / _decayed(USUAL_DRAFTS) if acceptance is None else (acceptance - 1) / _decayed(most)
-        return cls(most, gained, 1 / arch.num_layers if has_head else 0.0)
+        return cls(most, gained, 1 / arch.num_layers if has_head else 0.0, is_constant=isinstance(arch, NemotronH))
 
     def token_seconds(self, rates: EngineRates, sequences: float, cached: float, drafts: int) -> float:
         """Return the time in which each sequence gains one token, if all of them read `cached` tokens together."""
@@ -63,6 +65,8 @@ class Drafter:
 
     def fastest(self, rates: EngineRates, sequences: float, cached: float) -> int:
         """Return the best number of drafts. Each choice has its own CUDA graphs, so there are few."""
+        if self.is_constant:
+            return self.most
         choices = {0, self.most, *(count for count in (1, 2, 4) if count < self.most)}
         allowed = [count for count in sorted(choices) if not count or sequences * (1 + count) <= GRAPH_TOKENS]
         return min(allowed, key=lambda count: self.token_seconds(rates, sequences, cached, count))

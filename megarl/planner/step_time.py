@@ -31,6 +31,8 @@ from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
 
 EXPERT_MATH = 0.2  # of the peak in experts' GEMMs, which are small and wait for the rank with the most tokens
+MASKED_MATH = 0.075  # assumed, of the peak in torch's memory-efficient attention, which takes masks and heads of 512
+MASKED_WINDOWS = 1.8  # pairs that it computes under a window's dense mask, for each that is needed
 EXPERT = 30e-6  # seconds to launch the GEMMs of one more expert on a rank
 FILTERED = 0.4  # share of the groups that a round leaves in need of another
 SPREAD = 0.8  # variance over squared mean, of lengths far below their limit
@@ -62,9 +64,12 @@ class Flop:
 
     dense: float
     experts: float
+    slow_attention: float = 0.0  # the part of `dense` that has no fused kernel
+    masked: float = 0.0  # what torch's memory-efficient attention executes for that part
 
     def seconds(self, gpu: Gpu) -> float:
-        return (self.dense / MATH + self.experts / EXPERT_MATH) / gpu.flops
+        fast = self.dense - self.slow_attention
+        return (fast / MATH + self.experts / EXPERT_MATH + self.masked / MASKED_MATH) / gpu.flops
 
 
 def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: bool) -> Flop:
@@ -75,16 +80,19 @@ def executed_flop(config: Config, arch: Architecture, lengths: Lengths, update: 
     projections = projection_parameters(arch)
     mlps = count.active - experts - head - projections
     seen = lengths.sequence / 2  # by the mean token, as attention is causal
-    attention = arch.all_pair_products(windowed=False) * seen
-    attention += arch.all_pair_products(windowed=True) * min(seen, arch.window or 0)
+    windows = arch.all_pair_products(windowed=True) * min(seen, arch.window or 0)
+    attention = arch.all_pair_products(windowed=False) * seen + windows
+    slow, masked = 0.0, 0.0
+    if not arch.fits_transformer_engine:
+        slow, masked = attention, attention + (MASKED_WINDOWS - 1) * windows
     logits = head * lengths.response / lengths.sequence
     if not update:
-        return Flop(2 * (projections + mlps + attention + logits), 2 * experts)
+        return Flop(2 * (projections + mlps + attention + logits), 2 * experts, 2 * slow, 2 * masked)
     passes = 2 if config.learner.lora else 3  # frozen weights need no gradient
     of_mlps, again = passes + (recompute != "none"), recompute == "full"
     dense = (passes + again) * projections + (3 + again) * attention + of_mlps * mlps
     of_head = passes + (not is_per_token(config.recipe))  # other losses compute the logits again
-    return Flop(2 * (dense + of_head * logits), 2 * of_mlps * experts)
+    return Flop(2 * (dense + of_head * logits), 2 * of_mlps * experts, 2 * (3 + again) * slow, 2 * (3 + again) * masked)
 
 
 def step_seconds(
@@ -163,7 +171,11 @@ def sampled_responses(config: Config, lengths: Lengths) -> float:
 def cached_responses(config: Config, arch: Architecture, of: Budget, lengths: Lengths) -> float:
     """Return how many running responses an engine's KV cache holds."""
     room = max(of.engine - of.engine_weights - ENGINE_GIB, 0.1) * GIB
-    return room / cached_per_sequence(config, arch, _running_tokens(config, lengths))
+    # vLLM keeps one more recurrent state for each draft, to return to if the draft is rejected.
+    of_drafts = (
+        config.rollout.speculative_tokens * arch.state_bytes(_width(config)) / config.rollout.tensor_parallel_size
+    )
+    return room / (cached_per_sequence(config, arch, _running_tokens(config, lengths)) + of_drafts)
 
 
 def _running_tokens(config: Config, lengths: Lengths) -> float:

@@ -9,7 +9,8 @@ from sync_table import H100, shipped
 from megarl.config import load_config
 from megarl.planner.drafts import GRAPH_TOKENS, Drafter
 from megarl.planner.engine_rates import engine_rates
-from megarl.planner.step_time import Lengths, compute_seconds
+from megarl.planner.memory import ENGINE_GIB
+from megarl.planner.step_time import Lengths, cached_responses, compute_seconds
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.speculation import speculation_options
 
@@ -42,6 +43,21 @@ def test_compute_bound_batches_get_no_drafts_and_those_that_read_long_contexts_d
     (_, short), (_, long) = schedule_of("qwen2_5_math_7b"), schedule_of("qwen3_4b")
     assert short[0][2] == 4 and short[-1][2] == 0
     assert all(drafts for first, _, drafts in long if first <= 128)
+
+
+def test_mamba_models_get_one_number_of_drafts_for_every_batch_size():
+    config, schedule = schedule_of("nemotron_3_nano")
+    assert schedule == [(1, config.rollout.max_sequences, 4)]
+
+
+def test_each_draft_takes_a_recurrent_state_of_the_cache():
+    def bytes_per_response(*settings):
+        config, arch, memory = shipped("nemotron_3_nano", *settings)
+        room = (memory.engine - memory.engine_weights - ENGINE_GIB) * 2**30
+        return room / cached_responses(config, arch, memory, Lengths.assumed(config))
+
+    state = 23 * (4 * 64 * 64 * 128 + 2 * 3 * (64 * 64 + 2 * 8 * 128)) / 2  # of 23 layers, on each of two workers
+    assert bytes_per_response(DRAFTS) - bytes_per_response() == pytest.approx(4 * state)
 
 
 def test_the_users_own_graph_sizes_stay():

@@ -67,6 +67,14 @@ def test_recomputation_repeats_the_forward_pass_of_what_it_names(tmp_path):
     assert flop["full"] - flop["none"] == pytest.approx(forward - head)
 
 
+def test_gemma_4_attends_at_the_rate_of_torchs_masked_kernel(tmp_path):
+    config, arch = loaded("gemma4_12b", tmp_path)
+    flop, gpu = executed_flop(config, arch, Lengths(0, 4096), update=True), GPUS["h100"]
+    windowed, whole = 3 * 4 * 40 * 16 * 256 * 1024, 3 * 4 * 8 * 16 * 512 * 2048  # passes, layers, heads, size, keys
+    expected = (flop.dense - windowed - whole) / (0.4 * gpu.flops) + (1.8 * windowed + whole) / (0.075 * gpu.flops)
+    assert flop.seconds(gpu) == pytest.approx(expected)
+
+
 def test_generation_counts_further_rounds_and_the_caches_type(tmp_path):
     def seconds(*overrides):
         config, arch = loaded("qwen3_32b", tmp_path, *overrides)
