@@ -38,8 +38,7 @@ DURING_A_RUN = (
     "services/",
     "workers/",
 )
-BEFORE_A_RUN = (  # of those: their refusals come from the checks, or from the first episode
-    "rollout/multi_turn/dialogue.py",
+BEFORE_A_RUN = (  # of those: their refusals come from the checks, which have tried the same code
     "rollout/engines/options.py",
     "rollout/engines/quantization.py",
     "rollout/callbacks.py",

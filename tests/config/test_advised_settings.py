@@ -197,7 +197,7 @@ def test_the_advised_seed_is_beyond_every_training_source():
 
 
 def test_the_advised_step_has_a_prompt_of_every_source():
-    shares = {"a": 100, "b": 2, "c": 1}
+    shares = {"a": 100, "b": 5, "c": 1}
     parts = tuple(Part(name, range(200 * i, 200 * i + 200), shares[name]) for i, name in enumerate(shares))
     prompts = PromptSet([None] * 600, 0, parts)
     with pytest.raises(UserError) as refused:

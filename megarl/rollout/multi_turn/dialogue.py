@@ -110,7 +110,8 @@ class Dialogue:
         token_ids = self.tree.codes.expanded(self._encoded(text), images_of(conversation), where)
         if not token_ids or len(token_ids) > data.max_prompt_tokens and not self.tree.read:  # later ones use the budget
             raise Unwritable(
-                f"{where} has {len(token_ids)} tokens, but data.max_prompt_tokens={data.max_prompt_tokens}; increase it"
+                f"{where} has {len(token_ids)} tokens, but data.max_prompt_tokens={data.max_prompt_tokens}; "
+                "increase it in a new run or stage (run.init_from)"
             )
         self.conversation, self.tools, self._given = conversation, tools, [*conversation]
         self._tip, self._pending, self._prompt = START, token_ids, len(token_ids)
@@ -276,5 +277,5 @@ class Dialogue:
         if not self._config.data.chat_template:
             raise UserError(
                 f"{self._config.environment.setting} sends chat messages or tools, which only a chat "
-                "template can write; set data.chat_template=true"
+                "template can write; set data.chat_template=true in a new run or stage (run.init_from)"
             )
