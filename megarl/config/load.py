@@ -256,6 +256,6 @@ def _base_and_changes(value: Any) -> tuple[str, dict[str, Any]]:
             f"recipe={base!r} is unknown{nearest(str(base), RECIPES)}; recipes: {', '.join(RECIPES)} "
             "(for a recipe of your own: recipe={name: ..., base: none or a recipe, fields})"
         )
-    if (own := fields.get("name", base)) in RECIPES and own != base:
-        raise UserError(f"recipe: {own} is a built-in recipe, but base={base}; give yours a name of its own")
+    if (name := fields.get("name", base)) in RECIPES and name != base:
+        raise UserError(f"recipe: {name} is a built-in recipe, but base={base}; give yours a name of its own")
     return base, fields

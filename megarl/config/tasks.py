@@ -32,9 +32,10 @@ OF_ALL_TASKS = (  # keys of `data`
 )
 OF_ONE_REWARD = ("correct_at", "correct_term", "grade_truncated")  # a task with another reward doesn't inherit them
 OF_TERMS = {"judge": "judge", "code": "code", "lenient": "math"}  # nor these keys, unless it has that term
+_SECTION_TYPES: tuple[type[Section], ...] = (DataConfig, RewardConfig, EnvironmentConfig, TeacherConfig)
 _TASK_KEYS = [  # as patterns
     rf"{section}\.{key}"
-    for section, kind in zip(SECTIONS, (DataConfig, RewardConfig, EnvironmentConfig, TeacherConfig), strict=True)
+    for section, kind in zip(SECTIONS, _SECTION_TYPES, strict=True)
     for key in kind.model_fields
     if section != "data" or key not in OF_ALL_TASKS
 ]

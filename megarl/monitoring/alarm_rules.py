@@ -105,7 +105,7 @@ def is_unrewarded(rows: Iterable[Metrics]) -> bool:
 
 def _correction(run: Run) -> str:
     """Return a sentence with the overrides that correct a mismatch in this run's recipe, unless it has them all."""
-    given = {field: run.settings.get(f"recipe.{field}") for field in RecipeFields.model_fields}
+    given: dict[str, Any] = {field: run.settings.get(f"recipe.{field}") for field in RecipeFields.model_fields}
     recipe = RecipeFields.model_construct(**{key: value for key, value in given.items() if type(value) in (str, float)})
     overrides = [*mismatch_correction(recipe).split(), "recipe.rejection=none"]
     present = {f"recipe.{field}={getattr(recipe, field)}" for field in ("mismatch", "rejection")}
