@@ -35,7 +35,7 @@ help:
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
 	@echo "make study-chains test the paper's claims, five seeds each; only what has no stored result is run (CPU, five hours in all)"
 	@echo "make study-confirmation  test the paper's central claim on new seeds and problems, likewise (CPU, two hours)"
-	@echo "make study-regime test when that claim holds, with hard prompts and on SmolLM2, likewise (CPU, 15 hours)"
+	@echo "make study-regime test when that claim holds, with hard prompts and on SmolLM2, likewise (CPU, 18 hours)"
 	@echo "make bench        time GRPO steps against TRL's on equal work (idle CPU, about an hour for each precision)"
 	@echo "make base-model   rebuild the built-in model"
 	@echo "make docs         build the documentation in build/docs, and write its reference pages from the code"

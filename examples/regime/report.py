@@ -1,4 +1,4 @@
-"""Analyse the stored runs of the regime study as plan.md says: print its tables, and draw its figure.
+"""Analyse the stored runs of the regime study as its plans say: print its tables, and draw its figure.
 
     python -m examples.regime.report [FIGURE.png] [section.key=value ...]
 
@@ -25,9 +25,10 @@ from megarl.study.statistics import CONFIDENCE, Interval, difference, holm, inte
 
 LEVELS = {"chains, 0% hard": "chains_0", "chains, 25% hard": "chains_25", "chains, 50% hard": None}  # -> its scale
 EASIEST, HARDEST, PRETRAINED = "chains, 0% hard", "chains, 50% hard", "SmolLM2, 50% hard"
+WITH_TOKEN_MEAN = "SmolLM2, 50% hard, token_mean"
 ACCURACY, KL, ENTROPY, ALL_WRONG = "accuracy", "policy/kl_k3", "policy/entropy", "groups/all_wrong"
 
-Settings = dict[str, Results]  # by the name of a level, or PRETRAINED
+Settings = dict[str, Results]  # by the name of a level, PRETRAINED or WITH_TOKEN_MEAN
 
 
 @dataclass(frozen=True)
@@ -47,6 +48,7 @@ def stored_settings(overrides: Sequence[str] = ()) -> Settings:
         name: load_study(CHAINS, scale, with_chosen_rates if scale else [*overrides]) for name, scale in LEVELS.items()
     }
     studies[PRETRAINED] = load_study(STORIES, None, [*overrides])
+    studies[WITH_TOKEN_MEAN] = load_study(STORIES, "token_mean_seeds", [*TOKEN_MEAN, *overrides])
     return with_results(studies)
 
 
@@ -115,6 +117,7 @@ def planned_comparisons(settings: Settings) -> dict[str, list[Comparison]]:
             compare(helps, DROPPING, "greater", REINFORCE, setting=PRETRAINED),
             compare(is_better, "grpo", "greater", REINFORCE, setting=PRETRAINED),
         ],
+        "SmolLM2 with token_mean": [compare(helps, DROPPING, "greater", REINFORCE, setting=WITH_TOKEN_MEAN)],
     }
 
 
@@ -171,20 +174,28 @@ def gain_by_share(settings: Settings) -> dict[str, tuple[float, Interval]]:
     return points
 
 
-def draw(points: dict[str, tuple[float, Interval]], file: Path) -> None:
-    """Plot each setting's gain, with its interval, against its share of all-wrong groups. Each model has a panel."""
+def draw(points: dict[str, tuple[float, Interval]], file: Path, seed_gains: Sequence[float] = ()) -> None:
+    """Plot each setting's gain, with its interval, against its share of all-wrong groups. Each model has a panel.
+
+    SmolLM2's shows the runs with the loss aggregation of the authors' code, and their `seed_gains`.
+    """
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
     figure = Figure(figsize=(7.2, 3.2), layout="constrained")
     chains, pretrained = figure.subplots(ncols=2, width_ratios=(3, 2))
     for setting, (share, gain) in points.items():
+        if setting == PRETRAINED:
+            continue
         assert gain.high is not None
-        axes, color = (pretrained, "tab:orange") if setting == PRETRAINED else (chains, "tab:blue")
+        axes, color = (pretrained, "tab:orange") if setting == WITH_TOKEN_MEAN else (chains, "tab:blue")
         axes.errorbar(share, gain.mean, gain.high - gain.mean, fmt="o", color=color, capsize=3)
-        hard_share = setting.partition(", ")[2]
+        if setting == WITH_TOKEN_MEAN:
+            axes.plot([share + 0.06] * len(seed_gains), seed_gains, "x", color=color)
+            axes.annotate("seeds", (share + 0.03, max(seed_gains, default=0.0) + 0.1))
+        hard_share = setting.split(", ")[1]
         axes.annotate(hard_share, (share, gain.mean), xytext=(-8, 3), textcoords="offset points", ha="right")
-    for axes, title in ((chains, "0.3M parameters, chains"), (pretrained, "SmolLM2-135M, word problems")):
+    for axes, title in ((chains, "0.3M parameters, chains"), (pretrained, "SmolLM2-135M, token_mean")):
         axes.axhline(0, color="grey", linewidth=0.8)
         axes.set_xlim(0, 1)
         axes.set_title(title, fontsize=10)
@@ -208,7 +219,8 @@ def main() -> None:
     unplanned = unplanned_settings(overrides)
     print("\nNot planned", recipe_table(unplanned), gain_table(gain_by_share(unplanned)), sep="\n\n")
     if figure:
-        draw(points, figure)
+        by_problem = gains(settings, WITH_TOKEN_MEAN)
+        draw(points, figure, () if by_problem is None else by_problem.mean(axis=1).tolist())
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ study:
     token_mean_seeds: # planned in plan_token_mean.md; train.py sets the aggregation
       dir: runs/regime/stories_token_mean_seeds
       results: examples/regime/results/stories_token_mean_seeds
-      seeds: [300, 301, 302, 303]
+      seeds: [300, 301, 302] # the plan's fourth, 303, has not been run
       recipes: [reinforce, reinforce_drop_all_wrong]
       search: null
       set: {optim.lr: 5.0e-4}

@@ -55,14 +55,14 @@ def test_a_claim_that_is_significant_only_without_holms_correction_stays_open():
 def test_the_published_tables_and_the_readmes_figure_follow_from_the_stored_runs(settings):
     page, points = (ROOT / "docs/results/paper.md").read_text(), report.gain_by_share(settings)
     unplanned = report.unplanned_settings()
-    assert len(settings) == 4 and len(unplanned) == 2
+    assert len(settings) == 5 and len(unplanned) == 2
     tables = [report.recipe_table(settings), report.gain_table(points), report.recipe_table(unplanned)]
     tables += map(report.comparison_table, report.planned_comparisons(settings).values())
     assert {row for table in tables for row in table.splitlines()} - set(page.splitlines()) == set()
     for _, gain in report.gain_by_share(unplanned).values():
         assert gain.shown("{:+.3f}") in page
-    _, gain = points[report.HARDEST]
-    assert gain.shown("{:.3f}") in (ROOT / "README.md").read_text()
+    for _, gain in (points[report.HARDEST], points[report.WITH_TOKEN_MEAN]):
+        assert gain.shown("{:.3f}") in (ROOT / "README.md").read_text()
 
 
 def test_with_the_override_that_trains_again_the_report_reads_no_stored_run(monkeypatch, tmp_path):
