@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import os
+from functools import cache
 from typing import Any
 
 import torch
 from megatron.core.transformer.enums import AttnBackend
 
-from megarl.config import LearnerConfig
+from megarl.config import Config, LearnerConfig
 from megarl.config.attention import has_fused_layers
 from megarl.learner.megatron_patches import has_apex
 from megarl.models.family import Architecture
 from megarl.ops.implementation import has_flash_attention, uses_transformer_engine
-from megarl.runtime.patches import expect
+from megarl.runtime.patches import expect, original, patch
 from megarl.types import UserError
 
 BACKEND_VARIABLES = {"flash": "NVTE_FLASH_ATTN", "fused": "NVTE_FUSED_ATTN", "unfused": "NVTE_UNFUSED_ATTN"}
+FP32_SCALES = "NVTE_FP8_BLOCK_SCALING_FP32_SCALES"
 
 
 def fast_paths(arch: Architecture, learner: LearnerConfig, dtype: torch.dtype) -> dict[str, Any]:
@@ -58,6 +60,33 @@ def check_attention_backend(learner: LearnerConfig, dtype: torch.dtype) -> None:
                 f"{variable}={os.environ[variable]} contradicts learner.attention_backend={backend}; unset it, and "
                 f"choose the backend with that key: {', '.join(BACKEND_VARIABLES)} or auto"
             )
+
+
+def choose_block_scales(config: Config) -> None:
+    """Give the blockwise FP8 recipe fp32 scales if the engines' FP8 blocks have them, so that both round alike.
+
+    Blackwell needs powers of two. Transformer Engine reads its own variable for this only when it is imported.
+    """
+    if config.model.precision != "fp8" or config.learner.fp8_recipe != "blockwise" or FP32_SCALES in os.environ:
+        return
+    from transformer_engine.common.recipe import Float8BlockScaling, QParams
+
+    check_recipe = _unpatched_post_init(Float8BlockScaling)
+    in_fp32 = config.rollout.quantization == "fp8_per_block" and torch.cuda.get_device_capability()[0] == 9
+
+    def with_fp32_scales(recipe: Any) -> None:
+        check_recipe(recipe)
+        scales = QParams(power_2_scale=False)
+        recipe.use_f32_scales = True
+        recipe.fp8_quant_fwd_inp = recipe.fp8_quant_fwd_weight = recipe.fp8_quant_bwd_grad = scales
+
+    patch(Float8BlockScaling, "Float8BlockScaling.__post_init__", with_fp32_scales if in_fp32 else check_recipe)
+
+
+@cache
+def _unpatched_post_init(recipe_class: type) -> Any:
+    """A later learner of this process may have another config."""
+    return original(recipe_class, "Float8BlockScaling.__post_init__")
 
 
 def free_fp8_weights(model: torch.nn.Module) -> None:

@@ -16,6 +16,7 @@ from torch import Tensor
 from megarl.algorithms.recipe import Recipe
 from megarl.config import Config, OptimConfig
 from megarl.config.rollout import used_temperature
+from megarl.learner.fast_paths import choose_block_scales
 from megarl.learner.live_shards import LiveShards
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import (
@@ -66,6 +67,7 @@ class LearnerModels:
         self.temperature = used_temperature(temperature)
         self.arch = architecture(hf_config)
         check_options(config.learner, config.model.precision, hf_config)
+        choose_block_scales(config)
 
         self.policy = self._build_trainable(build_model, hf_config, config.optim, shard_optimizer)
         if self.arch.experts:

@@ -116,6 +116,17 @@ TARGETS = {
     "TransformerEngineBaseModule._fp8_workspaces": transformer_engine(
         "pytorch.module.base", uses=(("TransformerEngineBaseModule.__init__", "self._fp8_workspaces"),)
     ),
+    "Float8BlockScaling.__post_init__": transformer_engine(
+        "common.recipe",
+        "self",
+        (
+            ("Float8BlockScaling", "use_f32_scales: bool"),
+            ("Float8BlockScaling", "fp8_quant_fwd_inp = QParams(power_2_scale=not"),
+            ("Float8BlockScaling", "fp8_quant_fwd_weight = QParams(power_2_scale=not"),
+            ("Float8BlockScaling", "fp8_quant_bwd_grad = QParams(power_2_scale=not"),
+            ("pytorch.quantization:Float8BlockScalingRecipeState", "force_pow_2_scales=qparams.power_2_scale"),
+        ),
+    ),
     # Prefix trees in Transformer Engine's attention.
     "TEDotProductAttention.forward": megatron(
         "extensions.transformer_engine",
@@ -313,6 +324,19 @@ TARGETS = {
             ("model_executor.layers.fused_moe.oracle.unquantized:select_unquantized_moe_backend", "is_lora_enabled"),
         ),
         always=True,
+    ),
+    # vLLM: CUDA graphs.
+    "CudaGraphManager._init_candidates": vllm(
+        "v1.worker.gpu.cudagraph_utils",
+        "self",
+        (
+            ("CudaGraphManager.__init__", "self._init_candidates()"),
+            ("CudaGraphManager._init_candidates", "descs.sort(key=lambda d: d.num_tokens, reverse=True)"),
+            ("CudaGraphManager._init_candidates", "self._capture_descs[mode] = descs"),
+            ("CudaGraphManager._init_candidates", "self._candidates.setdefault("),
+            ("CudaGraphManager.dispatch", "key = (num_tokens, effective_loras) OR self._decode_descs.get("),
+            ("CudaGraphManager.dispatch", "if _is_compatible(desc, num_reqs, num_tokens, uniform_token_count"),
+        ),
     ),
     # vLLM: MLA.
     "should_skip_dcp_context_attention": vllm(

@@ -119,6 +119,9 @@ def engine_environment(config: Config, index: int) -> dict[str, str]:
         # FlashInfer's sampler gives no processed log-probs and takes no seeds: it would be loaded and never used.
         environment["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
         environment["TRITON_F32_DEFAULT"] = "ieee"  # in float32 vLLM's attention would compute in TF32
+        if config.rollout.quantization != "none" and torch.cuda.get_device_capability()[0] == 9:
+            # DeepGEMM would round the FP8 weights again, to scales that are powers of two. Only Blackwell needs those.
+            environment["VLLM_USE_DEEP_GEMM_E8M0"] = os.environ.get("VLLM_USE_DEEP_GEMM_E8M0", "0")
         # Neither vLLM's sleep nor its all-reduce works with segments that a user has made expandable for the learner.
         environment |= dict.fromkeys(("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"), "expandable_segments:False")
         if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":  # for Megatron; it would serialize vLLM's streams

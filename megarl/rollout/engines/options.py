@@ -23,6 +23,7 @@ from megarl.rollout.engines.logprobs import listed_tokens
 from megarl.rollout.engines.quantization import quantization_options
 from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
+from megarl.runtime.files import read_json
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.secrets import with_variables
@@ -97,6 +98,7 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
         options["enable_sleep_mode"] = config.engines_sleep
         if config.learner.fp32_logits:  # else both sides' log-probs would differ by the rounding of bf16 logits
             changes |= {"head_dtype": "float32"}
+        changes |= _without_image_attention(model)
     else:
         # If a prompt is cut in two, vLLM rewinds the request's random generator, which CPU generators can't do.
         options["enable_chunked_prefill"] = False
@@ -112,6 +114,18 @@ def engine_options(config: Config, on_gpu: bool | None = None) -> dict[str, Any]
     options |= {"hf_overrides": overrides} | given | quantization_options(rollout, config.data.images)
     schedule = draft_schedule(config, architecture(read_hf_config(model))) if rollout.speculative_tokens else []
     return options | speculation_options(rollout, options, schedule, uses_head(config))
+
+
+def _without_image_attention(model: Path) -> dict[str, Any]:
+    """Return the change to config.json that keeps Gemma 4 on vLLM's causal attention backend.
+
+    Its tokens of an image see each other. For that, vLLM would choose a backend that has no full CUDA graph for a step
+    with drafts, although these engines get only text.
+    """
+    keys = read_json(model / "config.json") if (model / "config.json").is_file() else {}
+    if str(keys.get("model_type")).startswith("gemma4"):
+        return {"use_bidirectional_attention": None}
+    return {}
 
 
 def cpu_cache_bytes(config: Config) -> int:

@@ -25,13 +25,13 @@ def speculation_options(
     schedule: Sequence[tuple[int, int, int]] = (),
     has_head: bool = True,
 ) -> dict[str, Any]:
-    """Return the changes to these arguments of vllm.LLM; none unless they, or `rollout`, ask for speculation.
+    """Return the changes to these arguments of vllm.LLM for speculation, and for the CUDA graphs of large steps.
 
     `schedule` has the drafts for each range of batch sizes; without it, all batches get rollout.speculative_tokens.
     """
     changes: dict[str, Any] = {"per_request_spec_decode_metrics": "summary"}
     if not rollout.speculative_tokens:
-        return changes if options.get("speculative_config") else {}
+        return changes if options.get("speculative_config") else _larger_graphs(options, ())
     drafts: dict[str, Any] = {"method": "mtp"} if has_head else {"method": "ngram_gpu", **LOOKUP}
     drafts["num_speculative_tokens"] = rollout.speculative_tokens
     if any(count != rollout.speculative_tokens for *_, count in schedule):
@@ -42,12 +42,15 @@ def speculation_options(
 
 
 def _larger_graphs(options: dict[str, Any], schedule: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
-    """Return the argument with which CUDA graphs cover every step with drafts, unless the user has chosen sizes."""
-    fullest = {sequences * (1 + drafts) for _, sequences, drafts in schedule if drafts}
+    """Return the argument with which CUDA graphs cover every decode step, unless the user has chosen sizes."""
+    fullest = {options.get("max_num_seqs", 1), *(sequences * (1 + drafts) for _, sequences, drafts in schedule)}
     compilation = options.get("compilation_config") or {}
-    if max(fullest, default=0) <= USUAL_GRAPH_TOKENS or not isinstance(compilation, dict) or OWN_SIZES & {*compilation}:
+    if options.get("enforce_eager") or max(fullest) <= USUAL_GRAPH_TOKENS:
         return {}
-    sizes = {1, 2, 4, *range(8, 256, 8), *range(256, 512, 16), *range(512, max(fullest), 32), *fullest}
+    if not isinstance(compilation, dict) or OWN_SIZES & {*compilation, *options}:
+        return {}
+    sizes = {1, 2, 4, *range(8, 256, 8), *range(256, 512, 16), *range(512, 1024, 32), *range(1024, max(fullest), 128)}
+    sizes = {size for size in sizes if size < max(fullest)} | fullest
     return {"compilation_config": compilation | {"cudagraph_capture_sizes": sorted(sizes)}}
 
 

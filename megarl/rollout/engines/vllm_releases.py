@@ -9,7 +9,7 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
-from megarl.runtime.patches import expect, patch
+from megarl.runtime.patches import expect, original, patch
 
 
 def release_options() -> dict[str, Any]:
@@ -26,6 +26,25 @@ def release_options() -> dict[str, Any]:
 def uses_v1_model_runner(vllm_config: Any) -> bool:
     """0.36 has only the V2 model runner. Without 0.32, what depends on this function can go."""
     return not getattr(vllm_config, "use_v2_model_runner", True)
+
+
+def find_graphs_for_all_drafts() -> None:
+    """In 0.32, the full CUDA graph for one number of drafts hides the next larger one for another number, and that step
+    runs piecewise. 0.36 has a table for each number. Without 0.32, this function can go."""
+    from vllm.config import CUDAGraphMode
+    from vllm.v1.worker.gpu.cudagraph_utils import CudaGraphManager
+
+    list_candidates = original(CudaGraphManager, "CudaGraphManager._init_candidates")
+
+    def with_larger_graphs(manager: Any) -> None:
+        list_candidates(manager)
+        ascending = manager._capture_descs.get(CUDAGraphMode.FULL, [])[::-1]
+        if hasattr(manager, "_decode_descs") or len({graph.uniform_token_count for graph in ascending}) < 2:
+            return
+        for (tokens, _), candidates in manager._candidates.items():
+            candidates[:0] = [graph for graph in ascending if graph.num_tokens >= tokens]
+
+    patch(CudaGraphManager, "CudaGraphManager._init_candidates", with_larger_graphs)
 
 
 def partial_loading() -> AbstractContextManager[None]:

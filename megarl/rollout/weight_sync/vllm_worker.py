@@ -13,6 +13,7 @@ from megarl.models.weights import Manifest
 from megarl.rollout.engines.latent_attention import correct_latent_attention
 from megarl.rollout.engines.speculation import with_head
 from megarl.rollout.engines.vllm_decode_context import always_read_cache
+from megarl.rollout.engines.vllm_releases import find_graphs_for_all_drafts
 from megarl.rollout.weight_sync.receiver import Assignment, Receiver
 from megarl.rollout.weight_sync.transfer import Place, Receipt, SyncFailure, WeightTransferError, WorkerLayout
 from megarl.rollout.weight_sync.verify import WeightVerifier
@@ -34,6 +35,8 @@ if current_platform.is_cpu():
     from megarl.rollout.engines.vllm_cpu_experts import add_ungated_experts
 
     add_ungated_experts()
+else:
+    find_graphs_for_all_drafts()
 
 
 class Extension:
