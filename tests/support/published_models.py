@@ -239,3 +239,23 @@ NEMOTRON_3_NANO = {
     "tie_word_embeddings": False,
 }
 MODELS["nemotron_3_nano"] = (31.58, NEMOTRON_3_NANO)
+
+# The config.json of the models whose text model, which MODELS has, is published inside a multimodal one.
+WRAPPED = {
+    "gemma4_12b": {
+        "architectures": ["Gemma4UnifiedForConditionalGeneration"],
+        "model_type": "gemma4_unified",
+        "text_config": GEMMA4_12B | {"model_type": "gemma4_unified_text", "use_bidirectional_attention": "vision"},
+    },
+    "qwen3_5_4b": {
+        "architectures": ["Qwen3_5ForConditionalGeneration"],
+        "model_type": "qwen3_5",
+        "tie_word_embeddings": True,
+        "text_config": QWEN3_5_4B,
+    },
+}
+
+
+def published_files(name):
+    """Return the JSON files of a shipped config's model, by their names, as a user downloads them."""
+    return WITH_IMAGES.get(name) or {"config.json": WRAPPED.get(name) or MODELS[name][1]}

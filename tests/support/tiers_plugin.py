@@ -53,7 +53,8 @@ class Tier:
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_modifyitems(self, config, items):
         named = self.entries if self.is_current else ()
-        kept = [item for item in items if not item.get_closest_marker("full") or item.nodeid in named]
+        by_name = {item for item in items if {item.nodeid, item.nodeid.partition("[")[0]} & {*named}}
+        kept = [item for item in items if not item.get_closest_marker("full") or item in by_name]
         if self.has_all_files:
             listed = {item: [entry for entry in self.entries if includes(entry, item.nodeid)] for item in kept}
             found = {entry for entries in listed.values() for entry in entries}

@@ -23,10 +23,10 @@ def module(name, **attributes):
     vars(sys.modules[name]).update(attributes)
 
 
-def install():
-    """Call this before vLLM is imported."""
+def install(values=True, alone=False):
+    """Call this before vLLM is imported. The arguments are those of `emulated_gpu.install`."""
     dynamo = torch.compile
-    emulated_gpu.install_cuda()
+    emulated_gpu.install_cuda(values, alone)
     from emulated_gpu.engine import attention, experts, fp8, interpreter, kernels, platform, sleep
 
     platform.install(dynamo)

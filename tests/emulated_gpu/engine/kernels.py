@@ -6,7 +6,7 @@ from functools import partial, wraps
 import torch
 
 from emulated_gpu import HAS_CPU_WHEEL, aten
-from emulated_gpu.device import capturable, host, launch, native
+from emulated_gpu.device import capturable, host, launch, native, state
 from emulated_gpu.engine import torch_kernels
 
 _library, _own = torch.library.Library("_C", "IMPL"), torch.library.Library("emulated_vllm", "DEF")
@@ -22,7 +22,8 @@ def kernel(*written):
         @wraps(function)
         def launched(*args, **kwargs):
             launch(function.__name__, [args, list(kwargs.values())], [args[place] for place in places])
-            function(*host(args), **host(kwargs))
+            if state.values:
+                function(*host(args), **host(kwargs))
 
         return launched
 

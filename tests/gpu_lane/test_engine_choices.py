@@ -1,0 +1,131 @@
+"""vLLM takes its fast paths for every shipped GPU config at full size, unless megarl refuses the config."""
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from published_models import MODELS, WITH_IMAGES, published_files
+from vision_models import TORCHVISION
+
+from megarl.config.shipped import CONFIGS
+
+SHIPPED = {name: yaml.safe_load(file.read_text()) for name, file in CONFIGS.items()}
+ON_GPUS = [name for name, keys in SHIPPED.items() if keys["model"].get("precision") != "fp32"]
+TRAINED = [name for name in ON_GPUS if name in MODELS | WITH_IMAGES]
+CORRECTED = "recipe=dapo recipe.mismatch=token_tis"
+SETTINGS = {
+    "plain": "",
+    "drafts": "rollout.speculative_tokens=4",
+    "blocks": f"rollout.quantization=fp8_per_block {CORRECTED}",
+    "channels": f"rollout.quantization=fp8_per_channel {CORRECTED}",
+    "fp8_cache": f"rollout.kv_cache_dtype=fp8 {CORRECTED}",
+    "lora": "learner.lora.rank=32",
+    "dcp": "rollout.decode_context_parallel_size=2 rollout.engines=1",
+}
+VARIANTS = [
+    "plain",
+    "drafts",
+    "blocks",
+    "fp8_cache",
+    "lora",
+    "dcp",
+    "drafts+blocks+lora",
+    "drafts+fp8_cache",
+    "drafts+dcp",
+]
+CASES = [*itertools.product(TRAINED, VARIANTS), ("qwen3_4b", "channels"), ("moonlight_16b_a3b", "channels")]
+REFUSED = {  # (config, setting) -> what megarl says
+    **{(name, "blocks"): "is not supported for this model" for name in ("nemotron_3_nano", "qwen3_5_4b")},
+    **{
+        (name, "dcp"): "sliding windows or linear attention" for name in ("gemma4_12b", "nemotron_3_nano", "qwen3_5_4b")
+    },
+    **{(name, "dcp"): "does not fit this model's heads" for name in ("llama_3_2_3b", "qwen2_5_math_7b")},
+    ("moonlight_16b_a3b", "dcp"): "latent attention",
+}
+WARNED = {("moonlight_16b_a3b", "lora"): "engines get it merged", ("qwen3_235b_a22b", "fp8_cache"): "auto stays off"}
+FAST_ATTENTION = {"FLASH_ATTN", "FLASH_ATTN_MLA", "FLASHMLA", "GDN_ATTN", "MAMBA2_ATTN"}
+# How their classes' names begin, in lower case. The CuTe kernels for experts come with vLLM 0.36.
+FP8_GEMMS = {"blocks": "flashinferfp8deepgemm", "channels": "cutlassfp8"}
+FAST_KERNELS = ("flashattention 3", "flashattention 4", "tritonexperts", "flashinfercutedsl", *FP8_GEMMS.values())
+
+
+@pytest.fixture(scope="module")
+def ask(emulated):
+    """ask(case) -> the answer of engine_choices.py."""
+    command = [sys.executable, Path(__file__).with_name("engine_choices.py")]
+    variables = emulated | {"PYTHONPATH": os.pathsep.join([TORCHVISION, emulated["PYTHONPATH"]])}
+
+    def answer(case):
+        print(case, file=server.stdin, flush=True)
+        line = server.stdout.readline()
+        assert line, "engine_choices.py has ended"
+        print(line)
+        choices = json.loads(line)
+        assert "error" not in choices, choices["error"]
+        return choices
+
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+        yield answer
+
+
+def with_shared_heads(name):
+    """Return the settings with which two workers or more have each key-value head, on at most two nodes."""
+    keys = published_files(name)["config.json"]
+    heads = keys.get("text_config", keys)["num_key_value_heads"]
+    size = min(max(2 * heads, SHIPPED[name]["rollout"].get("tensor_parallel_size", 1)), 16)
+    return f"rollout.tensor_parallel_size={size} rollout.nodes_per_engine={-(-size // 8)}"
+
+
+def test_every_gpu_config_has_its_published_model():
+    """Those that evaluate or compare recipes use the model of one that trains."""
+
+    def model(name):
+        return Path(SHIPPED[name]["model"]["path"]).name.lower()
+
+    assert {*map(model, ON_GPUS)} == {*map(model, TRAINED)} and len(TRAINED) == len(MODELS | WITH_IMAGES)
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(("name", "variant"), CASES)
+def test_a_config_is_fast_at_every_batch_size_or_refused(ask, name, variant):
+    words = variant.split("+")
+    choices = ask(" ".join([name, *map(SETTINGS.get, words), with_shared_heads(name) if "dcp" in words else ""]))
+    refusals, warnings = ([table[name, word] for word in words if (name, word) in table] for table in (REFUSED, WARNED))
+    if refusals:
+        assert refusals[0] in choices["refused"]
+        return
+    assert "refused" not in choices, choices["refused"]
+    assert len(choices["warnings"]) == len(warnings) and all(map(str.__contains__, choices["warnings"], warnings))
+    assert choices["without full graph"] == []
+    assert choices["async scheduling"] and choices["prefix caching"] and not choices["rounds twice"]
+    kernels = [kernel.lower() for kernel in choices["kernels"]]
+    assert {*choices["attention"]} <= FAST_ATTENTION and all(kernel.startswith(FAST_KERNELS) for kernel in kernels)
+    assert all(FP8_GEMMS[word] in " ".join(kernels) for word in words if word in FP8_GEMMS)
+    assert max(choices["drafts"]) == (4 if "drafts" in words else 0)
+    assert choices["context parallel"] > 1 or "dcp" not in words
+
+
+@pytest.mark.full
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "case",
+    [
+        "qwen3_4b rollout.max_sequences=1100",  # beyond vLLM's own graphs
+        "qwen3_5_4b rollout.max_sequences=250 rollout.speculative_tokens=8",
+        "nemotron_3_nano rollout.max_sequences=100 rollout.speculative_tokens=2",
+    ],
+)
+def test_other_numbers_of_sequences_and_drafts_have_full_graphs_too(ask, case):
+    assert ask(case)["without full graph"] == []
+
+
+@pytest.mark.full
+@pytest.mark.processes
+def test_the_users_own_scales_for_deep_gemm_stay(ask):
+    assert ask(f"qwen3_4b {SETTINGS['blocks']} VLLM_USE_DEEP_GEMM_E8M0=1")["rounds twice"]
