@@ -19,6 +19,7 @@ MODELS = {
     "deep": ("qwen3_moe", {"num_hidden_layers": 7, "tie_word_embeddings": True}),
     "llama": ("llama", {"rope_parameters": LLAMA_ROPE}),
     "gpt_oss": ("gpt_oss", {"head_dim": 64}),  # as published, which cuDNN's sinks need
+    "many_heads": ("nemotron_moe", {"mamba_num_heads": 32, "mamba_head_dim": 8}),  # FP8 needs shards of 16 rows
     "all_experts": ("gpt_oss", {"head_dim": 64, "num_experts_per_tok": 4}),  # padded batches replay no routes
 }
 
@@ -54,9 +55,10 @@ def lane(emulated, mesh, tmp_path_factory):
             config = case.reference.config(folder, "fp32")
             config = config.model_copy(update={"learner": config.learner.model_copy(update={"share_prompts": False})})
             torch.save(measure(make_learner(config, mesh)), file)
-        if case.fp8 and not (file := folder / f"{case.model} {case.fp8}.json").exists():
-            batch = the_batch(Case(f"{case.model} 1").config(folder))
-            file.write_text(json.dumps(errors_of_transformers(folder / case.model, batch, case.fp8)))
+        for rounding in case.roundings:
+            if not (file := folder / f"{case.model} {rounding}.json").exists():
+                batch = the_batch(Case(f"{case.model} 1").config(folder))
+                file.write_text(json.dumps(errors_of_transformers(folder / case.model, batch, rounding)))
         print(json.dumps([text, bug]), file=server.stdin, flush=True)
         answer = server.stdout.readline()
         assert answer, "the lane's server has ended"

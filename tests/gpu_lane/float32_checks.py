@@ -8,6 +8,8 @@ MAY_ROUND = {
     "megarl.learner.model:_build_chunk": "new weights",
     "megarl.learner.weights:load_hf_weights": "loaded weights",
     "megarl.learner.families.deepseek_v3:LatentAttention._up_projection": "activations",
+    "megarl.learner.families.gemma4:Attention.get_query_key_value_tensors": "activations",
+    "megarl.learner.families.nemotron_h:_gated_group_norm": "activations",
     "megarl.learner.families.gpt_oss:_with_biases": "activations",
     "megarl.learner.modules.delta_net:GatedNorm.forward": "activations",
     "megarl.learner.modules.delta_net:gated_rms_norm": "activations",
@@ -15,6 +17,7 @@ MAY_ROUND = {
     "megarl.learner.modules.experts:GroupedProduct.forward": "activations",
     "megarl.learner.modules.experts:GroupedProduct.backward": "a micro-batch's gradients",
     "megarl.learner.modules.layers:RMSNorm.forward": "activations",
+    "megarl.learner.modules.layers:ReplicatedLinear.forward": "activations",
     "megarl.learner.modules.layers:RotaryAttention._attend": "activations",
     "megarl.learner.modules.layers:_rotate": "activations",
     "megarl.learner.sharing:_errors": "the inputs of the start-up check",
@@ -22,6 +25,7 @@ MAY_ROUND = {
     "megarl.learner.modules.lora:Adapter.forward": "activations",
     "megarl.learner.modules.lora:Adapter.merged": "the weights that engines get",
     "megarl.ops.linear:_LinearLogprob.backward": "the hidden states' gradient, once it is summed",
+    "megarl.ops.mamba:scan": "activations",
     "megarl.ops.linear_loss:_Tile.backward": "the hidden states' gradient, once it is summed",
 }
 

@@ -1,4 +1,4 @@
-"""The errors that FP8 causes in transformers, on the lane's model and batch."""
+"""The errors that FP8 or bf16 causes in transformers, on the lane's model and batch."""
 
 import re
 import statistics
@@ -30,9 +30,12 @@ def errors_of_transformers(model, batch, scheme):
         for tokens, mask in zip(batch.tokens.split(lengths), batch.mask.split(lengths), strict=True)
     ]
     weights, routes, passes = {name: w.float().requires_grad_() for name, w in network.weights.items()}, None, []
-    for mode in (nullcontext(), InFp8(weights, scheme)):
+    in_bf16 = {name: weight.bfloat16() for name, weight in weights.items()}
+    coarse = (nullcontext(), in_bf16) if scheme == "bf16" else (InFp8(weights, scheme), weights)
+    for mode, used in ((nullcontext(), weights), coarse):
         with mode:
-            run = network(weights, responses, routes)
+            run = network(used, responses, routes)
+        run.hidden = run.hidden.float()  # the learner's logits are float32 too
         routes, logprobs = run.routes, run.logprobs(weights, 1.0).gather(1, run.targets[:, None])[:, 0]
         loss = logprobs @ batch.advantages[batch.mask > 0]
         gradients = torch.autograd.grad(loss, [*weights.values()], materialize_grads=True)

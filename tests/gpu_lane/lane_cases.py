@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import yaml
+from model_families import DISTINCT
 
 from megarl.config import Config, parse_config
 from megarl.config.overrides import apply_overrides
@@ -22,6 +23,9 @@ class Tolerance(NamedTuple):
 # they get no more room than dense ones. Nor does FP8, as long as its casts don't round.
 BF16 = Tolerance(0.004, 0.07, 0.025, 0.07)
 OF_TRANSFORMERS = 1.5  # when they do, errors may be this many times those of transformers under the same rounding
+AS_TRANSFORMERS = (
+    "gemma4_moe",
+)  # likewise the log-probs of these in bf16, where transformers itself nearly reaches BF16
 SHORT = {
     "tp": "tensor_model_parallel_size",
     "pp": "pipeline_model_parallel_size",
@@ -140,6 +144,8 @@ FULL = [f"{layout} {recipe}".strip() for layout in LAYOUTS for recipe in ("", *F
 FULL += [f"{layout} {recipe}".strip() for turn, layout in enumerate(IN_TURNS) for recipe in ("", FP8[turn % 2])]
 FULL += ["deepseek_v3 1 blockwise", "moonlight 1 tensorwise", "moonlight 1 blockwise"]
 FULL += ["qwen3_moe 2 tp=2 blockwise share_prompts=true calls", "qwen3 2 cp=2 tensorwise share_prompts=true"]
+FULL += ["gemma4_moe 2 ep=2", "gemma4_e 2 tp=2 apex", "many_heads 2 tp=2 ep=2 etp=1 blockwise"]
+FULL += [f"{family} 1" for family in DISTINCT if family not in {case.split()[0] for case in QUICK + FULL}]
 
 
 @dataclass(frozen=True)
@@ -162,6 +168,11 @@ class Case:
     def fp8(self) -> str | None:
         """Its learner.fp8_recipe."""
         return next((word for word in self.words if word in ("tensorwise", "blockwise")), None)
+
+    @property
+    def roundings(self) -> list[str]:
+        """Those under which its tolerances come from transformers' errors."""
+        return ["bf16"] * (self.model in AS_TRANSFORMERS) + [self.fp8] * bool(self.fp8)
 
     @property
     def reference(self) -> "Case":

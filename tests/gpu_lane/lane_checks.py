@@ -48,7 +48,13 @@ def check_case(text, folder, scratch):
             found = measure(learner, reference)
         rounded = measure(learner, reference) if case.fp8 else None
     if mesh.rank == 0:
-        errors = check_against(reference, found, BF16)
+        tolerance = BF16
+        if "bf16" in case.roundings:
+            theirs = json.loads(Path(folder, f"{case.model} bf16.json").read_text())["logprobs"]
+            tolerance = BF16._replace(logprobs=OF_TRANSFORMERS * theirs)
+        errors = check_against(reference, found, tolerance)
+        if "bf16" in case.roundings:
+            errors["logprobs in bf16"] = theirs, "of transformers"
         if rounded:
             allowed = json.loads(Path(folder, f"{case.model} {case.fp8}.json").read_text())
             errors |= check_rounding(reference, rounded, allowed)
@@ -184,7 +190,8 @@ def check_fast_paths(case, learner):
     assert config.with_transformer_engine == (learner.arch.fits_transformer_engine and not is_ring_with_windows)
     if config.with_transformer_engine:
         assert state.kernels["attention"] and state.kernels["gemm"], "fast paths: Transformer Engine's layers"
-        assert config.bias_activation_fusion == config.gradient_accumulation_fusion == fused, "fast paths: fusions"
+        assert config.gradient_accumulation_fusion == fused, "fast paths: fusions"
+        assert config.bias_activation_fusion == (fused and config.gated_linear_unit), "fast paths: fusions"
         grouped = any(
             name.endswith("experts.linear_fc1.weight0") for name, _ in learner.policy.module.named_parameters()
         )
