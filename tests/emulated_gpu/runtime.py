@@ -24,6 +24,7 @@ CONSTANTS = {
 }
 PROPERTIES = {"name": NAME, "major": 9, "minor": 0, "total_memory": TOTAL_BYTES, "multi_processor_count": 132}
 PROPERTIES |= {"is_integrated": False, "shared_memory_per_block_optin": 232448}
+_on_cpu = F.scaled_dot_product_attention
 
 
 class Generator(torch.Generator):
@@ -54,6 +55,8 @@ def _statistics(device=None):
 
 
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None, enable_gqa=False):
+    if query.is_cpu:
+        return _on_cpu(query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
     is_boolean = attn_mask is not None and attn_mask.dtype is torch.bool
     mask = torch.where(attn_mask, 0.0, -torch.inf).to(query.dtype) if is_boolean else attn_mask
     flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu

@@ -28,10 +28,13 @@ PARTS = {  # -> a result that it must have
     "te": "attention of gpt-oss: unfused calls",
     "kernels": "linear_logprob: log-prob error",
     "packing": "bf16, packed against unpacked: gradient",
+    "long": "CP=2, bf16: late tokens",
+    "long_engine": "engine: late tokens",
+    "families": "nemotron_h: engine against learner",
     "rates": "speculation: engine against learner",
     "engine_options": "EP=2: engine against learner, after an update",
 }
-TOY = ("train", "engine", "quickstart", "fp8", "te", "kernels", "rates")
+TOY = ("train", "engine", "quickstart", "fp8", "te", "kernels", "rates", "long", "long_engine", "families")
 GPUS = {"resume": 4}  # for TP beside DP
 TOO_LARGE = {  # for a CPU to compute, at their real shapes
     "mfu": "30B-A3B, 4 layers fp8 blockwise: peak memory",

@@ -13,8 +13,9 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.processes
-PARTS = ["doctor", "nccl", "layouts", "resume", "mfu", "fusions", "train"]
-PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "engine_options", "rates"]
+PARTS = ["doctor", "nccl", "layouts", "long", "resume", "mfu", "fusions", "train"]
+PARTS += ["engine", "quickstart", "learner", "fp8", "te", "kernels", "packing", "families", "long_engine"]
+PARTS += ["engine_options", "rates"]
 
 
 def check(*arguments, **variables):
@@ -84,10 +85,22 @@ def test_every_part_runs_on_a_cpu_and_holds_its_bars(tmp_path):
     ):
         assert name in results
     skipped = {name for name, result in results.items() if "skipped" in result and "fit 2" not in result["skipped"]}
-    needs_a_gpu = ("kernels: ", "engine_options: ", "rates: speculation", "fp8", "on against off")
+    needs_a_gpu = ("kernels: ", "engine_options: ", "rates: speculation", "families: engines", "fp8", "on against off")
     assert {name for name in skipped if not any(word in name for word in needs_a_gpu)} == {"te: attention"}
     assert results["learner: bf16 packed: gradient, median of 4 recipes"]["value"] > 0  # bars that something could miss
     assert "this says nothing about a GPU" in (tmp_path / "gpu_check.md").read_text()
+
+
+@pytest.mark.full
+def test_rounded_rope_frequencies_fail_the_long_sequence_in_every_layout(tmp_path):
+    code = """
+if RANK:
+    from megarl.learner.modules import layers
+    layers._rotate = lambda x, places, frequencies, rotate=layers._rotate: rotate(x, places, frequencies.bfloat16())
+"""
+    status, shown = check("--dry-run", "--only", "long", "--out", tmp_path, **planted(tmp_path / "site", code))
+    missed = {one["name"] for one in parts_of(tmp_path)["long"]["results"] if one["holds"] is False}
+    assert status == 1 and {f"{layout}: late tokens" for layout in ("bf16", "CP=2, bf16")} <= missed, shown
 
 
 def test_a_part_whose_time_is_up_is_stopped_and_the_next_one_runs(tmp_path):

@@ -94,9 +94,14 @@ def passes(learner: Learner, batch: Batch) -> Outcome:
     rank_batch = scatter(learner, batch)
     (share,) = learner.updates(rank_batch)
     in_update = in_order(rank_batch, learner.backward(share)[0], learner.mesh)
-    stream = WeightStream(learner.policy.module, learner.arch, learner.mesh, value=lambda param: param.main_grad)
+    stream = WeightStream(learner.policy.module, learner.arch, learner.mesh, value=_gradient)
     gradients = {name: tensor.float().cpu().clone() for name, tensor in stream.tensors()}
     return Outcome(*(values[batch.mask > 0] for values in (logprobs, again, in_update)), gradients)
+
+
+def _gradient(weight: Tensor) -> Tensor:
+    """Stored buffers, such as a router's bias, have none."""
+    return weight.main_grad if isinstance(weight, torch.nn.Parameter) else torch.zeros_like(weight)
 
 
 def worst(expected: Tensors, found: Tensors) -> tuple[float, str]:

@@ -17,7 +17,7 @@ from megarl.learner.learner import Learner
 from megarl.learner.mesh import Mesh
 from megarl.learner.scatter import scatter
 from megarl.models.family import FAMILIES, architecture, read_hf_config
-from megarl.models.weights import hf_names, hf_shape
+from megarl.models.weights import hf_names, hf_shape, to_store
 
 TOKENIZER = Path(__file__).resolve().parents[2] / "megarl/data/base_model"
 GPU = torch.cuda.is_available()
@@ -62,10 +62,36 @@ SIZES: dict[str, dict[str, Any]] = {
     "1.5B": dict(hidden_size=1536, intermediate_size=8960, num_hidden_layers=28, num_attention_heads=12, **_QWEN),
 }
 SIZES["toy, one key-value head"] = SIZES["toy"] | {"num_key_value_heads": 1}
+SIZES["toy, long"] = SIZES["toy"] | {"hidden_size": 128, "num_attention_heads": 2, "max_position_embeddings": 16384}
+
+# A toy of each family, with the published sizes of its heads, by which the libraries choose their kernels. Every token
+# goes to all experts, so that rounding changes no route.
+_EXPERTS = dict(num_experts_per_tok=4, moe_intermediate_size=128)
+_SHARED_EXPERTS = dict(n_routed_experts=4, n_group=1, topk_group=1, **_EXPERTS)
+_LATENT = dict(num_key_value_heads=4, q_lora_rank=128, **_SHARED_EXPERTS)
+_WINDOWS = dict(layer_types=["sliding_attention", "full_attention"], sliding_window=32)
+_DELTA_NETS = dict(head_dim=256, full_attention_interval=2, linear_num_key_heads=2, linear_num_value_heads=8)
+_MAMBA = dict(mamba_num_heads=8, mamba_head_dim=64, n_groups=2, moe_shared_expert_intermediate_size=128)
+OF_FAMILIES: dict[str, dict[str, Any]] = {
+    "mistral": dict(head_dim=128, sliding_window=None),
+    "qwen3_moe": dict(head_dim=128, num_experts=4, **_EXPERTS),
+    "glm4_moe": dict(head_dim=128, **_SHARED_EXPERTS),
+    "glm4_moe_lite": _LATENT,
+    "deepseek_v3": dict(first_k_dense_replace=1, **_LATENT),
+    "gpt_oss": dict(head_dim=64, num_local_experts=4, **_WINDOWS),
+    "gemma3_text": _WINDOWS,
+    "gemma4_text": dict(hidden_size_per_layer_input=0, **_WINDOWS),
+    "qwen3_5_text": _DELTA_NETS,
+    "qwen3_5_moe_text": dict(num_experts=4, shared_expert_intermediate_size=128, **_EXPERTS, **_DELTA_NETS),
+    "nemotron_h": dict(hybrid_override_pattern="ME*", head_dim=128, **_MAMBA, **_SHARED_EXPERTS),
+}
+FAMILY_TOYS = {f"toy, {family}": family for family in FAMILIES}
+SIZES |= {size: SIZES["toy"] | OF_FAMILIES.get(family, {}) for size, family in FAMILY_TOYS.items()}
+del SIZES["toy, nemotron_h"]["num_hidden_layers"], SIZES["toy, qwen3_5_moe_text"]["intermediate_size"]
 
 
 def random_model(size: str, folder: Path) -> Path:
-    """A Hugging Face folder with random weights, made once: Qwen2, Qwen3-MoE, Qwen3.5, or Llama for the tied toy."""
+    """A Hugging Face folder with random weights, made once. Its family is Qwen2 or Qwen3-MoE, unless `size` says."""
     from safetensors.torch import save_file
     from transformers import AutoConfig
 
@@ -73,10 +99,9 @@ def random_model(size: str, folder: Path) -> Path:
     if (folder / "model.safetensors").exists():
         return folder
     usual = "qwen3_moe" if "num_experts" in SIZES[size] else "qwen2"
-    family = {"toy, tied": "llama", "toy, delta nets": "qwen3_5_text"}.get(size, usual)
-    made = AutoConfig.for_model(
-        family, **SIZES[size], max_position_embeddings=4096, bos_token_id=None, eos_token_id=1, pad_token_id=0
-    )
+    family = (FAMILY_TOYS | {"toy, tied": "llama", "toy, delta nets": "qwen3_5_text"}).get(size, usual)
+    keys = {"max_position_embeddings": 4096} | SIZES[size]
+    made = AutoConfig.for_model(family, **keys, bos_token_id=None, eos_token_id=1, pad_token_id=0)
     made.architectures = [FAMILIES[family].architecture]
     made.save_pretrained(folder)
     for file in TOKENIZER.glob("tokenizer*"):
@@ -88,13 +113,21 @@ def random_model(size: str, folder: Path) -> Path:
     def tensor(name: str) -> torch.Tensor:
         noise = torch.randn(hf_shape(name, arch), generator=generator, device=device)
         scale = 0.05 if is_toy else 0.02
-        return (1 + 0.1 * noise if "norm" in name else scale * noise).bfloat16().cpu()
+        is_factor = "norm" in name or name.endswith("layer_scalar")
+        return (1 + 0.1 * noise if is_factor else scale * noise).bfloat16().cpu()
 
     tensors = {name: tensor(name) for name in sorted(hf_names(arch))}
     if size == "toy, experts":
         _route_by_token(tensors, made.num_experts, made.num_experts_per_tok)
-    if size == "toy, delta nets":
+    if family.startswith("qwen3_5"):
         _remember_long(tensors)
+    if family == "gemma3_text":  # its norms' weights are offsets from 1
+        tensors |= {name: tensor - 1 for name, tensor in tensors.items() if "norm" in name}
+    if family == "gemma4_text":  # only these weights scale its attention's scores
+        tensors |= {name: tensor / 16 for name, tensor in tensors.items() if name.endswith("q_norm.weight")}
+    if size == "toy, long":
+        _attend_sharply(tensors)
+    tensors = {FAMILIES[family].stored_name(name): tensor for name, tensor in to_store(tensors.items(), arch)}
     save_file(tensors, folder / "model.partial", metadata={"format": "pt"})
     (folder / "model.partial").rename(folder / "model.safetensors")  # never half written, even if a part is stopped
     return folder
@@ -127,6 +160,13 @@ def _remember_long(tensors: dict[str, torch.Tensor]) -> None:
             tensor *= 10
         elif "norm" in name and "linear_attn" not in name:  # these are offsets from 1
             tensor -= 1
+
+
+def _attend_sharply(tensors: dict[str, torch.Tensor]) -> None:
+    """Let a token attend to few others: the mean of thousands of values would hide wrong positions."""
+    for name, tensor in tensors.items():
+        if name.endswith(("q_proj.weight", "k_proj.weight")):
+            tensor *= 4
 
 
 def make_config(folder: Path, precision: str, prompt: int, response: int, **sections: dict[str, Any]) -> Any:
