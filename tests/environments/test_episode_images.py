@@ -267,14 +267,14 @@ def test_reset_gets_the_rows_pixels_and_may_return_an_image(here):
 
 
 @pytest.mark.full
-def test_an_mcp_servers_images_are_seen_or_the_user_is_told(here):
+def test_an_mcp_servers_images_are_seen_or_the_user_is_told(here, capsys):
     environment = {"mcp_servers": {"eyes": {"command": sys.executable, "args": ["eyes.py"]}}}
     policy, rows = in_turns(call("shot", {}), answer("1")), [{"question": "1?"}] * 2
     played = Played(here, environment, policy, rows)
     assert results_of(played.responses[0]) == ["Here.\n<image>"] and numbers(played.responses[0].images) == [1]
     played = Played(here, environment, policy, rows, images=False)
     assert results_of(played.responses[0]) == ["Here.\n[image]"] and played.responses[0].images is None
-    assert len(played.said) == 1 and "set data.images=true" in played.said[0]
+    assert capsys.readouterr().err.count("set data.images=true") == 1
 
 
 @pytest.mark.full

@@ -53,7 +53,8 @@ def test_a_run_of_the_python_api_and_its_resume_finish(log, tmp_path, monkeypatc
         status = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, stdout=output, stderr=output).returncode
     if log == "train.log":
         said = (tmp_path / log).read_text()
-        assert said.count("is left alone") == 2 and "retrying" not in said and not status, said
+        assert said.count("is left alone") == 4, "once for each of two checkpoints in each run"
+        assert "retrying" not in said and not status, said
     kept = sorted(int(file.parent.name[-1]) for file in tmp_path.glob("run/checkpoints/*/metadata.json"))
     assert (status, kept) == (0, [1, 2, 5, 6, 7])
 
