@@ -125,11 +125,11 @@ def test_async_calls_overlap_up_to_the_limit():
         assert {verdict.score for verdict in grade(pool, *map(str, range(150)))} == {50}
 
 
-def test_an_async_function_keeps_its_connection():
-    said = []
-    with RewardPool(reward="mine:kept_connection", say=said.append) as pool:
-        assert [grade(pool, str(i))[0].score for i in range(4)] == [1] * 4 and not said
-        assert [verdict.score for verdict in grade(pool, "a", "b", "c")] == [1] * 3 and len(said) == 1
+def test_an_async_function_keeps_its_connection(capsys):
+    with RewardPool(reward="mine:kept_connection") as pool:
+        assert [grade(pool, str(i))[0].score for i in range(4)] == [1] * 4 and not capsys.readouterr().err
+        assert [verdict.score for verdict in grade(pool, "a", "b", "c")] == [1] * 3
+    assert capsys.readouterr().err.count("returns one score for a whole group") == 1
 
 
 def test_a_call_that_hangs_is_a_timeout_but_one_that_queues_is_not():
