@@ -46,7 +46,6 @@ from megarl.runtime.memory import GIB, limit_kernel_caches, memory_of_ranks
 from megarl.runtime.terminal import printable, warn_once
 from megarl.types import Metrics, Rollout, UserError
 
-_PAUSES = (Reason.NONE, Reason.FILE, Reason.CTRL_C)  # the user wants no further attempt for now
 _FAR_SECONDS = 4 * 3600  # until a checkpoint
 QUICK_WRITE_SECONDS = 3.0  # the step after a checkpoint waits for its write until that is so old
 
@@ -140,7 +139,7 @@ class Job:
             self.stop.exit(self.done)
 
     def _record_end(self, error: BaseException | None) -> None:
-        cause, is_pause = self.stop.cause, error is None and self.stop.reason in _PAUSES
+        cause, is_pause = self.stop.cause, error is None and self.stop.is_pause
         if isinstance(error, KeyboardInterrupt):
             cause, is_pause = "interrupted", True
         elif error and is_loss_of_a_rank(error):

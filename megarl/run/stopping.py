@@ -127,6 +127,11 @@ class Stop:
         return f"{cause} after step {done}{', which is saved' * bool(done)}; continue with --resume"
 
     @property
+    def is_pause(self) -> bool:
+        """Whether the user wants no further attempt for now."""
+        return self.reason <= Reason.FILE or self.reason is Reason.CTRL_C
+
+    @property
     def cause(self) -> str:
         """Why a run that hasn't failed has ended."""
         stopped = ("by a STOP file", "before the time limit", "by SIGTERM", f"because {self._outage}", "by Ctrl-C")
