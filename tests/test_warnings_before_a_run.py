@@ -18,7 +18,7 @@ TEMPLATE = "{% for m in messages %};{{ m.content }}END{% endfor %}{% if add_gene
 def warnings_of(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, numbers in {"train": range(8), "near": range(6, 10), "far": range(20, 24)}.items():
-        rows = [{"question": f"{n}+1=", "answer": str(n + 1), "passage": "1" * len(name)} for n in numbers]
+        rows = [{"question": f"{n}+1=", "answer": str(n + 1), "offset": "1" * len(name)} for n in numbers]
         (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
     def warnings_of(*overrides, data="data: {train: train.jsonl}"):
@@ -38,7 +38,7 @@ def warnings_of(tmp_path, monkeypatch):
 def test_evaluation_problems_that_are_trained_on_are_counted(warnings_of):
     assert "2 of the 4 evaluation problems are also trained on" in warnings_of("data.eval=near.jsonl")
     assert not warnings_of("data.eval=far.jsonl")
-    assert not warnings_of("data.eval=near.jsonl", "data.prompt_template={row.passage}+{problem}")
+    assert not warnings_of("data.eval=near.jsonl", "data.prompt_template={row.offset}+{problem}")
 
 
 def test_fp32_on_gpus_must_be_chosen(warnings_of, monkeypatch):
