@@ -103,6 +103,12 @@ RESTORED = {
         "Sequences": "megarl.data.batches.samples",
     },
     "megarl.cli": dict.fromkeys(("EXAMPLES", "ON_RANKS", "TOOLS"), ADAPTERS),
+    "megarl.commands.doctor": dict.fromkeys(
+        ("ADAPTERS", "DRIVER", "INSTALLATION", "KERNEL_SECONDS", "KERNEL_TRIAL", "PARTS", "RDMA_GUIDE")
+        + ("between_nodes", "collectives", "cudnn_folders", "engine", "engine_kernels", "gpus", "layers")
+        + ("optimizer", "token_losses"),
+        "megarl.commands.doctor_parts",
+    ),
     "megarl.config.load": {"apply_override": ADAPTERS},
     "megarl.config.rollout": {"RolloutConfig.truncates_alone": ALIASES},
     "megarl.config.sections": dict.fromkeys(("EvalSet", "eval_sets"), "megarl.config.evaluation_sets"),
@@ -147,6 +153,7 @@ RESTORED = {
     "megarl.ops.logprob": {"VocabularySlice": "megarl.ops.linear", "logprob_and_entropy": "megarl._compat.logprob"},
     "megarl.planner.memory": {"of_fullest_stage": ADAPTERS},
     "megarl.planner.search": dict.fromkeys(("COPIED", "HOST"), ADAPTERS)
+    | dict.fromkeys(("MOST_GPUS", "SHOWN", "SYNCS_PLANNED", "plan"), "megarl.commands.plan")
     | dict.fromkeys(("ALL_REDUCE", "EXPERT", "MATH", "MEMORY", "NETWORK"), "megarl.planner.step_time"),
     "megarl.preflight": {"CHANGEABLE": "megarl.run.resume"}
     | dict.fromkeys(("check_own_gpus", "idle_gpus"), "megarl.preflight.machine"),

@@ -26,7 +26,7 @@ from megarl.models.family import Architecture, architecture, read_hf_config
 from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
 from megarl.models.wrappers import wrapper_of
 from megarl.planner.flops import GPUS, Gpu, gpu_named
-from megarl.planner.search import _ranked, layouts
+from megarl.planner.search import layouts, ranked
 from megarl.rewards.extraction import is_solution
 from megarl.runtime.machine import unusable_gpus, usable_gpus
 from megarl.runtime.terminal import warn
@@ -198,7 +198,7 @@ def _gpu(is_here: bool) -> tuple[str, Gpu]:
 
 def _planned(text: str, config: Config, arch: Architecture, gpus: int, name: str, gpu: Gpu) -> str:
     """Return the config's text with the planner's first layout. Raises UserError if none fits."""
-    fitting = _ranked([layout for layout in layouts(config, arch, gpus, gpu) if layout.refusal is None])
+    fitting = ranked([layout for layout in layouts(config, arch, gpus, gpu) if layout.refusal is None])
     if not fitting:
         raise UserError(f"{config.model.path} doesn't fit {gpus} x {name}; plan for more GPUs with --gpus")
     lines = {

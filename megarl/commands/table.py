@@ -79,7 +79,7 @@ def _eval(options: argparse.Namespace) -> None:
 def _plan(options: argparse.Namespace) -> None:
     config = load_config(options.config, options.overrides)
     load_libraries("plan", "searching the layouts")
-    from megarl.planner.search import plan
+    from megarl.commands.plan import plan
     from megarl.run.models import with_models
 
     is_as_shipped = built_in_name(options.config) and not options.overrides and is_hub_id(config.model.path)

@@ -176,8 +176,7 @@ def with_call_convention(values: dict[str, Any], begun: dict[str, Any]) -> dict[
 
 def _with_probabilities_of(run: Path, values: dict[str, Any]) -> dict[str, Any]:
     """Return the values with probabilities for the reward models that gave them to a run or an evaluation."""
-    results = (run / name for name in ("metrics.jsonl", "problems.jsonl", "rollouts"))
-    if judges_of(values) and any(refresh(path).is_dir() or path.exists() and path.stat().st_size for path in results):
+    if judges_of(values) and _has_results(run):
         values, begun = deepcopy(values), judges_of(_read_config(config_file(run)))
         for task, judge in judges_of(values).items():
             if begun.get(task, {}).get("probabilities"):

@@ -1,41 +1,29 @@
-"""megarl plan: which layouts of a training run fit the given GPUs, and how long a step takes, by arithmetic alone.
+"""Search the layouts of a training run for those that fit the given GPUs, and time their steps by arithmetic alone.
 
 Memory comes from megarl/planner/memory.py and host_memory.py, times from megarl/planner/step_time.py.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
-import json
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
-from rich.table import Table
 
 from megarl.config import Config
 from megarl.config.attention import Kernels, missing_kernel
 from megarl.config.checkpoint_format import PER_RANK
 from megarl.config.contradictions import contradictions
-from megarl.config.learner import LoraConfig
-from megarl.config.sharing import uncounted_branches
 from megarl.models.decode_context import decode_context_size
 from megarl.models.family import Architecture
-from megarl.models.storage.quantization import refuse_quantized
-from megarl.planner.activations import may_share
 from megarl.planner.disk import disk_gib
-from megarl.planner.drafts import USUAL_DRAFTS
-from megarl.planner.engine_advice import engine_advice
-from megarl.planner.flops import GPUS, Gpu
-from megarl.planner.host_memory import describe, host_gib
+from megarl.planner.flops import Gpu
+from megarl.planner.host_memory import host_gib
 from megarl.planner.ledger import of_sync
 from megarl.planner.memory import (
     ENGINE_GIB,
@@ -52,20 +40,15 @@ from megarl.planner.memory import (
     parameters,
     planned_architecture,
 )
-from megarl.planner.step_time import RANGE, Lengths, compute_seconds, sampled_responses
+from megarl.planner.step_time import RANGE, Lengths, compute_seconds
 from megarl.planner.step_time import read_of as read_of
 from megarl.planner.step_time import step_seconds as step_seconds
-from megarl.planner.sync_time import sync_seconds
 from megarl.runtime.memory import GIB
-from megarl.runtime.terminal import note
 from megarl.types import UserError
 
 CACHED_SEQUENCES = 4  # least sequences of full length that an engine's KV cache must hold
 PIECE = 4096  # least tokens of the longest sequence for each context-parallel rank
 _AS_FAST = 1.01  # within this factor, the layout that offloads less and has no decode context parallelism wins
-SHOWN = 5
-SYNCS_PLANNED = 128  # GPUs up to which every shown layout's weight sync is planned whole
-MOST_GPUS = 4096  # up to which an error says how many would fit
 RECOMPUTED = {"none": [], "selective": ["recompute MLPs"], "full": ["recompute"]}  # in a layout's name
 
 
@@ -130,106 +113,7 @@ class Layout:
         return found | {f"rollout.{name}": getattr(rollout, name) for name in names}
 
 
-def plan(options: argparse.Namespace, config: Config) -> None:
-    """Print the fastest layouts that fit. Raises UserError, saying why, if none does."""
-    if options.gpu not in GPUS or options.gpus < 1:
-        raise UserError(f"--gpus {options.gpus} --gpu {options.gpu}: expected one or more of {', '.join(GPUS)}")
-    if config.rollout.placement != "colocated":
-        raise UserError("megarl plan only covers colocated engines; use rollout.placement=colocated")
-    gpu, arch = GPUS[options.gpu], planned_architecture(config.model.path)
-    for key in ("path", "reference"):
-        try:
-            if folder := getattr(config.model, key):
-                refuse_quantized(Path(folder))
-        except UserError as error:
-            note(f"planning for unquantized weights: {error}".replace("model.path=", f"model.{key}="), f"model.{key}")
-    lengths = _lengths(options, config)
-    found = list(layouts(config, arch, options.gpus, gpu, lengths))
-    best: dict[str, Layout] = {}  # by name; the first layout of each name has the best engines
-    for one in _ranked([layout for layout in found if layout.refusal is None]):
-        best.setdefault(one.name, one)
-    fitting = list(best.values())
-    if not found:  # a setting may rule out every layout, and more GPUs wouldn't help
-        arch.check_training(config)
-    if not fitting:
-        closest = min(found, key=_shortfall, default=None)
-        why = closest.refusal if closest else "no parallel layout uses this number of GPUs"
-        advice = _advice(config, arch, options.gpus, gpu)
-        raise UserError(f"{config.model.path} doesn't fit {options.gpus} {options.gpu}: {why}; {advice}")
-    fitting[:SHOWN] = _with_syncs(fitting[:SHOWN], arch, options.gpus, gpu)
-    if options.json:
-        shown = [
-            {"settings": one.settings, "gib": asdict(one.memory), "host_gib": one.host(arch), "seconds": one.seconds}
-            | {"disk_gib": one.disk(arch, lengths), "step_seconds": one.step, "step_seconds_range": one.step_range}
-            for one in fitting[:SHOWN]
-        ]
-        print(json.dumps(shown, indent=2))
-        return
-    console = Console(highlight=False)
-    console.print(_table(fitting[:SHOWN], f"{len(fitting)} of {len(found)} layouts fit {options.gpus} {options.gpu}"))
-    console.print("The first of them:\n")
-    console.print(" ".join(f"{name}={value}" for name, value in fitting[0].settings.items()), soft_wrap=True)
-    responses = round(sampled_responses(config, lengths))
-    of = fitting[0].memory
-    console.print(
-        f"\nIt also takes about {of.nccl:.0f} GiB of a GPU for NCCL, of a node's memory "
-        f"{describe(fitting[0].host(arch))}, and of the disk {describe(fitting[0].disk(arch, lengths))}."
-        f"\n\nTimes assume {responses:,} responses per step of "
-        f"{int(lengths.response):,} tokens on average. They are calibrated on NeMo-RL's published runs on H100s, not "
-        "measured with megarl (docs/scaling.md)."
-    )
-    alike = (one for one in found if one.refusal is None and one.name == fitting[0].name)
-    by_size = {one.config.rollout.tensor_parallel_size: one.seconds["generation"] for one in alike}
-    console.print("\n" + " ".join(engine_advice(fitting[0].config, arch, of, gpu, lengths, by_size)))
-    for line in () if may_share(fitting[0].config, arch, gpu.own_layers) else uncounted_branches(config):
-        console.print(f"\n{line}")
-
-
-def _lengths(options: argparse.Namespace, config: Config) -> Lengths:
-    """Return the mean lengths that the flags give, or else the assumed ones. Raises UserError."""
-    given = {name: getattr(options, f"{name}_tokens", None) for name in ("prompt", "response", "tool")}
-    lengths = replace(Lengths.assumed(config), **{name: count for name, count in given.items() if count is not None})
-    limits = config.data.max_prompt_tokens, config.rollout.max_response_tokens, int(lengths.response)
-    for (name, count), least, most in zip(given.items(), (1, 1, 0), limits, strict=True):
-        if count is not None and not least <= count <= most:
-            raise UserError(f"--{name}-tokens {count}: expected a mean from {least} to {most}")
-    acceptance, drafts = getattr(options, "acceptance", None), config.rollout.speculative_tokens or USUAL_DRAFTS
-    if acceptance is not None and not 1 <= acceptance <= 1 + drafts:
-        raise UserError(
-            f"--acceptance {acceptance:g}: expected from 1 to {1 + drafts} tokens per step, for {drafts} drafts"
-        )
-    return replace(lengths, acceptance=acceptance)
-
-
-def _with_syncs(shown: list[Layout], arch: Architecture, gpus: int, gpu: Gpu) -> list[Layout]:
-    """Add the time of the weight sync. On many GPUs its plans would take minutes, so that for one engine of the first
-    layout stands for all: engines receive at the same time, mostly from different ranks."""
-    if gpus <= SYNCS_PLANNED:
-        syncs = [sync_seconds(one.config, arch, gpus, gpu) for one in shown]
-    else:
-        syncs = [sync_seconds(_changed(shown[0].config, rollout={"engines": 1}), arch, gpus, gpu)] * len(shown)
-    return [replace(one, seconds=one.seconds | {"weights": sync}) for one, sync in zip(shown, syncs, strict=True)]
-
-
-def _shortfall(layout: Layout) -> tuple[float, float]:
-    return layout.memory.learner + layout.memory.activations, layout.memory.engine_weights
-
-
-def _advice(config: Config, arch: Architecture, gpus: int, gpu: Gpu) -> str:
-    """Return the changes with which some layout fits."""
-
-    def fits(config: Config, gpus: int) -> bool:
-        return any(layout.refusal is None for layout in layouts(config, arch, gpus, gpu))
-
-    counts = (2**i for i in range(gpus.bit_length(), MOST_GPUS.bit_length()))
-    enough = next((count for count in counts if fits(config, count)), None)
-    ways = [f"more GPUs ({enough} fit)"] if enough else []
-    if not config.learner.lora and fits(_changed(config, learner={"lora": LoraConfig()}), gpus):
-        ways.append(f"learner.lora.rank={LoraConfig().rank} optim.lr=1e-5")
-    return f"use {', or '.join(ways)}" if ways else "more GPUs don't help; use larger GPUs, or shorter sequences"
-
-
-def _ranked(found: list[Layout]) -> list[Layout]:
+def ranked(found: list[Layout]) -> list[Layout]:
     """Sort layouts, the fastest first; among those within a twentieth of its time, the simplest first."""
 
     def simplicity(layout: Layout) -> tuple[float, ...]:
@@ -239,13 +123,13 @@ def _ranked(found: list[Layout]) -> list[Layout]:
         per_engine = layout.config.rollout.tensor_parallel_size
         return learner.optimizer_cpu_offload, parts, learner.tensor_model_parallel_size, per_engine, layout.step
 
-    ranked = []
+    ordered = []
     rest = sorted(found, key=lambda layout: layout.step)
     while rest:
         near = [layout for layout in rest if layout.step <= 1.05 * rest[0].step]
-        ranked += sorted(near, key=simplicity)
+        ordered += sorted(near, key=simplicity)
         rest = rest[len(near) :]
-    return ranked
+    return ordered
 
 
 def layouts(
@@ -291,7 +175,7 @@ def layouts(
             yield from _with_engines(changed, arch, gpus, gpu, lengths)
 
 
-def _changed(config: Config, **sections: dict[str, Any]) -> Config:
+def with_settings(config: Config, **sections: dict[str, Any]) -> Config:
     return config.model_copy(update={n: getattr(config, n).model_copy(update=values) for n, values in sections.items()})
 
 
@@ -305,7 +189,7 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengt
     usable, needs_cpu_adam = gpu.gib * (1 - RESERVE), False
     for size in _engine_sizes(arch, config.rollout.expert_parallel, gpus, gpu.gib / width):
         engines = {"tensor_parallel_size": size, "engines": gpus // size, "nodes_per_engine": -(-size // NODE)}
-        layout = _fastest_sharing(_changed(config, rollout=engines), arch, gpus, gpu, lengths)
+        layout = _fastest_sharing(with_settings(config, rollout=engines), arch, gpus, gpu, lengths)
         of, updating = layout.memory, of_update(layout.config, layout.memory)
         needs_cpu_adam |= updating - of.moments <= usable < updating
         is_heavy = of.engine_weights > gpu.gib / 2
@@ -316,7 +200,9 @@ def _with_engines(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengt
         if size >= NODE and not crowded:
             break
     if needs_cpu_adam and config.model.precision != "fp32" and not config.learner.lora:
-        yield from _with_engines(_changed(config, learner={"optimizer_cpu_offload": True}), arch, gpus, gpu, lengths)
+        yield from _with_engines(
+            with_settings(config, learner={"optimizer_cpu_offload": True}), arch, gpus, gpu, lengths
+        )
 
 
 def _fastest_sharing(config: Config, arch: Architecture, gpus: int, gpu: Gpu, lengths: Lengths | None) -> Layout:
@@ -329,12 +215,12 @@ def _fastest_sharing(config: Config, arch: Architecture, gpus: int, gpu: Gpu, le
         idle = replace(budget(sharded, arch, gpus, gpus, gpu.gib, gpu.own_layers), engine=0.0)
         is_hopeless = config.engines_sleep and of_update(sharded, idle) > gpu.gib * (1 - RESERVE)
         for offload in ["all"] if is_hopeless else KEPT if config.engines_sleep else ["none"]:
-            spread = _changed(sharded, learner={"offload": offload})
+            spread = with_settings(sharded, learner={"offload": offload})
             room = gpu.gib - SPARE_GIB - of_rollout(spread, idle)
             if not config.engines_sleep:
                 room = gpu.gib * (1 - RESERVE) - of_update(spread, idle)
             share = math.floor(min(room / gpu.gib, 0.9) * 20) / 20
-            spread = _changed(spread, rollout={"gpu_memory_utilization": max(share, 0.05)})
+            spread = with_settings(spread, rollout={"gpu_memory_utilization": max(share, 0.05)})
             of = replace(idle, engine=spread.engine_share * gpu.gib)
             tried.append((spread, of, refusal_of(spread, of)))
         if is_hopeless:  # neither setting changes an update
@@ -349,8 +235,8 @@ def _with_decode_contexts(config: Config, arch: Architecture) -> list[Config]:
     """Return the config with each size of decode context parallelism to try: the user's, or else none and the most."""
     key, given = "decode_context_parallel_size", config.rollout.decode_context_parallel_size
     if key in config.rollout.model_fields_set:  # a number may not fit engines of this size
-        return [config if given == "auto" else _changed(config, rollout={key: decode_context_size(config, arch)})]
-    largest = _changed(config, rollout={key: "auto"})
+        return [config if given == "auto" else with_settings(config, rollout={key: decode_context_size(config, arch)})]
+    largest = with_settings(config, rollout={key: "auto"})
     return [config, largest] if decode_context_size(largest, arch) > 1 else [config]
 
 
@@ -386,21 +272,3 @@ def refusal_of(config: Config, of: Budget) -> str | None:
     if (syncing := of_sync(config, of)) > of.total - SPARE_GIB:
         return f"a weight sync takes {syncing:.0f} GiB of a GPU's {of.total:.0f}"
     return None
-
-
-def _table(best: list[Layout], title: str) -> Table:
-    """Build the table, at most 80 columns wide."""
-    table = Table(title=f"{title}; times in seconds", title_justify="left", box=SIMPLE_HEAD, padding=0)
-    table.add_column("layout")
-    for column in ("engines", "GiB", "step", "generate", "score", "update"):
-        table.add_column(column, justify="right", no_wrap=True)
-    for layout in best:
-        rollout, of = layout.config.rollout, layout.memory
-        table.add_row(
-            layout.name,
-            f"{rollout.engines}x{rollout.tensor_parallel_size}",
-            f"{of.learner + of.activations:.0f}",
-            "-".join(f"{seconds:.0f}" for seconds in layout.step_range),
-            *(f"{seconds:,.0f}" for seconds in list(layout.seconds.values())[:3]),
-        )
-    return table

@@ -3,7 +3,7 @@
 import emulated_gpu
 import pytest
 
-from megarl.commands import doctor
+from megarl.commands import doctor_parts
 from megarl.run.health import fault_of_node
 
 pytestmark = [pytest.mark.processes, pytest.mark.full]
@@ -20,6 +20,6 @@ def test_a_node_is_healthy_while_it_has_all_its_gpus(emulated, tmp_path, monkeyp
 def test_the_doctor_launches_a_kernel(emulated, tmp_path, monkeypatch):
     for name, value in emulated_gpu.node(1, tmp_path).items():
         monkeypatch.setenv(name, value)
-    assert doctor.token_losses().severity == "ok"
-    monkeypatch.setattr(doctor, "KERNEL_TRIAL", "raise RuntimeError('Failed to find C compiler')")
-    assert "Failed to find C compiler" in doctor.token_losses().message
+    assert doctor_parts.token_losses().severity == "ok"
+    monkeypatch.setattr(doctor_parts, "KERNEL_TRIAL", "raise RuntimeError('Failed to find C compiler')")
+    assert "Failed to find C compiler" in doctor_parts.token_losses().message

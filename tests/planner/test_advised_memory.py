@@ -9,11 +9,12 @@ import torch
 from advised import alternatives, followed
 from published_models import MODELS
 
+from megarl.commands.plan import plan
 from megarl.config import load_config
 from megarl.planner.engine_advice import engine_advice
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget, planned_architecture
-from megarl.planner.search import layouts, plan
+from megarl.planner.search import layouts
 from megarl.planner.step_time import Lengths
 from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.runtime.memory import GIB

@@ -8,12 +8,12 @@ import pytest
 from listed_models import LISTED
 from sync_table import H100, shipped
 
+from megarl.commands.plan import plan
 from megarl.config import load_config
 from megarl.planner.disk import disk_gib, journal_bytes
 from megarl.planner.engine_rates import engine_rates
 from megarl.planner.host_memory import host_gib
 from megarl.planner.memory import check_budget
-from megarl.planner.search import plan
 from megarl.planner.step_time import Lengths, compute_seconds
 
 GIB, REPLAY = 2**30, "rollout.routing_replay=true"

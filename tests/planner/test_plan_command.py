@@ -10,11 +10,12 @@ from listed_models import LISTED
 from published_models import MODELS
 
 from megarl.cli import main
+from megarl.commands.plan import plan
 from megarl.config import load_config
 from megarl.models.family import architecture, read_hf_config
 from megarl.planner.flops import GPUS
 from megarl.planner.memory import budget, check_budget, planned_architecture
-from megarl.planner.search import layouts, plan
+from megarl.planner.search import layouts
 from megarl.planner.sync_time import sync_seconds
 from megarl.types import UserError
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from megarl.commands import doctor
+from megarl.commands import doctor_parts
 from megarl.runtime.distributed import rdma
 from megarl.runtime.processes import python_path
 
@@ -33,25 +33,25 @@ def node(monkeypatch, tmp_path):
             (tmp_path / name / "ports/1/state").write_text(state + "\n")
             (tmp_path / name / "device").mkdir()
             (tmp_path / name / "device/driver").symlink_to(f"/sys/bus/pci/drivers/{driver}")
-        monkeypatch.setattr(doctor, "verbs_devices", lambda: list(adapters))
+        monkeypatch.setattr(doctor_parts, "verbs_devices", lambda: list(adapters))
 
     for name in ("NCCL_NET", "NCCL_IB_DISABLE", "NCCL_IB_HCA"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("NCCL_NET_PLUGIN", "none")
-    monkeypatch.setattr(doctor, "ADAPTERS", tmp_path)
-    monkeypatch.setattr(doctor, "pinnable_bytes", lambda: math.inf)
+    monkeypatch.setattr(doctor_parts, "ADAPTERS", tmp_path)
+    monkeypatch.setattr(doctor_parts, "pinnable_bytes", lambda: math.inf)
     return make
 
 
 def why_tcp():
-    finding = doctor.between_nodes()
+    finding = doctor_parts.between_nodes()
     assert finding.severity == "warning" and finding.message.startswith("NCCL would use TCP") and finding.fix
     return finding.message.partition(": ")[2]
 
 
 def test_active_adapters_are_named(node):
     node({"mlx5_0": "4: ACTIVE", "mlx5_1": "1: DOWN", "mlx5_2": "4: ACTIVE"})
-    assert doctor.between_nodes() == doctor.Finding("RDMA on mlx5_0, mlx5_2")
+    assert doctor_parts.between_nodes() == doctor_parts.Finding("RDMA on mlx5_0, mlx5_2")
 
 
 def test_without_an_adapter_or_an_active_port_it_is_tcp(node):
@@ -69,9 +69,9 @@ def test_a_variable_that_turns_rdma_off_is_named(node, monkeypatch, name, value)
 
 def test_a_container_without_the_library_or_the_devices_uses_tcp(node, monkeypatch):
     node({"mlx5_0": "4: ACTIVE"})
-    monkeypatch.setattr(doctor, "verbs_devices", lambda: rdma.ctypes.CDLL("libibverbs-absent.so.1"))
+    monkeypatch.setattr(doctor_parts, "verbs_devices", lambda: rdma.ctypes.CDLL("libibverbs-absent.so.1"))
     assert why_tcp() == "libibverbs.so.1 is missing"
-    monkeypatch.setattr(doctor, "verbs_devices", list)
+    monkeypatch.setattr(doctor_parts, "verbs_devices", list)
     assert why_tcp() == "libibverbs can open no adapter"
 
 
@@ -79,13 +79,13 @@ def test_efa_needs_its_plugin(node, monkeypatch):
     node({"rdmap1": "4: ACTIVE"}, driver="efa")
     assert why_tcp() == "EFA needs an NCCL plugin"
     monkeypatch.setenv("NCCL_NET_PLUGIN", "absent,libm.so.6")  # any library that loads
-    assert doctor.between_nodes() == doctor.Finding("RDMA on rdmap1, with NCCL's plugin libm.so.6")
+    assert doctor_parts.between_nodes() == doctor_parts.Finding("RDMA on rdmap1, with NCCL's plugin libm.so.6")
 
 
 def test_too_little_pinned_memory_is_a_warning(node, monkeypatch):
     node({"mlx5_0": "4: ACTIVE"})
-    monkeypatch.setattr(doctor, "pinnable_bytes", lambda: 8 * 2**20)
-    assert "only 8 MiB" in doctor.between_nodes().message and "memlock" in doctor.between_nodes().fix
+    monkeypatch.setattr(doctor_parts, "pinnable_bytes", lambda: 8 * 2**20)
+    assert "only 8 MiB" in doctor_parts.between_nodes().message and "memlock" in doctor_parts.between_nodes().fix
 
 
 @pytest.mark.parametrize(
