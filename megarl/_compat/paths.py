@@ -143,6 +143,7 @@ RESTORED = {
     }
     | dict.fromkeys(("Learner.at_rest", "Learner.lent_bytes"), ADAPTERS),
     "megarl.learner.model": dict.fromkeys(("can_share_prompts", "prefix_sharing"), ADAPTERS),
+    "megarl.models.families.qwen3_5": {"FP8_FEATURES": "megarl.models.fp8_shapes"},
     "megarl.models.family": {"rope_type": ADAPTERS, "rotary_inv_freq": ADAPTERS},
     "megarl.models.storage.hugging_face": {"ROWS": "megarl.models.storage.weight_files"},
     "megarl.monitoring.alarms": {"WATCHED": ADAPTERS},

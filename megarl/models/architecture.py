@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from torch import Tensor
 
 from megarl.models.dispatcher import flex_obstacle
+from megarl.models.fp8_shapes import check_fp8_shapes, fp8_matrices
 from megarl.models.keys import Experts, Family, check_rope, check_sizes
 from megarl.models.layouts import AttentionShape, Layout, QueryGroups, Shape, Weight
 from megarl.types import UserError
@@ -289,6 +290,12 @@ class Architecture:
             )
         if self.experts and (obstacle := flex_obstacle(config.learner, config.model.precision)):
             raise UserError(obstacle)
+        if config.model.precision == "fp8" and self.fits_transformer_engine:
+            check_fp8_shapes(self._fp8_matrices, self.num_layers, config.learner)
+
+    @cached_property
+    def _fp8_matrices(self) -> dict[Weight, list[int]]:
+        return fp8_matrices(self.layer_weights(layer, True) for layer in range(self.num_layers))
 
     def check_generation(self, config: Config, on_gpu: bool) -> None:
         """Raises UserError for options with which vLLM can't serve this model, on GPUs or on CPUs."""

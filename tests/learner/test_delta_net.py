@@ -87,7 +87,10 @@ def test_a_config_that_would_compute_something_else_is_refused(changes, words, t
     [
         ("learner.share_prompts=true", "can't share a prompt; use auto"),
         ("learner.context_parallel_size=4 learner.tensor_model_parallel_size=2", "4 linear-attention key heads"),
-        ("model.precision=fp8 learner.tensor_model_parallel_size=2", "linear attention has 776; lower that"),
+        (
+            "model.precision=fp8 learner.tensor_model_parallel_size=2",
+            "in_proj has 776; use learner.tensor_model_parallel_size=1",
+        ),
         ("learner.megatron.deterministic_mode=true", "doesn't support sequence packing"),
         ("model.precision=fp32", "vLLM runs this model's linear attention only in bf16"),
         ("rollout.quantization=fp8_per_block recipe.mismatch=token_tis", "not supported for this model"),

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from megarl.models.architecture import Architecture
-from megarl.models.families.qwen3_5 import FP8_FEATURES
 from megarl.models.keys import Experts, Family, check_sizes
 from megarl.models.layouts import AttentionShape, Layout, ModelDims, Weight
 from megarl.types import UserError
@@ -157,11 +156,6 @@ class NemotronH(Architecture):
             raise UserError(
                 f"learner.context_parallel_size={cp} x tensor_model_parallel_size={tp} does not divide this model's "
                 f"{self.mamba_num_heads} Mamba heads; lower one of them"
-            )
-        if config.model.precision == "fp8" and (features := sum(self.projected.values()) // tp) % FP8_FEATURES:
-            raise UserError(
-                f"model.precision=fp8 needs multiples of {FP8_FEATURES} features, but with learner."
-                f"tensor_model_parallel_size={tp} this model's Mamba layers have {features}; lower that, or use bf16"
             )
 
     def check_generation(self, config: Config, on_gpu: bool) -> None:

@@ -25,7 +25,6 @@ LINEAR_KEYS = (
     "linear_conv_kernel_dim",
 )
 CHUNK = 64  # tokens of a chunk in flash-linear-attention's kernels
-FP8_FEATURES = 16  # an FP8 GEMM's sizes are multiples of it
 
 
 @dataclass(frozen=True)
@@ -136,11 +135,6 @@ class Qwen3_5(Architecture):
             raise UserError(
                 f"learner.context_parallel_size={cp} x tensor_model_parallel_size={tp} does not divide this model's "
                 f"{self.linear_num_key_heads} linear-attention key heads; lower one of them"
-            )
-        if config.model.precision == "fp8" and (features := sum(self.projected.values()) // tp) % FP8_FEATURES:
-            raise UserError(
-                f"model.precision=fp8 needs multiples of {FP8_FEATURES} features, but with learner."
-                f"tensor_model_parallel_size={tp} this model's linear attention has {features}; lower that, or use bf16"
             )
         if learner.megatron.get("deterministic_mode"):
             raise UserError(
