@@ -30,9 +30,13 @@ class Run:
     @property
     def is_reproducible(self):
         """On GPUs, timing decides the engines' batches: engines share a queue, tasks are sampled at once, and a resume
-        samples only the groups that were unfinished."""
+        samples only the groups that were unfinished. An FP8 scale per tensor also depends on the padding rows of a
+        CUDA graph, which hold the tokens of earlier batches."""
         is_concurrent = self.config.rollout.engines > 1 or len(self.config.tasks) > 1
-        return self.config.is_reproducible and not (self.on_gpus and (is_concurrent or self.resumed_mid_rollout))
+        varies_on_gpus = (
+            is_concurrent or self.resumed_mid_rollout or self.config.rollout.quantization == "fp8_per_tensor"
+        )
+        return self.config.is_reproducible and not (self.on_gpus and varies_on_gpus)
 
     @property
     def steps(self):

@@ -69,6 +69,10 @@ WITH_OWN_FUNCTIONS = [
     "recipe=resample,staleness=drain,environment=branching,kl=tracked,updates=mini_batches,data=in_order,seed=64",
     "tasks=several,reward=sum,interruption=SIGKILL_in_update,seed=1183",
 ]
+SAMPLE += [  # these seeds draw the advantages whose parameters are not those of the earlier releases
+    pytest.param(f"advantage=own,objective=by_position,seed={seed}", marks=pytest.mark.full, id=f"by position {seed}")
+    for seed in (0, 1)
+]
 SAMPLE += [
     pytest.param(f"{OWN},{levels}", marks=pytest.mark.full, id=f"own functions {i}")
     for i, levels in enumerate(WITH_OWN_FUNCTIONS)

@@ -100,14 +100,14 @@ def some_samples(responses, task_names, lengths):
     return [hashed(f"{given}", 5) > 1 for given in zip(responses, task_names, lengths.tolist(), strict=True)]
 
 
-def of_terms(terms, rows, rewards, truncated):
+def of_terms(*, terms, rows, rewards, truncated):
     scores = sum(values.nan_to_num() for values in terms.values())
     count = sum(~values.isnan() for values in terms.values())
     digits = [sum(int(c) for c in row.get("question") or row["problem"] if c.isdigit()) for row in rows]
     return scores / count.clamp(min=1) - rewards.new_tensor(digits) / 17 - 0.25 * truncated, {"digits": sum(digits)}
 
 
-def of_tokens(rewards, token_ids, rollout_logprobs, turn_rewards):
+def of_tokens(*, rewards, token_ids, rollout_logprobs, turn_rewards):
     given = zip(rewards - rewards.mean(), token_ids, rollout_logprobs, turn_rewards, strict=True)
     return [reward * (1 + ids % 3) + 0.02 * logprobs.cumsum(0) + turns for reward, ids, logprobs, turns in given]
 
