@@ -18,6 +18,7 @@ from megarl.data.batches.samples import SelectedSamples
 from megarl.monitoring.pass_at_k import pass_at_k
 from megarl.monitoring.reward_alarms import is_alarming
 from megarl.monitoring.scores import pass_rates, score_metrics, split_metrics
+from megarl.ops.rules import LOG_RATIO_LIMIT
 from megarl.recipes.clips import CLIP_BOUNDS, CLIP_RULES
 from megarl.recipes.recipe import Recipe
 from megarl.types import Metrics, RewardStatus, Rollout, Sample, SampleGroup
@@ -198,7 +199,7 @@ def _add_update(sums: Sums, recipe: Recipe, update: Update) -> None:
         log_ratio = torch.where(batch.mask > 0, update.logprobs - old, 0.0)
         if recipe.ratio.startswith("sequence"):
             log_ratio = sequence_mean(log_ratio, batch.mask, batch.sequence_of_token)
-        sums.add("ratio", log_ratio[response].exp())
+        sums.add("ratio", log_ratio[response].clamp(max=LOG_RATIO_LIMIT).exp())
         if set(CLIP_BOUNDS) & set(CLIP_RULES[recipe.clip].fields):  # a soft gate has no bound to count tokens beyond
             given = (update.logprobs, old, batch.advantages, batch.mask, batch.sequence_of_token)
             for name, clipped in zip(("low", "high"), clipped_tokens(recipe, *given), strict=True):

@@ -89,7 +89,7 @@ def advantage(rewards, prompts, correct, lengths):
 
 
 def objective(logprobs, log_ratio, advantages):
-    return advantages * log_ratio.exp().tanh() + 0.01 * logprobs
+    return advantages * log_ratio.clamp(max=20).exp().tanh() + 0.01 * logprobs
 
 
 def some_groups(row_ids, correct, step):
@@ -151,7 +151,9 @@ def of_scoring(*, rewards, logprobs, entropy, added, pool_pass_rate, state, ref_
 
 def of_marks(*, logprobs, old_logprobs, rollout_logprobs, advantages, added, off_policy, step, state):
     weight = 1 + 0.5 * added + off_policy * rollout_logprobs.exp() + step / 4 + state.get("tokens", 0) % 3
-    return weight * advantages * (logprobs - old_logprobs).exp().tanh(), {"tokens": state.get("tokens", 0)}
+    return weight * advantages * (logprobs - old_logprobs).clamp(max=20).exp().tanh(), {
+        "tokens": state.get("tokens", 0)
+    }
 
 
 def curriculum(run, state, step, row_ids, lengths, most=3):

@@ -220,6 +220,11 @@ def test_ratios_are_taken_against_the_old_policy_and_clip_only_on_the_side_that_
     assert metrics["ratio/clipped_high"] == pytest.approx(1 / 10)
 
 
+def test_a_ratio_that_would_overflow_is_capped_as_in_the_loss():
+    metrics = update_metrics(PPO, [update(minibatch([1.0], old_ratio=[1.0] * 3), [0.0, 0.0, 100.0])])
+    assert (metrics["ratio/mean"], metrics["ratio/max"]) == pytest.approx((math.exp(20) / 2, math.exp(20)))
+
+
 def test_without_old_logprobs_the_ratio_is_one_and_nothing_is_clipped():
     metrics = update_metrics(PPO, [update(minibatch([-1.0, 1.0]), PLAIN * 2)])
     assert (metrics["ratio/mean"], metrics["ratio/max"]) == (1, 1)
