@@ -221,7 +221,8 @@ def test_ratios_are_taken_against_the_old_policy_and_clip_only_on_the_side_that_
 
 
 def test_a_ratio_that_would_overflow_is_capped_as_in_the_loss():
-    metrics = update_metrics(PPO, [update(minibatch([1.0], old_ratio=[1.0] * 3), [0.0, 0.0, 100.0])])
+    batch = replace(minibatch([1.0]), old_logprobs=torch.tensor([0.0, 0.0, -100.0]))
+    metrics = update_metrics(PPO, [update(batch, PLAIN)])
     assert (metrics["ratio/mean"], metrics["ratio/max"]) == pytest.approx((math.exp(20) / 2, math.exp(20)))
 
 
