@@ -380,7 +380,7 @@ TARGETS = {
         ),
     ),
     "CustomOp._forward_method": vllm("model_executor.custom_op", uses=(("CustomOp.forward", "self._forward_method("),)),
-    # vLLM: LoRA, MoE on CPUs, images.
+    # vLLM: LoRA, MoE and Mamba on CPUs, images.
     "LoRAModelManager._registered_adapters": vllm(
         "lora.model_manager", uses=(("LoRAModelManager.activate_adapter", "self._registered_adapters["),)
     ),
@@ -404,6 +404,11 @@ TARGETS = {
         "backend",
         (("", "in backend_to_kernel_cls(backend) OR return backend_to_kernel_cls(backend)"),),
     ),
+    "MambaMixer2.conv_weights": vllm(
+        "model_executor.layers.mamba.mamba_mixer2",
+        uses=(("MambaMixer2.__init__", "conv_weights = self.conv1d.weight.view("),),
+    ),
+    "UnquantizedLinearMethod.process_weights_after_loading": vllm("model_executor.layers.linear", "self, layer"),
     "strip_covered_mm_data": vllm(
         "v1.core.sched.output", uses=(("NewRequestData.from_request", "strip_covered_mm_data(request.mm_features,"),)
     ),

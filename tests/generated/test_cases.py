@@ -50,6 +50,9 @@ SAMPLE += [
     for name, cases in OF_FAMILIES.items()
     for i, levels in enumerate(cases)
 ]
+SAMPLE.append(  # on processors with bf16 instructions, vLLM packs other weights than in fp32
+    pytest.param("family=nemotron_h,precision=bf16,seed=10", marks=pytest.mark.full, id="Mamba in bf16")
+)
 CARRIED = [
     "environment=branching,memory=offload,evaluation=plain",
     "recipe=resample,engines=two,interruption=SIGKILL_in_update",

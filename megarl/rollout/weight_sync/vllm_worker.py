@@ -33,8 +33,10 @@ torch.nn.modules.module.register_module_module_registration_hook(always_read_cac
 prepare_vllm()
 if current_platform.is_cpu():
     from megarl.rollout.engines.vllm_cpu_experts import add_ungated_experts
+    from megarl.rollout.engines.vllm_cpu_mamba import keep_convolution_unpacked
 
     add_ungated_experts()
+    torch.nn.modules.module.register_module_module_registration_hook(keep_convolution_unpacked)
 else:
     find_graphs_for_all_drafts()
 
