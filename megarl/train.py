@@ -180,6 +180,8 @@ class Trainer:
             self.log.amend(job.done, state.evaluations["after"])
             self.learner.end_step(job.done, state.unevaluated)
             state.unevaluated = None
+            if job.checkpoint and config.run.keep_best:  # this evaluation may have beaten the best checkpoint's
+                job.store.prune(job.checkpoint)
 
     def rollout(self, step: int) -> Rollout | None:
         """Wait for a step's graded samples. Return them on rank 0, and None on other ranks or after a stop."""

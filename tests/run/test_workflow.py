@@ -25,6 +25,7 @@ from megarl.run.models import pinned_models
 from megarl.run.resume import run_folder
 from megarl.run.retention import check_metric, spared_steps
 from megarl.run.stages import check_changes, find_origin, inherited, record_origin
+from megarl.run.stopping import Stopped
 from megarl.types import UserError
 
 
@@ -271,6 +272,29 @@ def test_the_best_survives_a_kill_and_a_stage_continues_exactly(tmp_path, monkey
     old, new = (rows_of(folder / "samples/step_000004.jsonl") for folder in (first.folder, tmp_path / "c"))
     assert [row["prompt_id"] for row in new] == [row["prompt_id"] for row in old]
     assert max(row["tokens"] for row in new) == 4 < max(row["tokens"] for row in old)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_an_evaluation_that_a_resume_completes_replaces_the_best_checkpoint(tmp_path, monkeypatch):
+    values = {
+        "run": {"dir": str(tmp_path), "steps": 2, "evaluate_every": 1, "keep_best": "eval/score", "export": False},
+        "model": {"path": "built-in"},
+        "data": {"train": "arithmetic", "eval": "arithmetic", "eval_limit": 4, "max_prompt_tokens": 16},
+        "schedule": {"prompts_per_step": 4, "samples_per_prompt": 4},
+        "rollout": {"max_response_tokens": 24},
+    }
+    monkeypatch.setenv("MEGARL_FAILPOINT", "rank 0 evaluate 3 term")
+    with pytest.raises(Stopped):
+        launch(values, ["run.keep_checkpoints=1"])
+    monkeypatch.delenv("MEGARL_FAILPOINT")
+    assert sorted(path.name for path in tmp_path.glob("checkpoints/step_*")) == ["step_000001", "step_000002"]
+    before, first, last = rows_of(tmp_path / "metrics.jsonl")
+    assert "eval/score" not in last
+    rows = [before, first | {"eval/score": -1.0}, last]  # whatever the last step scores, it is the best
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    launch(values, ["run.keep_checkpoints=1"], resume=True)
+    assert [path.name for path in tmp_path.glob("checkpoints/step_*")] == ["step_000002"]
 
 
 def test_stop_strings_apply_everywhere_and_evaluation_has_its_own_top_p():

@@ -277,9 +277,18 @@ class CheckpointStore:
         publish(partial, target)
         write_whole(self.folder / "LATEST", target.name + "\n")
         self._remove(partial)
-        complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step]
+        self._remove_old(target)
+
+    def prune(self, latest: Path) -> None:
+        """Remove the checkpoints before `latest` that are no longer `spared`, as its commit would do now."""
+        with shared_progress(self.mesh):
+            if self.mesh.rank == 0:
+                self._remove_old(latest)
+
+    def _remove_old(self, latest: Path) -> None:
+        complete = [path for path in complete_checkpoints(self.folder) if step_of(path) <= step_of(latest)]
         kept, spared = (
-            sorted({*complete, target}, key=step_of)[-self.keep :],
+            sorted({*complete, latest}, key=step_of)[-self.keep :],
             self.spared([step_of(path) for path in complete]),
         )
         for other in step_folders(self.folder):
