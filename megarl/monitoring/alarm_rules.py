@@ -138,7 +138,16 @@ def is_unrewarded(rows: Iterable[Metrics]) -> bool:
 
 
 def _correction(run: Run) -> str:
-    """Return a sentence with the overrides that correct a mismatch in this run's recipe, unless it has them all."""
+    """Return a sentence with the overrides that correct a mismatch in this run's recipe, unless it has them all.
+
+    Where the run truncates its sampling without a mask, name that cause instead: no correction removes it.
+    """
+    top_p, top_k = run.settings.get("rollout.top_p", 1), run.settings.get("rollout.top_k", 0)
+    if (top_p, top_k) != (1, 0) and not run.settings.get("rollout.sampling_mask"):
+        return (
+            f" With rollout.top_p={top_p} and rollout.top_k={top_k}, only the engines renormalise their "
+            f"probabilities; to remove that mismatch, set rollout.top_p=1 rollout.top_k=0 {_STAGE}."
+        )
     given: dict[str, Any] = {field: run.settings.get(f"recipe.{field}") for field in RecipeFields.model_fields}
     recipe = RecipeFields.model_construct(**{key: value for key, value in given.items() if type(value) in (str, float)})
     overrides = [*mismatch_correction(recipe).split(), "recipe.rejection=none"]
@@ -188,7 +197,8 @@ ZERO_GRADIENT = Rule(
     total,
     "Steps that learned nothing: {value:.0f}",
     "The gradient was exactly 0 despite nonzero advantages.",
-    "Check that a custom objective depends on logprobs, and that entropy hasn't collapsed.",
+    "Check that a custom objective depends on logprobs, that entropy hasn't collapsed, and that recipe.mismatch "
+    "doesn't mask every token.",
     above=0,
 )
 NO_REWARD = Rule(
@@ -338,7 +348,7 @@ ALARMS = (
         "mismatch/correction",
         recent,
         "The mismatch correction keeps only {value:.0%} of the gradient's weight",
-        "Its importance weights are near 0, as a product of the ratios of a long response is.",
+        "Its importance weights are masked, or near 0 like the product of a long response's ratios.",
         "Compare engine and learner with megarl diff.{correction}",
         below=0.5,
     ),

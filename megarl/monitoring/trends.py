@@ -41,7 +41,7 @@ class Trends:
     """An alarm that has been absent for WINDOW steps is reported again when it returns, as is one after a resume."""
 
     def __init__(self, config: Config, recorded: Iterable[Metrics] = ()) -> None:
-        sections = config.model_dump(include={"recipe", "schedule"})
+        sections = config.model_dump(include={"recipe", "rollout", "schedule"})
         settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
         self._run, self._folder = _Steps(settings, recorded), Path(config.run.dir)
         self._resumed_rows = len(self._run.rows)

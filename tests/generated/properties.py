@@ -64,6 +64,9 @@ def is_healthy(run):
     if run.on_gpus and " on cuda" not in run.printed:
         yield "its ranks were not on GPUs"
     expected = [rule.means for rule in RULES if rule.metric in OF_THE_POLICY]
+    if run.config.rollout.truncates_without_mask:  # the alarms of its mismatch are right, if they name that cause
+        expected.append("only the engines renormalise")
+        expected += ["recipe.mismatch doesn't mask every token"] * (run.config.recipe.mismatch == "token_icepop")
     lines = (line for line in run.printed.splitlines() if not any(means in line for means in expected))
     yield from (line for line in lines if re.search("alarm|Traceback|damaged|restart", line))
     for row in rows_of(run.folder / "metrics.jsonl"):

@@ -47,6 +47,17 @@ def test_distillation_and_custom_advantages_need_no_reward():
     assert alarmed_steps([UNREWARDED] * 20, "recipe=on_policy_distillation", "model.reference=teacher") == []
 
 
+@pytest.mark.parametrize("truncation", ["rollout.top_p=0.8", "rollout.top_k=5"])
+@pytest.mark.parametrize("metrics", [{"mismatch/mean": 0.2}, {"mismatch/correction": 0.0}])
+def test_a_mismatch_alarm_names_truncated_sampling_as_its_cause(metrics, truncation):
+    steps, advice = [REWARDED | metrics] * 10, "rollout.top_p=1 rollout.top_k=0"
+    truncated = ["recipe=grpo", "rollout.allow_truncated_sampling=true", truncation]
+    assert alarmed_steps(steps, *truncated, says=f"set {advice} in a new stage") == [10]
+    for remedy in (advice, "rollout.sampling_mask=true rollout.top_k=5"):
+        assert alarmed_steps(steps, *truncated, *remedy.split(), says="renormalise") == []
+        assert alarmed_steps(steps, *truncated, *remedy.split(), says="set recipe.mismatch=") == [10]
+
+
 @pytest.mark.parametrize(("samples", "step"), [(2048, 1), (64, 4), (16, 10)])
 def test_a_share_is_judged_once_there_are_enough_samples_or_steps(samples, step):
     steps = [{"response/truncated": 0.44, "samples/generated": samples}] * 30
