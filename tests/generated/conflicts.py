@@ -59,6 +59,7 @@ OF_VARIANTS = {
     "recompute=full would lose gradients|take embeddings, keys and values": lambda settings: (
         FAMILIES[settings["+policy"][0]].passes_on
     ),
+    "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
     "would supply 0 per step": lambda settings: "tasks" in settings,

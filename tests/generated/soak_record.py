@@ -1,4 +1,7 @@
-"""The record of a soak: a line of JSON for each finished case, with its seed and a digest of the package."""
+"""The record of a soak: a line of JSON for each finished case, with its seed and a digest of the package.
+
+If a failure turns out to be a fault of the tests, fix it, and add "fault_of_tests" with the reason to its line.
+"""
 
 import itertools
 import json
@@ -23,6 +26,8 @@ def clean_sequences(records):
     """Return (package, passed cases in a row) for each sequence. A failure or another package begins a new one."""
     sequences = []
     for record in records:
+        if record.get("fault_of_tests"):  # it says nothing about the package
+            continue
         if record["failure"] or not sequences or sequences[-1][0] != record["package"]:
             sequences.append([record["package"], 0])
         sequences[-1][1] += not record["failure"]
@@ -31,15 +36,17 @@ def clean_sequences(records):
 
 def clean_cases(records, package):
     """Return how many of the latest cases have passed in a row on this package."""
-    latest_package, count = clean_sequences(records)[-1] if records else (package, 0)
+    latest_package, count = [(package, 0), *clean_sequences(records)][-1]
     return count if latest_package == package else 0
 
 
 def summary(records, package):
-    failed, unchecked = (sum(bool(record[key]) for record in records) for key in ("failure", "unchecked"))
+    keys = ("failure", "fault_of_tests", "unchecked")
+    failed, faults_of_tests, unchecked = (sum(bool(record.get(key)) for record in records) for key in keys)
     longest = max((count for _, count in clean_sequences(records)), default=0)
     hours = sum(record["seconds"] for record in records) / 3600
     return (
-        f"the record has {len(records)} cases of {hours:.1f} job-hours: {failed} failed, and {unchecked} are partly "
-        f"unchecked; {longest} passed in a row at most, and {clean_cases(records, package)} on this package"
+        f"the record has {len(records)} cases of {hours:.1f} job-hours: {failed} failed, {faults_of_tests} of them by "
+        f"a fault of the tests, and {unchecked} are partly unchecked; "
+        f"{longest} passed in a row at most, and {clean_cases(records, package)} on this package"
     )

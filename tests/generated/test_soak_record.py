@@ -23,3 +23,10 @@ def test_a_failure_or_a_change_of_the_package_restarts_the_count():
     records = records_of((0, "a", None), (1, "a", None), (2, "a", "a fault"), (3, "a", None), (4, "b", None))
     assert [soak_record.clean_cases(records[:count], "a") for count in range(6)] == [0, 1, 2, 0, 1, 0]
     assert soak_record.clean_cases(records, "b") == 1
+
+
+def test_a_fault_of_the_tests_neither_counts_nor_restarts_the_count():
+    records = records_of((0, "a", "a fault"), (1, "a", None), (2, "a", "a fault"), (3, "a", None))
+    for record in records[::2]:
+        record["fault_of_tests"] = "the reason"
+    assert [soak_record.clean_cases(records[:count], "a") for count in range(5)] == [0, 0, 1, 1, 2]
