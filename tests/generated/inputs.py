@@ -132,7 +132,7 @@ def write_data(folder, images=False):
 def model(cache, traits, seed):
     """The folder of a model of the family traits[0], changed by the other traits."""
     family, changes = traits[0], {key: value for trait in traits for key, value in TRAITS.get(trait, {}).items()}
-    if family == "built-in" and changes:
+    if family == "built-in" and (changes or "images" in traits):
         family = "qwen2"
     if family in FAMILIES and (FAMILIES[family].hybrid or family.startswith(("gemma", "glm"))) and "yarn" in traits:
         del changes["rope_parameters"], changes["max_position_embeddings"]  # they take no YaRN
