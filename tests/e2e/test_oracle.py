@@ -166,6 +166,7 @@ FULL = {
             "nemotron_latent": "learner.tensor_model_parallel_size=2",
         }.items()
     },
+    "balanced": ("gemma4_moe", "learner.router_aux_loss=0.5 run.steps=1"),
     "bf16 adapted": ("qwen3_5_moe_text_all", f"{BF16} {EXPERT_LORA} run.steps=2 run.keep_every=1"),
     "bf16 ppo": ("moonlight_all", f"{BF16} recipe=ppo learner.lora.rank=4 learner.tensor_model_parallel_size=2"),
     **{f"bf16 {family}": (family, BF16) for family in ("gemma3_text", "qwen3_5")},

@@ -67,6 +67,10 @@ class Network:
             router.register_forward_hook(self._note_router)
             self._experts = len(getattr(router, "proj", router).weight)
 
+    @property
+    def experts_per_token(self) -> int:
+        return getattr(self.config, "top_k_experts", None) or self.config.num_experts_per_tok  # Gemma 4's name first
+
     def __call__(self, weights: Weights, responses: list[Drawn], routes: list[Tensor] | None = None) -> Pass:
         """`routes`: those of another pass over the same responses, to follow; None: the responses' own, if any."""
         support = [tokens for s in responses for tokens in s.support or ()]

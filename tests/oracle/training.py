@@ -290,7 +290,7 @@ class Stage:
         if not learner.router_aux_loss or not run.routers:
             return 0.0
         counted = micro_batch(learner, run, batch.drawn, batch.rows)
-        return learner.router_aux_loss * balance_loss(run, counted, self.network.config.num_experts_per_tok, self.trace)
+        return learner.router_aux_loss * balance_loss(run, counted, self.network.experts_per_token, self.trace)
 
 
 def joined(value: Dual, inputs: Tensor) -> tuple[Tensor, Estimate]:
