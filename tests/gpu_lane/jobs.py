@@ -164,6 +164,7 @@ FULL = {
     "qwen2 carried over with n-grams": Job("qwen2", 1, f"{NO_DYNAMO} {CARRIED} {DRAFTS}"),
     "qwen2 on sm86": Job("qwen2", 1, f"{NO_DYNAMO} learner.share_prompts=true learner.offload=optimizer", AMPERE),
     "gemma3 on sm86": Job("gemma3_text", 1, f"{NO_DYNAMO} {FEW} learner.optimizer_cpu_offload=true", AMPERE),
+    "moonlight on sm86": Job("moonlight published_heads all_experts", 1, f"{NO_DYNAMO} {FEW} {LONG_PROMPTS}", AMPERE),
     "qwen3_moe adapters on sm86": Job("qwen3_moe", 1, f"{NO_DYNAMO} {FEW} {EXPERT_LORA}", AMPERE),
     "qwen2 with and without TE": Job(
         "qwen2",

@@ -46,6 +46,12 @@ def cp_gather_cache(cache, out, table, starts, sequences, firsts):
         out[start:end] = _paged(cache, table[i], first + end - start)[first:]
 
 
+def gather_and_maybe_dequant_cache(cache, out, table, starts, sequence_of_token, tokens, cache_dtype, scale, firsts):
+    """What MLA's prefill reads its cached context with, unless that is sharded."""
+    assert cache_dtype == "auto", "MLA with an FP8 cache has no stand-in"
+    cp_gather_cache(cache, out, table, starts, len(starts) - 1, firsts)
+
+
 @kernel("out", "lse")
 def attend(out, lse, q, k, v, q_v, starts, k_starts, lengths, table, descales, scale, causal, window, sinks, cp=None):
     """One sequence at a time. `q_v`: MLA's queries for the latent, which is both values and a part of the keys.
@@ -145,6 +151,13 @@ def triton_attention(q, k, v, out, cu_seqlens_q, seqused_k, block_table, softmax
     attend(out, _new_lse(q), q, k, v, None, *sequences, [], softmax_scale, causal, window_size[0], rest["sinks"])
 
 
+def triton_mla_decode(q, k, v, out, lse, table, lengths, _partial_sums, _splits, scale, _page, is_mla, **_scales):
+    """What vLLM uses for MLA before sm90, with one query for each row. `v` is a view of the latent in `k`."""
+    assert is_mla and k.dtype == q.dtype, "these have no stand-in"
+    starts = torch.arange(len(q) + 1, device=q.device)
+    attend(out, lse.T, q, k, v, None, starts, None, lengths, table, [], scale, False, -1, None)
+
+
 @kernel("out", "states")
 def delta_rule(out, states, q, k, v, decay, beta, starts):
     """Token by token. `states`: f32[sequences, heads, value features, key features]."""
@@ -165,7 +178,9 @@ def chunk_gated_delta_rule(q, k, v, g, beta, initial_state, output_final_state, 
 
 def install():
     from vllm.v1.attention.backends import triton_attn
+    from vllm.v1.attention.backends.mla import triton_mla
 
+    triton_mla.decode_attention_fwd = triton_mla_decode
     triton_attn.unified_attention = triton_attention
     triton_attn.triton_reshape_and_cache_flash = reshape_and_cache_flash
     if DECODED_TOKENS in os.environ:
@@ -176,6 +191,7 @@ def install():
     ops._C_cache_ops.reshape_and_cache_flash = reshape_and_cache_flash
     ops._C_cache_ops.concat_and_cache_mla = concat_and_cache_mla
     ops._C_cache_ops.cp_gather_cache = cp_gather_cache
+    ops._C_cache_ops.gather_and_maybe_dequant_cache = gather_and_maybe_dequant_cache
     ops._C.merge_attn_states = merge_attn_states
     ops._vllm_fa2_C.varlen_fwd = flash_attention_2
     ops._vllm_fa3_C.fwd = flash_attention_3
