@@ -47,7 +47,7 @@ def cp_gather_cache(cache, out, table, starts, sequences, firsts):
 
 
 def gather_and_maybe_dequant_cache(cache, out, table, starts, sequence_of_token, tokens, cache_dtype, scale, firsts):
-    """What MLA's prefill reads its cached context with, unless that is sharded."""
+    """Gather the cached context for MLA's prefill. With decode context parallelism, vLLM calls cp_gather_cache."""
     assert cache_dtype == "auto", "MLA with an FP8 cache has no stand-in"
     cp_gather_cache(cache, out, table, starts, len(starts) - 1, firsts)
 
