@@ -10,7 +10,7 @@ problems, never the rows, so the source may be larger than memory.
     FILE.dropped.jsonl    where, reason, detail, question
     FILE.manifest.json    source, settings, counts, hashes, versions; appears last, so it vouches for the others
 
-The files are written under other names in the same folder and appear together at the end, or not at all.
+The files are written in a scratch folder and appear together at the end, or not at all.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.data.unusable import FIRST_ROWS, recorded
 from megarl.models.storage.hub import download, is_hub_id
 from megarl.runtime.files import sha256, writing
-from megarl.runtime.outputs import parents, publish
+from megarl.runtime.outputs import publish, scratch
 from megarl.runtime.terminal import findings_of, warn
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
@@ -110,8 +110,8 @@ def prepare(job: Preparation, advance: Advance | None = None) -> dict[str, Any]:
     first_unusable, unread = "", None
     with ExitStack() as stack:
         with writing(job.out.parent, ELSEWHERE):
-            stack.enter_context(parents(job.out.parent))
-        outputs = {name: stack.enter_context(_Output(path)) for name, path in job.files.items()}
+            scratch_folder = stack.enter_context(scratch(job.out.parent, job.out.name))
+        outputs = {name: stack.enter_context(_Output(path, scratch_folder)) for name, path in job.files.items()}
         for where, row in islice(rows, job.limit):
             counts["read"] += 1
             if not files:
@@ -250,7 +250,7 @@ def _drop_contaminated(
     written = chain.from_iterable(output.written() for output in kept.values())
     source = _Source(_Texts(*row["texts"]) for row in islice(written, 0, None, every // SOME + 1))
     for kind, output in kept.items():
-        outputs[kind] = stack.enter_context(_Output(output.path))
+        outputs[kind] = stack.enter_context(_Output(output.path, output.scratch_folder))
         held_out: dict[str, _Texts] = {}
         for row in output.written():
             compared += 1
@@ -397,9 +397,9 @@ class _Output:
     Raises UserError if the file can't be written.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path, self.rows = path, 0
-        self._partial = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
+    def __init__(self, path: Path, scratch_folder: Path) -> None:
+        self.path, self.scratch_folder, self.rows = path, scratch_folder, 0
+        self._partial = scratch_folder / f"{uuid.uuid4().hex}.partial"
         self._hash = hashlib.sha256()
         self._committed = False
 
@@ -439,7 +439,6 @@ class _Output:
     def __exit__(self, kind: object, *_: object) -> None:
         with suppress(OSError):  # on a full disk, close still fails to write the rest
             self._file.close()
-        self._partial.unlink(missing_ok=True)
         if kind and self._committed:
             self.path.unlink(missing_ok=True)
 

@@ -49,8 +49,8 @@ def scratch(place: Path, purpose: str) -> Iterator[Path]:
     _sweep(place, purpose)
     with parents(place):
         outer = place / f"{_prefix(purpose)}{secrets.token_hex(8)}"
-        outer.mkdir()  # unlike mkdtemp, follows the umask
-        try:
+        try:  # around mkdir too: a signal is most often handled right after a system call
+            outer.mkdir()  # unlike mkdtemp, follows the umask
             with (outer / "lock").open("ab", buffering=0) as lock:
                 with suppress(OSError):  # a file system without locks: nothing is swept there
                     fcntl.flock(lock, fcntl.LOCK_EX)

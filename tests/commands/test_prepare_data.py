@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 import tracemalloc
+from itertools import count
 from pathlib import Path
 
 import pyarrow
@@ -315,6 +316,30 @@ def test_a_full_disk_leaves_nothing_behind_and_an_earlier_result_alone(folder, c
     assert "out.jsonl can't be written: File too large; fix that, or name another --out" in message
 
 
+@pytest.mark.parametrize("call", ["mkdir", "open", "replace"])
+def test_a_signal_right_after_any_file_is_created_leaves_nothing_behind(folder, capsys, monkeypatch, call):
+    real_call, before = getattr(Path, call), sorted(folder.rglob("*"))
+
+    def interrupted(path, *arguments, **options):
+        result = real_call(path, *arguments, **options)
+        if path.is_relative_to(folder / "new") and next(calls) == position:
+            if call == "open":
+                result.close()
+            raise KeyboardInterrupt
+        return result
+
+    monkeypatch.setattr(Path, call, interrupted)
+    arguments = [f"{folder}/train.jsonl", "--preset", "gsm8k", "--eval-fraction", "0.3"]
+    for position in count():
+        calls = count()
+        try:
+            tool.main([*arguments, "--out", f"{folder}/new/out.jsonl"])
+            break
+        except SystemExit as ending:
+            assert ending.code == 130 and sorted(folder.rglob("*")) == before, position
+    assert position >= 3 and capsys.readouterr().err.count("interrupted; nothing was written") == position
+
+
 @pytest.mark.processes
 def test_a_terminated_command_leaves_nothing_behind(folder):
     with (folder / "long.jsonl").open("w") as source:
@@ -322,7 +347,7 @@ def test_a_terminated_command_leaves_nothing_behind(folder):
     command = [*COMMAND, folder / "long.jsonl", "--out", folder / "new/out.jsonl"]
     before = sorted(folder.rglob("*"))
     process = subprocess.Popen([str(part) for part in command], stderr=subprocess.PIPE, text=True)
-    while not list(folder.glob("new/*.partial")):
+    while not list(folder.glob("new/**/*.partial")):
         assert process.poll() is None
         time.sleep(0.02)
     process.terminate()
