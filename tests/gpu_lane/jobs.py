@@ -11,6 +11,7 @@ from typing import NamedTuple
 import emulated_gpu
 import loaded_from_disk
 import oracle
+import psutil
 import torch
 from clusters import on_ray, on_two_nodes
 from generated import inputs
@@ -200,6 +201,8 @@ def faults_of(job, folder, cache, **variables):
     if done.returncode:
         yield f"status {done.returncode}: {said[-3000:]}\n{''.join(log[-3000:] for log in logs)}"
         return
+    if left_running := _writers_of(folder / "run/logs"):
+        yield f"processes have outlived the run, and would keep their GPUs: {left_running}"
     if " on cuda" not in said or not logs or not all("[model_runner.py:" in log for log in logs):
         yield f"ranks or engines were not on GPUs: {said}"
     if not all("Graph capturing finished" in log for log in logs):
@@ -236,6 +239,17 @@ def faults_of(job, folder, cache, **variables):
         report = oracle.replay(folder / "run", last=math.inf if needs_all_steps else 1)
     yield from report.differences
     yield from (line for line in report.unchecked if not re.search(job.undecided, line))
+
+
+def _writers_of(logs):
+    """Return pid -> log for the processes whose output goes to this folder, and that don't end within 30 seconds."""
+    writers = {}
+    for process in psutil.process_iter():
+        with contextlib.suppress(OSError):
+            if (log := Path(f"/proc/{process.pid}/fd/1").readlink()).parent == logs.resolve():
+                writers[process] = log
+    _, alive = psutil.wait_procs(writers, 30)
+    return {process.pid: writers[process].name for process in alive}
 
 
 def wrongly_scaled(files, model):

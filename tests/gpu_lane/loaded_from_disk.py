@@ -6,6 +6,8 @@ Checksums precede repacking and quantization, so only this compares what the ker
 import copy
 import os
 import re
+import sys
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 import torch
@@ -70,20 +72,36 @@ def differences(worker):
             yield f"after a sync, an engine's {name} differs from the one that is loaded from disk"
 
 
-def _compare_after_the_first_sync():
-    from megarl.rollout.weight_sync.vllm_worker import Extension
-
-    receive, results = Extension.sync_receive, Path(os.environ["EMULATED_NODE"], RESULTS)
+def _compare_after_the_first_sync(extension):
+    receive, results = extension.sync_receive, Path(os.environ["EMULATED_NODE"], RESULTS)
 
     def receive_and_compare(worker):
-        Extension.sync_receive = receive
+        extension.sync_receive = receive
         receipt = receive(worker)
         if not any(Path("run").glob("checkpoints/step_*")):  # else these may be trained weights
             Path(f"{results} {os.getpid()}").write_text("\n".join(differences(worker)))
         return receipt
 
-    Extension.sync_receive = receive_and_compare
+    extension.sync_receive = receive_and_compare
+
+
+class _PatchingFinder:
+    """Patches the extension when vLLM imports it. That import ties a worker's life to its engine's, so it must not
+    happen before the worker is forked."""
+
+    def find_spec(self, name, path, target=None):
+        if name != "megarl.rollout.weight_sync.vllm_worker":
+            return None
+        spec = PathFinder.find_spec(name, path)
+        execute = spec.loader.exec_module
+
+        def execute_and_patch(module):
+            execute(module)
+            _compare_after_the_first_sync(module.Extension)
+
+        spec.loader.exec_module = execute_and_patch
+        return spec
 
 
 if __name__ == "hook" and os.environ.get("MEGARL_PROCESS", "").startswith("engine"):
-    _compare_after_the_first_sync()
+    sys.meta_path.insert(0, _PatchingFinder())
