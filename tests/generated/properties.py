@@ -13,8 +13,16 @@ from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES
 
 WITH_CONCURRENT_TURNS = ("user_code:branching", "user_code:rewarding")  # the order in which they finish counts
-# A random model rarely answers, let alone correctly; in a long run, the alarms about that are right.
-OF_THE_POLICY = ("reward/no_answer", "response/truncated", "groups/mixed", "updates/skipped", "reward/part/.+")
+# A random model rarely answers, let alone correctly, and its routers are unbalanced. In a long run, the alarms about
+# that are right.
+OF_THE_POLICY = (
+    "reward/no_answer",
+    "response/truncated",
+    "groups/mixed",
+    "updates/skipped",
+    "reward/part/.+",
+    "experts/idle",
+)
 
 
 @dataclass
