@@ -73,5 +73,13 @@ def _shorter(named, settings):
     return [{"data.max_prompt_tokens": 16, "eval.max_response_tokens": None}]
 
 
+def _longer(named, settings):
+    return [{"rollout.max_response_tokens": 12}]
+
+
 # Advice that gives no key=value: a pattern of the line -> what a user does.
-IN_WORDS = {r"positions; lower one of them": _shorter, r"data/empty.jsonl|or remove that set": _without_set}
+IN_WORDS = {
+    r"positions; lower one of them": _shorter,
+    r"data/empty.jsonl|or remove that set": _without_set,
+    r"increase rollout.max_response_tokens|rollout.max_response_tokens=\d+: .*; increase it": _longer,
+}

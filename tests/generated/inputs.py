@@ -12,6 +12,7 @@ from pathlib import Path
 import yaml
 from model_families import FAMILIES, WITH_IMAGES
 from mtp_heads import WITH_HEAD, add_head
+from oracle.prompts import Prompts
 from tiny_models import VOCABULARY, make_model
 from transformers import AutoTokenizer
 from vision_models import make_vision_model, with_pictures
@@ -68,16 +69,18 @@ FILES = {  # 12 are three steps; 14 leave two over
 
 
 def sizes(config):
-    """source -> how many of its prompts fit, and how many a step takes."""
+    """source -> how many of its prompts fit, and how many a step takes. Call it in the case's folder."""
     counts, shares = {}, {}
     for name, task in config.trained_tasks.items():
-        own = task.data.train_shares
+        own, prompts = task.data.train_shares, Prompts(task.data, Path(config.model.path))
         for source, share in own.items():
             files = [
                 FILES.get(Path(file).stem, FILES["train"])[: task.data.train_limit] for file in source.split(" + ")
             ]
+            if task.data.images:
+                files = [with_pictures(rows, Path("data").absolute()) for rows in files]
             known_as = (name if len(own) == 1 else f"{name}/{source}") if name else source
-            counts[known_as] = sum(len(row["question"]) < task.data.max_prompt_tokens for row in sum(files, []))
+            counts[known_as] = sum(len(prompts.encoded(row)) <= task.data.max_prompt_tokens for row in sum(files, []))
             shares[known_as] = share / sum(own.values()) * (config.tasks[name].weight if name else 1)
     step = config.schedule.prompts_per_step
     return {source: (counts[source], round(step * share / sum(shares.values()))) for source, share in shares.items()}

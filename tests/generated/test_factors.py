@@ -60,6 +60,7 @@ def test_a_case_is_named_by_a_text_that_gives_it_again():
         ),
         ("rollout.stop is for single turns; remove it", [{"rollout.stop": advice.REMOVED}]),
         ("rollout.stop is set; remove rollout.vllm.enforce_eager=false", [{"rollout.vllm": advice.REMOVED}]),
+        ("no demonstrations fit; increase rollout.max_response_tokens", [{"rollout.max_response_tokens": 12}]),
         ("run.seed=1 is unlucky; try again", []),
     ],
 )

@@ -255,6 +255,7 @@ def _is_alike(one, other):
 
 def describe(trial, violation):
     """The violation, and the commands that repeat it."""
-    refused = shlex.join(["megarl", "train", "base.yaml", *trial.arguments(trial.settings.stages()["whole"])])
+    settings = trial.settings.stages()["whole"]
+    refused = shlex.join(["megarl", settings.get("+command", "train"), "base.yaml", *trial.arguments(settings)])
     commands = [*trial.commands, *[refused] * str(violation).startswith("refusal")]
     return "\n".join([str(violation), f"cd {trial.folder}", *commands, f"case: {trial.case}"])
