@@ -63,10 +63,9 @@ def add_mismatch(sums: Sums, logprobs: Tensor, rollout_logprobs: Tensor, mask: T
     """Add to `sums` what `mismatch_metrics` needs, from log-probs of the same tokens by learner and engine, all [T]."""
     response = (mask > 0).nonzero().flatten()
     log_ratio = logprobs[response].double() - rollout_logprobs[response].double()
-    ratio = log_ratio.exp()
     sums.add("mismatch/difference", log_ratio.abs(), quantiles=True)
-    sums.add("mismatch/ratio", ratio)
-    sums.add("mismatch/k3", ratio - 1 - log_ratio)
+    sums.add("mismatch/log_ratio", log_ratio, log_weights=True)
+    sums.add("mismatch/k3", log_ratio.exp() - 1 - log_ratio)
 
 
 def mismatch_metrics(sums: Sums) -> Metrics:
@@ -75,7 +74,7 @@ def mismatch_metrics(sums: Sums) -> Metrics:
     p99 is exact up to sums.QUANTILE_ERROR. The effective sample size is that of the weights exp(learner - engine), as a
     fraction; 1 is perfect agreement.
     """
-    difference, ratio = "mismatch/difference", "mismatch/ratio"
+    difference, log_ratio = "mismatch/difference", "mismatch/log_ratio"
     if difference not in sums:
         return {}
     return {
@@ -83,7 +82,7 @@ def mismatch_metrics(sums: Sums) -> Metrics:
         "mismatch/p99": sums.quantile(difference, 0.99),
         "mismatch/max": sums.max(difference),
         "mismatch/k3": sums.mean("mismatch/k3"),
-        "mismatch/effective_sample_size": sums.total(ratio) ** 2 / sums.squares(ratio) / sums.count(ratio),
+        "mismatch/effective_sample_size": sums.effective_sample_size(log_ratio) / sums.count(log_ratio),
     }
 
 

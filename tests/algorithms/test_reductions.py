@@ -1,5 +1,9 @@
 """Sums against the values themselves, in one process and over ranks."""
 
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from threading import Barrier
+
 import numpy as np
 import pytest
 import torch
@@ -69,3 +73,42 @@ def test_a_rank_that_does_not_report_sends_zeros_of_the_same_shape():
         sums.reduce()
     assert silent.given[0].shape == speaking.given[0].shape
     assert not silent.given[0].any() and speaking.given[0].any()
+
+
+class ThreadRank:
+    """A rank whose collectives meet those of the other threads."""
+
+    reports = True
+
+    def __init__(self, index, slots, barrier):
+        self.index, self.slots, self.barrier = index, slots, barrier
+
+    def gather(self, values):
+        self.slots[self.index] = values
+        self.barrier.wait()
+        gathered = torch.stack(self.slots)
+        self.barrier.wait()
+        return gathered
+
+    def sum(self, values):
+        return self.gather(values).sum(0)
+
+    def max(self, values):
+        return self.gather(values).amax(0)
+
+
+@pytest.mark.parametrize("shift", [-2000.0, 0.0, 2000.0])
+def test_the_effective_sample_size_is_that_of_all_ranks_log_weights_at_any_scale(shift):
+    values = (2 * torch.randn(60, dtype=torch.float64, generator=torch.Generator().manual_seed(2)) + shift).sort()[0]
+    shards, slots, barrier = values.split([45, 0, 15]), [None] * 3, Barrier(3, timeout=60)
+
+    def of_rank(index):
+        sums = Sums(ThreadRank(index, slots, barrier))
+        for part in shards[index].tensor_split(3):  # each has a larger maximum than the one before
+            sums.add("x", part, log_weights=True)
+        return sums.reduce().effective_sample_size("x")
+
+    weights = [Decimal(value).exp() for value in values.tolist()]
+    expected = float(sum(weights) ** 2 / sum(weight**2 for weight in weights))
+    with ThreadPoolExecutor(3) as pool:
+        assert [*pool.map(of_rank, range(3))] == pytest.approx([expected] * 3, rel=1e-10)

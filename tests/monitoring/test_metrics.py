@@ -393,6 +393,19 @@ def test_one_dominating_token_is_an_effective_sample_of_one():
     assert metrics["mismatch/effective_sample_size"] == pytest.approx(1 / 4)
 
 
+@pytest.mark.parametrize("shift", [-5000.0, -400.0, 400.0, 5000.0])
+def test_the_effective_sample_size_holds_where_ratios_or_their_squares_are_beyond_float64(shift):
+    log_ratios = torch.tensor([0.0, math.log(3)], dtype=torch.float64) + shift
+    metrics = mismatch(log_ratios, torch.zeros(2), torch.ones(2))
+    assert metrics["mismatch/effective_sample_size"] == pytest.approx((1 + 3) ** 2 / (1 + 9) / 2)
+
+
+@pytest.mark.parametrize("logprob", [-math.inf, math.nan])
+def test_a_diverged_learner_has_an_undefined_effective_sample_size(logprob):
+    metrics = mismatch(torch.full((2,), logprob), torch.zeros(2), torch.ones(2))
+    assert math.isnan(metrics["mismatch/effective_sample_size"])
+
+
 def test_no_response_token_has_no_mismatch():
     assert mismatch(torch.zeros(2), torch.ones(2), torch.zeros(2)) == {}
     assert mismatch(torch.zeros(0), torch.zeros(0), torch.zeros(0)) == {}
