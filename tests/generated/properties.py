@@ -98,6 +98,12 @@ def writes_documented_metrics(run):
     yield from (f"docs/metrics.md lacks {name}" for name in undocumented(run.folder))
 
 
+def must_have_kl(row):
+    """Whether a step has surely trained on a drawn sample. Those that a hook adds count in no KL metric or entropy."""
+    has_drawn = "policy/entropy" in row or row.get("samples/kept", 0) > row.get("added/samples", 0)
+    return bool(row.get("tokens/kept")) and has_drawn
+
+
 def kept_for_a_reason(run):
     """The steps whose checkpoints must be there: the last, every keep_every-th, and the best."""
     asked = run.config.run
@@ -127,7 +133,7 @@ def has_all_it_asked_for(run):
     names = [*(names if trains else ["validation/loss"]), *filter(None, [asked.keep_best])]
     yield from (f"step {step} lacks {name}" for step in sorted(evaluated) for name in names if name not in rows[step])
     if trains and (asked.track_kl or config.recipe.kl_coef):
-        unmeasured = [step for step in run.steps if rows[step].get("tokens/kept") and "policy/kl_k3" not in rows[step]]
+        unmeasured = [step for step in run.steps if must_have_kl(rows[step]) and "policy/kl_k3" not in rows[step]]
         yield from (f"step {step} lacks policy/kl_k3" for step in unmeasured)
 
     checkpoints, spared = run.numbers("checkpoints/step_*"), kept_for_a_reason(run)

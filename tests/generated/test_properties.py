@@ -1,11 +1,14 @@
-"""What the checks of a generated run expect: its alarms, and the size of its epochs."""
+"""What the checks of a generated run expect: its alarms, its KL, its added samples and the size of its epochs."""
 
 from types import SimpleNamespace
 
 import pytest
+from oracle.additions import added_samples
+from oracle.report import Inconsistent
 
 from generated import inputs
-from generated.properties import Run, is_healthy
+from generated.properties import Run, is_healthy, must_have_kl
+from megarl.algorithms import Given
 from megarl.config import load_config
 from megarl.monitoring.alarm_rules import RULES
 
@@ -24,3 +27,23 @@ def test_the_tokens_of_images_count_towards_a_prompts_limit(limit, count, tmp_pa
     monkeypatch.chdir(tmp_path / "case")
     settings = ["data.images=true", "data.chat_template=true", f"data.max_prompt_tokens={limit}"]
     assert inputs.sizes(load_config("base.yaml", settings)) == {"data/train.jsonl": (count, 4)}
+
+
+def test_only_a_step_that_may_have_kept_nothing_but_added_samples_needs_no_kl():
+    kept = {"tokens/kept": 36, "samples/kept": 3}
+    assert must_have_kl(kept) and must_have_kl(kept | {"added/samples": 2})
+    assert must_have_kl(kept | {"added/samples": 6, "policy/entropy": 0.5})
+    assert not must_have_kl(kept | {"added/samples": 6})
+
+
+def test_a_given_response_must_fit_one_conversation_however_long_an_episode_may_be():
+    run = SimpleNamespace(
+        config=SimpleNamespace(recipe=SimpleNamespace(max_added=4)),
+        of_tasks={"": SimpleNamespace(encoded=lambda row: [5], tokenizer=None)},
+        added=lambda step: {},
+        conversation_limit=lambda task: 2,
+    )
+    episode = SimpleNamespace(record={"prompt_id": "train.jsonl:1"}, row={}, limit=40)
+    assert added_samples(run, 0, episode, [Given([7, 8, 9])]) == []
+    with pytest.raises(Inconsistent, match="0 samples were added"):
+        added_samples(run, 0, episode, [Given([7, 8])])

@@ -22,7 +22,8 @@ def problem_of(run: Run, sample: Drawn) -> str:
 def added_samples(run: Run, step: int, first: Drawn, requests: list) -> list[Drawn]:
     """`first`: any sample of the group. The journal must have each under a seed made of its prompt and its tokens."""
     config, record = run.config, first.record
-    prompts, rows = run.of_tasks[record.get("task", "")], run.added(step).get(record["prompt_id"], [])
+    task = record.get("task", "")
+    prompts, rows = run.of_tasks[task], run.added(step).get(record["prompt_id"], [])
     original, limit, wanted = (
         prompts.encoded(first.row),
         config.recipe.max_added or config.schedule.samples_per_prompt,
@@ -33,7 +34,7 @@ def added_samples(run: Run, step: int, first: Drawn, requests: list) -> list[Dra
             changed = prompts.encoded(with_problem(first.row, prompts.data.prompt_key, request.problem))
             fits = len(changed) <= prompts.data.max_prompt_tokens
             wanted += [(changed, None, request.under_original)] * (request.samples if fits else 0)
-        elif len(tokens := tokens_of(request.response, prompts.tokenizer)) <= first.limit:
+        elif len(tokens := tokens_of(request.response, prompts.tokenizer)) <= run.conversation_limit(task):
             logprobs = np.zeros(len(tokens)) if request.logprobs is None else request.logprobs
             wanted.append((original, [tokens, np.float32(logprobs).tolist(), request.score], True))
     if len(wanted := wanted[:limit]) != len(rows):

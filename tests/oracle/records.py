@@ -81,6 +81,10 @@ class Run:
             raise Inconsistent("it has no samples")
         return [[*rows] for _, rows in groupby(rows_of(file), lambda row: row["prompt_id"])]
 
+    def conversation_limit(self, task: str) -> int:
+        """The most tokens of one response or conversation. An episode with several may have more."""
+        return self.tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
+
     def drawn(self, step: int, row: dict, seed: int | None = None, prompt: list[int] | None = None) -> Drawn:
         """An added sample has another `seed`, and may be trained under another `prompt`."""
         name, index = f"sample {row['sample']} of {row['prompt_id']}", row["sample"]
@@ -94,9 +98,8 @@ class Run:
         if [len(tokens), [versions[0], versions[-1]]] != [row["tokens"], row["weight_versions"]]:
             raise Inconsistent(f"{name} has another length or other weight versions in the journal than in samples/")
         task = row.get("task", "")
-        limit = self.tasks[task].get("max_response_tokens") or self.config.rollout.max_response_tokens
         environment = vars(self.config.environment) | (self.tasks[task].get("environment") or {})
-        limit = environment.get("max_tokens") or limit
+        limit = environment.get("max_tokens") or self.conversation_limit(task)
         if len(tokens) > limit:
             raise Inconsistent(f"{name} has {len(tokens)} tokens, more than its max_response_tokens")
         if not self._prompts.reads_as(tokens, row["response"]):
