@@ -1,6 +1,7 @@
 """What must hold for the runs of every generated config. Each check yields a line for each violation."""
 
 import json
+import math
 import re
 from collections import Counter
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ OF_THE_POLICY = (
     "reward/part/.+",
     "experts/idle",
 )
+COLLAPSED_ENTROPY = 1e-7  # as at a tiny temperature: a sampled token's probability is 1 in float32
 
 
 @dataclass
@@ -75,9 +77,13 @@ def is_healthy(run):
     if run.config.rollout.truncates_without_mask:  # the alarms of its mismatch are right, if they name that cause
         expected.append("only the engines renormalise")
         expected += ["recipe.mismatch doesn't mask every token"] * (run.config.recipe.mismatch == "token_icepop")
+    rows = rows_of(run.folder / "metrics.jsonl")
+    entropies = [row.get("policy/entropy", math.inf) for row in rows if row.get("alarms/zero_gradient")]
+    if entropies and max(entropies) < COLLAPSED_ENTROPY:  # the oracle still checks these gradients
+        expected.append("that entropy hasn't collapsed")
     lines = (line for line in run.printed.splitlines() if not any(means in line for means in expected))
     yield from (line for line in lines if re.search("alarm|Traceback|damaged|restart", line))
-    for row in rows_of(run.folder / "metrics.jsonl"):
+    for row in rows:
         for name in ("alarms/spikes", "reward/alarm", "updates/refused", "engines/restarts"):
             if row.get(name):
                 yield f"{name} is {row[name]} in step {row['step']}"

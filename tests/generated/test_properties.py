@@ -1,9 +1,13 @@
-"""What the checks of a generated run expect: its alarms, its KL, its added samples and the size of its epochs."""
+"""What the checks of a generated run expect: its alarms, its KL, its added samples and the rows of its epochs."""
 
+import json
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from oracle.additions import added_samples
+from oracle.demonstrations import Demonstrations
+from oracle.prompts import Prompts
 from oracle.report import Inconsistent
 
 from generated import inputs
@@ -17,6 +21,16 @@ from megarl.monitoring.alarm_rules import RULES
 def test_an_unbalanced_router_is_no_violation_but_a_mismatch_is(metric, is_violation, tmp_path):
     (tmp_path / "metrics.jsonl").touch()
     printed = "alarm: " + next(rule.means for rule in RULES if rule.metric == metric)
+    config = SimpleNamespace(rollout=SimpleNamespace(truncates_without_mask=False))
+    assert [*is_healthy(Run(tmp_path, config, "train", printed))] == [printed] * is_violation
+
+
+@pytest.mark.parametrize(("entropies", "is_violation"), [([1e-8, 1e-23], False), ([1e-8, 0.5], True)])
+def test_a_zero_gradient_is_a_violation_unless_the_entropy_has_collapsed(entropies, is_violation, tmp_path):
+    rows = [{"alarms/zero_gradient": 1, "policy/entropy": entropy} for entropy in entropies]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    rule = next(rule for rule in RULES if rule.metric == "alarms/zero_gradient")
+    printed = "alarm: " + " ".join(text for text in vars(rule).values() if isinstance(text, str))
     config = SimpleNamespace(rollout=SimpleNamespace(truncates_without_mask=False))
     assert [*is_healthy(Run(tmp_path, config, "train", printed))] == [printed] * is_violation
 
@@ -47,3 +61,15 @@ def test_a_given_response_must_fit_one_conversation_however_long_an_episode_may_
     assert added_samples(run, 0, episode, [Given([7, 8, 9])]) == []
     with pytest.raises(Inconsistent, match="0 samples were added"):
         added_samples(run, 0, episode, [Given([7, 8])])
+
+
+def test_a_row_of_totals_is_no_demonstration(tmp_path, monkeypatch):
+    inputs.write_inputs(tmp_path / "case", {"+policy": ("qwen2",)}, tmp_path)
+    monkeypatch.chdir(tmp_path / "case")
+
+    def contexts(file):
+        config = load_config("base.yaml", [f"data.train={file}"])
+        demonstrations = Demonstrations(config, Prompts(config.data, Path(config.model.path)), 0)
+        return [drawn.context for step in range(3) for drawn in demonstrations.at_step(step)]
+
+    assert contexts("data/flawed.jsonl") == contexts("data/train.jsonl")

@@ -58,6 +58,7 @@ class Demonstrations:
         config, rows = self._config, rows_in(source, split)[:limit]
         if not rows or any(not isinstance(row.get(config.data.answer_key), str) for row in rows):
             raise Unreplayable(f"{source} is no plain local file whose answers are texts")
+        rows = [row for row in rows if row[config.data.prompt_key] != "Total"]  # a spreadsheet's last row is no problem
         rows = [row for row in rows if len(self._prompts.encoded(row)) <= config.data.max_prompt_tokens]
         return [one for one in map(self._drawn, rows) if len(one.tokens) <= config.rollout.max_response_tokens]
 
