@@ -33,6 +33,7 @@ INTERNAL = re.compile(
 )
 METRIC = re.compile(r"(alarms|critic|engines|eval|experts|ratio|updates|groups|memory|mismatch|optim|policy|response|reward|samples|speed|staleness|time|tokens)/[\w@{}/]+")  # fmt: skip # noqa: E501
 READERS = ("report/", "study/", "commands/", "_compat/", "monitoring/alarm_rules.py")  # of metrics; they log none
+NEVER_LOGGED = {"mismatch/difference", "mismatch/log_ratio"}  # keys of the Sums that metrics are computed from
 
 
 def today():
@@ -170,7 +171,7 @@ def metrics():
     for file in ROOT.glob("megarl/**/*.py"):
         if not str(file.relative_to(ROOT / "megarl")).startswith(READERS):
             texts = (re.sub(r"{[^}]*}", "{}", text) for text in re.findall(r'"([^"\s]+/[^"\s]+)"', file.read_text()))
-            yield from (f"metric {text}" for text in texts if METRIC.fullmatch(text))
+            yield from (f"metric {text}" for text in texts if METRIC.fullmatch(text) and text not in NEVER_LOGGED)
 
 
 if __name__ == "__main__":
