@@ -42,6 +42,15 @@ def no_earlier_messages():
     forget_messages()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freed_memory_returned():
+    """glibc would keep the GiBs that a file's tensors took, and a later test with 16 ranks would end in an OOM kill."""
+    from megarl.runtime.memory import give_back
+
+    yield
+    give_back()
+
+
 @pytest.fixture(scope="session")
 def shared_folder(tmp_path_factory) -> Path:
     """Of all workers of this run."""
