@@ -117,7 +117,7 @@ def soak(options):
     for record in try_all(map(random_case, seeds), options):
         records.append(record | {"seed": Case.parse(record["case"]).seed, "package": package})
         with file.open("a") as results:
-            print(json.dumps(records[-1]).replace(f"{ROOT}/", ""), file=results)
+            print(json.dumps(records[-1]).replace(f"{ROOT}/", "").replace(f"{sys.base_prefix}/", ""), file=results)
     print(soak_record.summary(records, package))
     return records[earlier:], True
 
