@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from megarl.environments.episode import CURRENT, Episode
 from megarl.environments.messages import Progress, Stall
@@ -68,7 +68,6 @@ class Activity:
         self._send, self._seconds = send, seconds
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
         self._episodes = WeakKeyDictionary[Any, Episode]()  # by task
-        self._delayed = WeakSet[Episode]()  # whose call was found waiting for a core or the GIL
         self._holders = deque[Episode | None](maxlen=int(seconds / _SAMPLE_SECONDS) + 1)  # of the loop, in each sample
         self._loop.set_task_factory(self._new_task)
         threading.Thread(target=self._watch, name="activity", daemon=True).start()
@@ -85,12 +84,7 @@ class Activity:
             return Stall.OTHER_EPISODE
         for call in calls.values():
             with suppress(OSError):  # the thread has just ended, or the kernel doesn't tell
-                if (stall := self._stall_of_call(call)) is Stall.CPU:
-                    self._delayed.add(episode)
-                return stall
-        if episode in self._delayed:  # its call has returned, and the loop may not have sent the result yet
-            self._delayed.remove(episode)
-            return Stall.CPU
+                return self._stall_of_call(call)
         held_by_others = sum(holder not in (None, episode) for holder in self._holders.copy())
         return Stall.OTHER_EPISODE if held_by_others > len(self._holders) / 2 else Stall.OWN
 

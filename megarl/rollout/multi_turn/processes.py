@@ -69,16 +69,18 @@ class Process:
 
         The seconds pass in parts, and between two parts the process has to answer a ping. So however long the code of
         other episodes, or the machine, holds the process up, that costs this episode one part. If a timeout
-        `is_scored`, the process is asked for its cause, and code that has had to share a core gets more time.
+        `is_scored`, the process is asked for its cause, and code that has had to share a core gets more time. Two
+        consecutive answers must agree, because a call that has just returned looks like a stall of the episode's own.
         """
         message, patience = asyncio.create_task(self.episodes[number].get()), max(seconds, STUCK_SECONDS)
-        left, heard, stall = patience, self._heard, Stall.OWN
+        left, heard = patience, self._heard
+        previous_stall = stall = Stall.OWN
         try:
             for part in range(1, _MOST_PARTS + 1):
                 await asyncio.wait([message], timeout=seconds / PARTS)
                 if not message.done():
                     self._pongs.append(pong := asyncio.Future[Stall]())
-                    self.stream.send(Ping(number if is_scored and part >= PARTS else None))
+                    self.stream.send(Ping(number if is_scored and part >= PARTS - 1 else None))
                 while not message.done() and not pong.done():
                     began = time.monotonic()
                     await asyncio.wait([pong, message], timeout=left, return_when=asyncio.FIRST_COMPLETED)
@@ -92,13 +94,14 @@ class Process:
                     if isinstance(message.result(), WorkerDied):
                         raise message.result()
                     return message.result()
-                stall = pong.result()
-                if part >= PARTS and stall is not Stall.CPU:
+                previous_stall, stall = stall, pong.result()
+                if part >= PARTS and stall is previous_stall and stall is not Stall.CPU:
                     break
                 if part >= PARTS:  # the extension is bounded, so it must not look like a stalled run
                     report_progress()
             self.is_retired = True
-            return timed_out(f"the environment was silent for {seconds:g} s", stall)
+            cause = previous_stall if stall is Stall.OWN else stall
+            return timed_out(f"the environment was silent for {seconds:g} s", cause)
         finally:
             message.cancel()
 
