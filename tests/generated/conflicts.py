@@ -59,6 +59,9 @@ OF_VARIANTS = {
     "recompute=full would lose gradients|take embeddings, keys and values": lambda settings: (
         FAMILIES[settings["+policy"][0]].passes_on
     ),
+    r"model.reference=.*pipeline_model_parallel_size.*take embeddings, keys and values": lambda settings: any(
+        FAMILIES[trait].passes_on for trait in settings["+teacher"] if trait in FAMILIES
+    ),
     "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),

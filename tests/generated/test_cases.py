@@ -7,8 +7,8 @@ from model_families import FAMILIES
 
 from generated.advice import keys_in
 from generated.cases import Case, random_case
-from generated.conflicts import RULES
-from generated.factors import FACTORS
+from generated.conflicts import RULES, rightly_refuses
+from generated.factors import FACTORS, teacher
 from generated.settings import KEYS_OF
 from generated.trial import Trial, Violation, describe, reduced
 
@@ -136,6 +136,15 @@ def test_advice_leads_to_an_accepted_config_in_many_more_cases_than_can_train(tm
     for case in map(random_case, [*range(500), *RARE]):
         trial = Trial(case, tmp_path, cache)
         assert trial.settings.negotiate(trial.configs), case
+
+
+def test_a_teacher_can_rule_out_pipeline_parallelism(tmp_path, cache):
+    case = Case.of(layout="PP", teacher="other_family", kl="tracked")
+    variants = {factor: FACTORS[factor][level][0] for factor, level in case.levels.items()}
+    trial = Trial(case, tmp_path / "case", cache, variants | {"teacher": teacher("gemma4_e")})
+    refusal, settings = trial.refusal(), trial.settings.stages()["whole"]
+    assert rightly_refuses(refusal, settings)
+    assert not rightly_refuses(refusal, settings | teacher("qwen2"))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: " x ".join(levels[0] for levels in rule.values()))
