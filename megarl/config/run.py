@@ -8,6 +8,7 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
 from megarl.plugins.loader import FUNCTION
+from megarl.runtime.harmful import Harmful
 from megarl.types import UserError
 
 
@@ -35,6 +36,9 @@ class RunConfig(Section):
     export_every: Runtime[int] = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
     init_from: TrainingOnly[PathText | None] = Field(
         None, description="staged training: another run, or its checkpoint, whose weights, optimizer and step to take"
+    )
+    accept: Runtime[list[Annotated[Harmful, Field(strict=False)]]] = Field(
+        [], description="harmful findings, by name, that neither refuse nor stop this run; see docs/troubleshooting.md"
     )
     accept_code: Runtime[str | None] = Field(
         None, description="resume with edited code: its version, which the refused resume prints"

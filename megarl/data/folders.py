@@ -10,6 +10,7 @@ from pathlib import Path
 
 from megarl.data.readers import EXPECTED, EXTENSION, format_of
 from megarl.runtime.files import refuse_broken_links
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -67,7 +68,9 @@ def warn_of_others(setting: str, folder: Path, known: list[Path]) -> None:
     names = {file.name for file in known}
     if others := [file.name for file in data_files(folder) if file.name not in names]:
         more = f" and {len(others) - 1} more files" if len(others) > 1 else ""
-        warn(f"{setting}={folder}: not read: {others[0]}{more}; to read all, name a pattern such as '{folder}/*'")
+        warn(
+            ADVICE, f"{setting}={folder}: not read: {others[0]}{more}; to read all, name a pattern such as '{folder}/*'"
+        )
 
 
 def warn_of_split(setting: str, folder: Path, files: list[Path], split: str) -> None:
@@ -75,8 +78,9 @@ def warn_of_split(setting: str, folder: Path, files: list[Path], split: str) -> 
     named = [file for file in files if re.search(rf"(?<![a-z]){re.escape(split.lower())}(?![a-z])", file.name.lower())]
     if 0 < len(named) < len(files):
         warn(
+            ADVICE,
             f"{setting}={folder}: all {len(files)} files are read, not only those of the split {split}; to read that, "
-            f"name {named[0] if len(named) == 1 else folder / f'*{split}*'}"
+            f"name {named[0] if len(named) == 1 else folder / f'*{split}*'}",
         )
 
 

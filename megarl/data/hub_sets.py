@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.models.storage.hub import ask, cache_folder, resolve
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import warn
 
 Subsets = Sequence[str | None]  # the first that a data set has is read; None: its default
@@ -25,7 +26,10 @@ def commit_of(name: str) -> str:
         commits = {folder.name for folder in _prepared(name, "*")}
         if "@" in name or len(commits) != 1 or cache_folder(name, "dataset").exists():
             raise
-        warn(f"{name}: the hub can't say which commit is the newest; using the only cached one, {min(commits)[:7]}")
+        warn(
+            CORRECTED,
+            f"{name}: the hub can't say which commit is the newest; using the only cached one, {min(commits)[:7]}",
+        )
         return min(commits)
 
 

@@ -25,6 +25,7 @@ from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
 from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
 from megarl.runtime.files import writing
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import printable, shortened, warn
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
@@ -110,7 +111,7 @@ class ImageStore:
                 is_turned = one.getexif().get(ORIENTATION) in (5, 6, 7, 8)
                 if (doubt := _what_is_lost(one)) and doubt not in self._doubts:
                     self._doubts.add(doubt)
-                    warn(f"an image {name}{doubt}", "data.images")
+                    warn(ADVICE, f"an image {name}{doubt}", "data.images")
         except BadImage:
             raise
         except PIL.Image.DecompressionBombError:
@@ -162,6 +163,7 @@ class RowImages:
             if NUMBERED.fullmatch(name) and folded(name) != folded(column or "") and _looks_like_image(row[name]):
                 self._unread.add(name)
                 warn(
+                    ADVICE,
                     f"{where}: the model doesn't see the column {name}; list a row's images in one column",
                     "data.image_key",
                 )

@@ -10,6 +10,7 @@ from megarl.data.columns import Row
 from megarl.data.images import is_blank, unread_column
 from megarl.data.problems import Problem
 from megarl.plugins.images import BASE64_STARTS, is_image
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import printable, warn
 from megarl.types import UserError
 
@@ -66,7 +67,7 @@ class UnseenMedia:
     def _warn_once(self, kind: str, words: str) -> None:
         if kind not in self._reported:
             self._reported.add(kind)
-            warn(words, "data.images")
+            warn(ADVICE, words, "data.images")
 
 
 def _is_filled(cell: Any) -> bool:

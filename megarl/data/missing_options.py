@@ -11,6 +11,7 @@ from megarl.data.options import options_in, reading
 from megarl.data.problems import Problem
 from megarl.data.shown import Gaps, shown_text
 from megarl.rewards.choices import inline_options, with_value
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -65,13 +66,13 @@ class MissingOptions:
             fault = f"is a letter, but their prompts show no options (first {self._first_letter}); {fix}"
             if column and may_refuse and self._letters * 2 > rows:
                 raise UserError(self._message(self._letters, fault))
-            warn(self._message(self._letters, fault), "data.options_key")
+            warn(ADVICE, self._message(self._letters, fault), "data.options_key")
         elif self._count > max(NEARLY_ALL * rows, 3) and column:
             fault = f"may name an option in the column {column}, which their prompts lack; if so, {fix}"
-            warn(self._message(self._count, fault), "data.options_key")
+            warn(ADVICE, self._message(self._count, fault), "data.options_key")
         elif self._count > max(NEARLY_ALL * rows, 3) and self._indices > most:
             fault = "is a number, but their prompts letter their options; write the letter, or add a column `options`"
-            warn(self._message(self._count, fault), "data.answer_key")
+            warn(ADVICE, self._message(self._count, fault), "data.answer_key")
 
     def _message(self, count: int, fault: str) -> str:
         return f"{self._gaps.setting}: the ground truth of {count} of {self._gaps.rows} rows {fault}"

@@ -32,6 +32,7 @@ from megarl.data.sources import Rows
 from megarl.plugins.loader import terms
 from megarl.rewards.code.rows import COLUMNS, LAYOUTS
 from megarl.rewards.code.signatures import STARTERS
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn_once
 from megarl.types import Image, UserError
 
@@ -172,7 +173,9 @@ class RowReader:
         elif layout.answer is not None:
             plain["answer"] = problem.answer if layout.rule or problem.reply else _stored(row, layout.answer)
             if self._keeps_all and type(_as_json(plain["answer"])) is not type(problem.ground_truth):
-                warn_once(f"{layout.answer}: numbers such as 1.10 are written as text; convert them in your reward")
+                warn_once(
+                    ADVICE, f"{layout.answer}: numbers such as 1.10 are written as text; convert them in your reward"
+                )
         for name, key in (("question", "prompt_key"), ("answer", "answer_key")):
             if key in self._overrides and name in plain:
                 columns.pop(name, None)

@@ -14,6 +14,7 @@ from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.runtime.libraries import check_libraries
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -40,7 +41,7 @@ def adapter_template(adapter: str | Path) -> Any:
 def warn_of_lost_template(adapter: str | Path, base_tokenizer: Any) -> None:
     if not base_tokenizer.chat_template and adapter_template(adapter):
         fix = "name a model.base that has this template, and set data.chat_template=true"
-        warn(f"the chat template of {adapter} is not used, and its base model has none; {fix}", "model.base")
+        warn(ADVICE, f"the chat template of {adapter} is not used, and its base model has none; {fix}", "model.base")
 
 
 def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:

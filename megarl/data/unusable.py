@@ -7,6 +7,7 @@ from collections import Counter
 
 from megarl.data.benchmarks import UnusableRow
 from megarl.data.problems import Problem, Unusable
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
@@ -45,6 +46,7 @@ def report(rows: list[Unusable], kept: int, setting: str, fix: str, is_whole: bo
         raise UserError(_message(first) + (advice if total > 1 else ""))
     reasons = "; ".join(f"{count} like {_message(row)}" for row, count in examples)
     warn(
+        CORRECTED,
         f"{setting}: dropped {len(rows)} of {total} rows as unusable, listed in run.dir/{FILE}: {reasons}",
         setting.partition("=")[0],
     )

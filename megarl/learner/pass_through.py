@@ -24,6 +24,7 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from megarl.config import LearnerConfig
 from megarl.learner.megatron_releases import validated
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn
 from megarl.runtime.versions import described, installation
 from megarl.types import UserError
@@ -123,8 +124,9 @@ def _warn_of_unreviewed_defaults(config: Any, overridden: frozenset[str]) -> Non
     ]
     if unreviewed and not (torch.distributed.is_initialized() and torch.distributed.get_rank()):
         warn(
+            ADVICE,
             f"{described('megatron-core')} has defaults that megarl doesn't know, and that may change what is trained: "
-            f"{', '.join(unreviewed)}; check the model with megarl diff, or {installation('megatron-core')}"
+            f"{', '.join(unreviewed)}; check the model with megarl diff, or {installation('megatron-core')}",
         )
 
 

@@ -26,6 +26,7 @@ from megarl.loop.job import Job
 from megarl.rollout.engines.adapters import serves_adapters
 from megarl.rollout.source import RolloutSource
 from megarl.rollout.weight_sync.transfer import listed
+from megarl.runtime.log import CORRECTED, alarm
 from megarl.types import Rollout, UntrustedSamplesError
 
 # The significance threshold for an engine that a larger probe has cleared. Mean mismatch times prompts is summed over
@@ -138,7 +139,9 @@ class EngineGuard:
                 f"GPUs{replay_hint}"
             )
         engine = wrong[0]
-        job.log.say(f"alarm: {finding}; its samples are discarded, and engine {engine} is restarted{replay_hint}")
+        job.log.say(
+            alarm(CORRECTED, f"{finding}; its samples are discarded, and engine {engine} is restarted{replay_hint}")
+        )
         self._restarted.add(engine)
         self._cleared.discard(engine)
         self._source.restart(engine, "stopped for its wrong log-probs")

@@ -10,6 +10,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.gradient_check import TOKENS, GradientCheck, check_gradient
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
+from megarl.runtime.log import ADVICE, CORRECTED, alarm
 from megarl.runtime.phases import phase
 from megarl.types import GuardError
 
@@ -32,7 +33,7 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
     """Raise WrongGradient if the gradient check fails. It runs only on GPUs, unless `on_any_device`. Collective."""
     log, mesh = job.log, job.mesh
     for replacement in learner.kernels.replacements:
-        log.say(f"alarm: {replacement}")
+        log.say(alarm(CORRECTED, replacement))
     if not job.config.learner.gradient_check or not (on_any_device or mesh.device.type == "cuda"):
         return
     with phase("gradient_check") as checking:
@@ -42,7 +43,7 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
         is_only_in_fp8 = is_only_in_fp8 and not check_gradient(learner, texts, in_bf16=True).wrong
     if check.without_gradient:
         groups = ", ".join(check.without_gradient)
-        log.say(f"alarm: in the gradient check, no gradient reaches {groups}; such parameters can't learn")
+        log.say(alarm(ADVICE, f"in the gradient check, no gradient reaches {groups}; such parameters can't learn"))
     if not check.wrong:
         log.say(f"gradient check: {_summary(check)} ({checking.seconds:.0f} s)")
         return
@@ -55,8 +56,11 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
             "(learner.gradient_check=false skips this check)"
         )
     log.say(
-        f"alarm: {failure} in FP8, which bf16 does not confirm; if the run doesn't learn, use model.precision=bf16 in "
-        "a new stage (run.init_from)"
+        alarm(
+            ADVICE,
+            f"{failure} in FP8, which bf16 does not confirm; if the run doesn't learn, use model.precision=bf16 in "
+            "a new stage (run.init_from)",
+        )
     )
 
 

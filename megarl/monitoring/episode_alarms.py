@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from megarl.monitoring.alarm_rules import ENOUGH_CALLS, FAILED_CALLS
+from megarl.runtime.log import ADVICE, CORRECTED, alarm
 from megarl.sample_endings import Ending
 
 _RECENT_CALLS = 256  # several prompts' worth, so that one hard problem raises no alarm
@@ -31,8 +32,11 @@ class FailingCalls:
                 self._failed_setups += 1
                 if str(self._failed_setups).rstrip("0") == "1":  # the 1st, 10th, 100th and so on
                     yield (
-                        f"alarm: {episode['reason']}; such episodes are masked ({self._failed_setups} so far): see "
-                        f"{self._log}"
+                        alarm(
+                            CORRECTED,
+                            f"{episode['reason']}; such episodes are masked ({self._failed_setups} so far): see "
+                            f"{self._log}",
+                        )
                     )
             for tool, error in episode.get("calls", ()):
                 self._errors[f"calls of the tool {tool}"].append(error)
@@ -46,6 +50,9 @@ class FailingCalls:
                 self._raised.add(subject)
                 ((commonest, count),) = errors.most_common(1)
                 yield (
-                    f"alarm: {errors.total()} of the last {len(recent)} {subject} failed, {count} of them with "
-                    f"{commonest}; unless that is the policy's mistake, fix the environment: see {self._log}"
+                    alarm(
+                        ADVICE,
+                        f"{errors.total()} of the last {len(recent)} {subject} failed, {count} of them with "
+                        f"{commonest}; unless that is the policy's mistake, fix the environment: see {self._log}",
+                    )
                 )

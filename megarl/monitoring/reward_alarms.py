@@ -11,8 +11,10 @@ from megarl.recipes.recipe import Recipe
 from megarl.rewards.format import EXAMPLE
 from megarl.rewards.pool import Verdict
 from megarl.rewards.unscored import FINISHED
+from megarl.runtime.log import ADVICE, CORRECTED, alarm, warning
 from megarl.types import RewardStatus, SampleGroup
 
+REWARD_ALARM = "reward alarm"
 EXAMPLE_CHARACTERS = 80
 RECENT = 16  # steps that may be in progress at the same time
 FORMLESS = (RewardStatus.NO_ANSWER, RewardStatus.TRUNCATED)
@@ -45,25 +47,30 @@ def nothing_to_reward(
     """
     asked = [verdict.status for verdict in verdicts if verdict.status not in FORMLESS]  # the others reach no function
     if set(asked) == {RewardStatus.ABSTAINED}:
-        return (
-            f"reward alarm: your function returned None for all of the first {len(asked)} responses, so nothing can "
-            "be learned from them; check that the rows have the columns that it reads"
+        return alarm(
+            ADVICE,
+            f"your function returned None for all of the first {len(asked)} responses, so nothing can "
+            "be learned from them; check that the rows have the columns that it reads",
+            label=REWARD_ALARM,
         )
     best = max((verdict.score or 0.0 for verdict in verdicts), default=0.0)
     if (
         correct_at is not None and 0 < best < correct_at and RewardStatus.CORRECT not in asked
     ):  # scores of the user's function or environment
-        return (
-            f"reward alarm: the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong because "
+        return alarm(
+            ADVICE,
+            f"the best of the first {len(verdicts)} scores is {best:.3g}, and all count as wrong because "
             f"they are below reward.correct_at={correct_at:g}; start a run with a lower threshold, or recipes "
-            "that filter have nothing to learn"
+            "that filter have nothing to learn",
+            label=REWARD_ALARM,
         )
     scores = {verdict.score or 0.0 for verdict in verdicts if verdict.status in FINISHED}
     if correct_at is not None and len(scores) > 1 and not min(scores) < correct_at <= max(scores):
-        return (
-            f"warning: the first {len(verdicts)} scores are {min(scores):.3g} to {max(scores):.3g}, and with "
+        return warning(
+            ADVICE,
+            f"the first {len(verdicts)} scores are {min(scores):.3g} to {max(scores):.3g}, and with "
             f"reward.correct_at={correct_at:g} all count as {'wrong' if min(scores) < correct_at else 'correct'}, and "
-            "this recipe relies on correctness; start a run with another threshold, or with recipe=grpo"
+            "this recipe relies on correctness; start a run with another threshold, or with recipe=grpo",
         )
     if name == "format":
         met, wanted = (
@@ -80,10 +87,12 @@ def nothing_to_reward(
     if met or not verdicts:
         return None
     cut = sum(verdict.status is RewardStatus.TRUNCATED for verdict in verdicts)
-    return (
-        f"reward alarm: none of the first {len(verdicts)} responses has {wanted} ({cut} truncated), so nothing can be "
+    return alarm(
+        ADVICE,
+        f"none of the first {len(verdicts)} responses has {wanted} ({cut} truncated), so nothing can be "
         f"learned from them; start a run that asks for it in data.prompt_template, from a model that knows it, or "
-        f"with a higher rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}"
+        f"with a higher rollout.max_response_tokens; e.g. {texts[0][-EXAMPLE_CHARACTERS:]!r}",
+        label=REWARD_ALARM,
     )
 
 
@@ -93,10 +102,11 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
     if recipe.group_filter not in ("none", "zero_variance"):
         for samples in finished:
             if len({one.reward for one in samples}) > len({one.correct for one in samples}):
-                return (
-                    f"warning: the reward is not binary, but recipe.group_filter={recipe.group_filter} counts only "
+                return warning(
+                    ADVICE,
+                    f"the reward is not binary, but recipe.group_filter={recipe.group_filter} counts only "
                     "correct responses, and may drop groups whose scores differ; start a run with "
-                    "recipe.group_filter=zero_variance to keep them"
+                    "recipe.group_filter=zero_variance to keep them",
                 )
     if (
         recipe.sample_filter == "positive"
@@ -105,15 +115,17 @@ def score_warning(recipe: Recipe, groups: Sequence[SampleGroup]) -> str | None:
     ):
         unwanted = (one.reward for samples in finished for one in samples if one.correct and one.reward <= 0)
         if (score := next(unwanted, None)) is not None:
-            return (
-                f"warning: recipe {recipe.name} weights a correct response by its score, so one that scores {score:g} "
-                "doesn't become likelier; make those scores positive, or start a run with recipe=grpo"
+            return warning(
+                ADVICE,
+                f"recipe {recipe.name} weights a correct response by its score, so one that scores {score:g} "
+                "doesn't become likelier; make those scores positive, or start a run with recipe=grpo",
             )
     outside = (one.reward for samples in finished for one in samples if not 0 <= one.reward <= 1)
     if recipe.wrong_reward and (score := next(outside, None)) is not None:
-        return (
-            f"warning: recipe.wrong_reward={recipe.wrong_reward:g} maps the score {score:g} to {2 * score - 1:g}; "
-            "start a run with recipe.wrong_reward=0 to use scores as they are"
+        return warning(
+            ADVICE,
+            f"recipe.wrong_reward={recipe.wrong_reward:g} maps the score {score:g} to {2 * score - 1:g}; "
+            "start a run with recipe.wrong_reward=0 to use scores as they are",
         )
     return None
 
@@ -150,7 +162,9 @@ class Alarm:
         keys = " and ".join(sorted({verdict.unset_key for verdict in failed} - {""}))
         fix = keys and f"; to penalise the policy instead, set {keys} in a new run or stage (run.init_from)"
         of = f" on {example.extracted[:EXAMPLE_CHARACTERS]!r}" if example.extracted else ""
-        return (
-            f"reward alarm: {counts} of {statuses.total()} verdicts, which are masked out of the loss; "
-            f"e.g. {example.status}{of}: {example.reason}{fix}"
+        return alarm(
+            CORRECTED,
+            f"{counts} of {statuses.total()} verdicts, which are masked out of the loss; "
+            f"e.g. {example.status}{of}: {example.reason}{fix}",
+            label=REWARD_ALARM,
         )

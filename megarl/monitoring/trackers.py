@@ -21,7 +21,7 @@ from megarl.config import Config
 from megarl.data.prompts import stable_hash
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
 from megarl.plugins.loader import first_line
-from megarl.runtime.log import is_alarm
+from megarl.runtime.log import ADVICE, CORRECTED, alarm, is_alarm
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
 from megarl.runtime.secrets import public
 from megarl.runtime.threads import in_thread
@@ -66,7 +66,9 @@ class Trackers:
             self._wandb.give_up(online_only=False)
         for name, feeding in self._feeding.items():
             if not feeding.done():
-                self._say(f"alarm: {name} didn't finish in time, and may lack steps; metrics.jsonl has all steps")
+                self._say(
+                    alarm(ADVICE, f"{name} didn't finish in time, and may lack steps; metrics.jsonl has all steps")
+                )
 
     def _feed(self, name: str, feed: Callable[[Iterator[Event]], None]) -> None:
         try:
@@ -74,7 +76,10 @@ class Trackers:
         except Exception as error:  # of a library, the disk or the network
             del self._queues[name]
             self._say(
-                f"alarm: {name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all steps"
+                alarm(
+                    ADVICE,
+                    f"{name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all steps",
+                )
             )
 
 
@@ -123,7 +128,11 @@ class WandbFeed:
         first, again = itertools.tee(events)
         if reason := self._run(first, {"resume": "allow"}):
             self._is_fallback = True
-            self._say(f"alarm: W&B is unavailable ({reason}); logging offline. To upload: {self._sync('offline-*')}")
+            self._say(
+                alarm(
+                    CORRECTED, f"W&B is unavailable ({reason}); logging offline. To upload: {self._sync('offline-*')}"
+                )
+            )
             if reason := self._run(again, {"mode": "offline"}):
                 raise RuntimeError(reason)
 
@@ -143,13 +152,14 @@ class WandbFeed:
         assert process.stdin and process.stdout
         with suppress(BrokenPipeError), process.stdin:
             for message in itertools.chain([first], events):
-                process.stdin.write(json.dumps(message).encode() + b"\n")
+                event = ["alarm" if is_alarm(message) else "line", message] if isinstance(message, str) else message
+                process.stdin.write(json.dumps(event).encode() + b"\n")
                 process.stdin.flush()
         with process.stdout:
             said, code = process.stdout.read().decode(errors="replace"), process.wait()
         if code == NOT_UPLOADED:
             sync = f"{self._sync(shlex.quote(said))} --no-skip-online"
-            self._say(f"alarm: W&B's upload is incomplete. To finish it: {sync}")
+            self._say(alarm(ADVICE, f"W&B's upload is incomplete. To finish it: {sync}"))
         return "" if code in (0, NOT_UPLOADED) else said or self._reason or f"its process {describe_exit(code)}"
 
     def _arguments(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES, WINDOW, alarms
 from megarl.monitoring.pass_at_k import estimate, mean_estimate
+from megarl.runtime.log import ADVICE, alarm
 from megarl.types import Metrics
 
 _ENOUGH_SAMPLES = 256  # with so many, a share is judged before WINDOW steps have passed
@@ -50,11 +51,11 @@ class Trends:
     def begun(self, row: Metrics) -> Iterator[str]:
         """Record a step's metrics, and yield a line for each alarm that begins with it."""
         self._run.add(row)
-        for alarm in self._alarms():
-            is_new = row["step"] - self._last_seen.get(alarm["metric"], -math.inf) > WINDOW
-            self._last_seen[alarm["metric"]] = row["step"]
+        for holding in self._alarms():
+            is_new = row["step"] - self._last_seen.get(holding["metric"], -math.inf) > WINDOW
+            self._last_seen[holding["metric"]] = row["step"]
             if is_new:
-                yield f"alarm: {alarm['says']}. {alarm['means']} {alarm['try']}"
+                yield alarm(ADVICE, f"{holding['says']}. {holding['means']} {holding['try']}")
 
     def _alarms(self) -> list[dict[str, str]]:
         run = self._run
@@ -64,7 +65,7 @@ class Trends:
         if len(steps) < WINDOW and sum(row.get("samples/generated", 0) for row in steps) < _ENOUGH_SAMPLES:
             return events
         levels = alarms(run, _OF_LEVELS)
-        for metric in (alarm["metric"] for alarm in levels if alarm["metric"].startswith("eval/")):
+        for metric in (level["metric"] for level in levels if level["metric"].startswith("eval/")):
             evaluations = [row for row in run.rows if metric in row]
             for evaluation in (max(evaluations, key=lambda row: row[metric]), evaluations[-1]):
                 self._add_interval(evaluation, metric)

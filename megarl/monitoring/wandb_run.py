@@ -18,7 +18,6 @@ import psutil
 
 from megarl.plugins.loader import first_line
 from megarl.runtime.distributed.rank import end_with_parent
-from megarl.runtime.log import is_alarm
 from megarl.runtime.signals import ignore_stop_signals
 from megarl.types import UserError
 
@@ -58,10 +57,11 @@ def _log() -> tuple[int, str]:
     for event in events:
         if isinstance(event, dict):
             run.log(event)
-        elif isinstance(event, str):
-            text = event.encode(errors="replace").decode()
+        elif isinstance(event, list):
+            kind, line = event
+            text = line.encode(errors="replace").decode()
             print(text)  # wandb captures it
-            if is_alarm(text):
+            if kind == "alarm":
                 run.alert(text[:60], text[:4000], "WARN")
         else:
             exit_code = event

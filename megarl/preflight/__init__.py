@@ -1,6 +1,7 @@
 """All checks that can refuse a run before a rank starts.
 
-A check raises UserError to refuse, and reports other findings with `warn` or `note` (megarl/runtime/terminal.py).
+A check raises UserError to refuse, and reports other findings with `harmful`, `warn` or `note`
+(megarl/runtime/terminal.py).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from megarl.run.epochs import counted_epochs
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
+from megarl.runtime.terminal import accept
 
 
 def check_run(config: Config, command: str, resume: bool, *, weights: bool = True) -> Splits:
@@ -25,6 +27,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
 
     Without `weights`, the models' weight files are not needed.
     """
+    accept(config.run.accept)
     check_packages(config, command)
     config = counted_epochs(config, command)
     check_run_folder(config, command, resume)

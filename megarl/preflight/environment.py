@@ -20,6 +20,7 @@ from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import check_environment
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import note, warn
 from megarl.types import Prompt, UserError
 
@@ -40,7 +41,7 @@ def check_episodes(config: Config, problems: Splits) -> None:
         for words in offer.notes:
             note(words, "environment.verifiers" if environment.verifiers else "environment.factory")
         if offer.gives_scores and (warning := ignored_reward(config)):
-            warn(warning, "reward.name")
+            warn(ADVICE, warning, "reward.name")
         if ENVIRONMENT in terms(config.reward.name) and not offer.gives_scores:
             raise UserError(
                 f"reward.name={config.reward.name}, but {environment.setting} gives no score; add a method get_reward, "
@@ -125,7 +126,7 @@ def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of
             words += f", with learner.micro_batch_tokens={tokens}"
         if too_long > len(lengths) / 2:
             raise UserError(words)
-        warn(words, "data.max_prompt_tokens")
+        warn(ADVICE, words, "data.max_prompt_tokens")
 
 
 def _with_limit(config: Config, tokens: int) -> Config:

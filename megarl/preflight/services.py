@@ -10,6 +10,7 @@ from pathlib import Path
 from megarl.config import Config, RewardConfig
 from megarl.monitoring.wandb_run import check_wandb
 from megarl.run.resume import held_by, keys_of
+from megarl.runtime.log import ADVICE
 from megarl.runtime.secrets import VARIABLE, secrets_in
 from megarl.runtime.terminal import note, warn
 from megarl.services.policy import CHECK_MINUTES
@@ -24,7 +25,7 @@ def unless_down(config: Config, fix: str = "") -> Iterator[None]:
     except ServiceDown as down:
         if not _has_begun(config):
             raise UserError(f"{down}{fix and '; '}{fix}") from None
-        warn(f"{down}; the run will wait for it")
+        warn(ADVICE, f"{down}; the run will wait for it")
 
 
 def impatient(reward: RewardConfig) -> RewardConfig:
@@ -49,13 +50,13 @@ def check_secrets(config: Config) -> None:
     for key, value in keys_of(config).items():
         secrets = secrets_in(value, key)
         if secrets and key.endswith("chat_template_kwargs"):
-            warn(f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
+            warn(ADVICE, f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
             continue
         if not all("$" in secret for secret in secrets):
             note(f"{key} holds a secret, which stays in the run's config.yaml; write ${{NAME}} and export NAME", key)
         for name in VARIABLE.findall(" ".join(secrets)):
             if not os.environ.get(name):
-                warn(f"{key}: no environment variable {name}, so ${{{name}}} is not filled in; export it", key)
+                warn(ADVICE, f"{key}: no environment variable {name}, so ${{{name}}} is not filled in; export it", key)
 
 
 def _has_begun(config: Config) -> bool:

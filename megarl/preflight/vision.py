@@ -12,6 +12,7 @@ from megarl.data.image_processor import Patches, image_processor
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.vision import check_encoder, mrope_axes
 from megarl.run.resume import held_by
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn
 from megarl.types import Image, UserError
 
@@ -22,7 +23,7 @@ def check_vision(config: Config, path: str, command: str, weights: bool) -> None
     if mistake := processor.misread():
         if held_by(Path(config.run.dir)) is None:  # earlier releases began such runs
             raise UserError(mistake)
-        warn(mistake, "data.image_processor")
+        warn(ADVICE, mistake, "data.image_processor")
     mrope_axes(path, len(architecture(hf_config).rotary(hf_config)[0]))
     if weights:
         check_encoder(path)

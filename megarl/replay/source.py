@@ -17,6 +17,7 @@ from megarl.run.models import with_models
 from megarl.run.resume import CHANGEABLE, HELD, differing, held_by, recorded_config
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import fingerprint, read_json
+from megarl.runtime.log import ADVICE
 from megarl.runtime.records import config_file
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
@@ -109,4 +110,4 @@ def warn_of_edits(config: Config, run: Path) -> None:
     """An edited function is allowed, since a replay is the way to try its fix."""
     for field in edited_functions(config, read_json(run / "inputs.json")):
         name = f"recipe.{field}={config.recipe.functions[field]}"
-        warn(f"{name} has changed since {run} began; the replay uses the new code", f"recipe.{field}")
+        warn(ADVICE, f"{name} has changed since {run} began; the replay uses the new code", f"recipe.{field}")

@@ -22,6 +22,7 @@ from megarl.rewards import Reward, parts_of, reward_named
 from megarl.rewards.messages import Load, Loaded
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import warn_once
 from megarl.types import Prompt, RewardStatus, UserError
 from megarl.workers.background import Background
@@ -354,7 +355,7 @@ class RewardPool:
         except NoVerdict as failure:
             return Verdict(failure.status, None, str(failure))
         if score.warning:
-            warn_once(f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
+            warn_once(ADVICE, f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
         return self._verdict_from_score(score)
 
     async def _score_group(self, name: str, group: Group) -> dict[int, Score]:

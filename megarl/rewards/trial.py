@@ -16,6 +16,7 @@ from megarl.rewards.code.rows import is_program, left_out, solutions_of
 from megarl.rewards.code.signatures import imports_of
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState, columns_of
+from megarl.runtime.log import ADVICE
 from megarl.runtime.terminal import note, warn
 from megarl.types import Prompt, UserError
 
@@ -78,7 +79,7 @@ def check_tests(where: str, prompts: Iterable[Prompt], key: str | None) -> tuple
         )
     for column, row in unused.items():
         fix = "; remove reward.code.tests_key to run all tests" if "test" in column else ""
-        warn(f"{row} ({where}): reward.name=code doesn't use the column {column}{fix}", "reward.code.tests_key")
+        warn(ADVICE, f"{row} ({where}): reward.name=code doesn't use the column {column}{fix}", "reward.code.tests_key")
     return sources, [*importers.values()]
 
 
@@ -114,7 +115,7 @@ def try_tests(
         message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {_fix(cause)}"
         if may_refuse and len((rejected | broken).keys() & sample) > len(sample) / 2:
             raise UserError(f"{message} (reward.code.check_rows=0 skips this check)")
-        warn(message, "reward.code")
+        warn(ADVICE, message, "reward.code")
 
 
 def cause_of(verdict: Verdict) -> str:

@@ -19,6 +19,7 @@ from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.clock import Clock
 from megarl.rollout.weight_sync.coordinator import WeightSync
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
+from megarl.runtime.log import ADVICE, CORRECTED, alarm
 from megarl.runtime.memory import GIB
 from megarl.runtime.terminal import warn
 
@@ -97,7 +98,7 @@ class Placement(ABC):
                     break
                 except WeightTransferError as error:
                     if attempt < SYNC_RETRIES:
-                        self._log.say(f"alarm: {error}; repeating the weight sync")
+                        self._log.say(alarm(CORRECTED, f"{error}; repeating the weight sync"))
                     else:
                         self.on_error(error)
                         self.abandon()
@@ -147,7 +148,7 @@ class Placement(ABC):
         except DamagedWeights as damage:
             if self.config.rollout.damaged_weights == "end":
                 raise
-            self._log.say(f"alarm: {damage}; continuing with freshly synced weights")
+            self._log.say(alarm(CORRECTED, f"{damage}; continuing with freshly synced weights"))
 
     def _log_sync_times(self) -> None:
         """Log the seconds spent on each part of weight syncs since the last call, as the times weights_<part>."""
@@ -272,7 +273,8 @@ class WakeCheck:
             learner_bytes = 0
         if free_bytes < self._needed:
             warn(
+                ADVICE,
                 f"rank {self._rank}'s GPU has {free_bytes / GIB:.1f} GiB free, and its engines need "
                 f"{self._needed / GIB:.1f} to wake (the learner holds {learner_bytes / GIB:.1f}, and "
-                "NCCL more); lower rollout.gpu_memory_utilization, or use learner.offload"
+                "NCCL more); lower rollout.gpu_memory_utilization, or use learner.offload",
             )

@@ -21,7 +21,7 @@ from textwrap import shorten
 from typing import Any
 
 from megarl.runtime.lease import Superseded, fence
-from megarl.runtime.log import log, unwritten, write_log
+from megarl.runtime.log import fatal, log, unwritten, write_log
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.secrets import redacted
 from megarl.runtime.storage import best_effort
@@ -79,7 +79,7 @@ def log_end(run: Path, failure: str = "") -> None:
     records = _records(run / FOLDER / f"{last_attempt(run):03d}.jsonl")
     if failure or not any("cause" in record for record in records):
         unwritten.clear()  # a launcher's earlier messages would be out of order
-        log(printable(f"error: {failure}" if failure else "ended: interrupted by a signal, without saving"), show=None)
+        log(printable(fatal(failure) if failure else "ended: interrupted by a signal, without saving"), show=None)
         with best_effort():
             write_log(run)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from megarl.data.loading import Splits
 from megarl.data.unusable import FILE as UNUSABLE
 from megarl.runtime.files import write_whole
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.outputs import is_own
 from megarl.runtime.records import SIGNATURES
 from megarl.runtime.terminal import printable, warn
@@ -35,4 +36,4 @@ def record_data(folder: Path, problems: Splits) -> None:
         if text and is_own(folder / name, SIGNATURES[name]):
             write_whole(folder / name, text.encode(errors="replace").decode())
         elif text:
-            warn(f"{folder / name} is not megarl's, so it isn't replaced", "run.dir")
+            warn(CORRECTED, f"{folder / name} is not megarl's, so it isn't replaced", "run.dir")

@@ -9,6 +9,7 @@ from pathlib import Path
 from megarl.config.shipped import CONFIGS
 from megarl.models.storage.find_model import find_model
 from megarl.run.resume import held_by
+from megarl.runtime.log import ADVICE
 from megarl.runtime.records import config_file, recorded_in
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
@@ -33,7 +34,11 @@ def evaluation_of(config: str, overrides: list[str]) -> tuple[str, list[str]]:
     if not is_folder and "run.dir" in given:  # as in earlier releases, the config then means just what it says
         if "model.path" not in given:
             trained = shlex.join(["megarl", "eval", str(run)])
-            warn(f"this evaluates the model that {run} started from; for the trained model: {trained}", "model.path")
+            warn(
+                ADVICE,
+                f"this evaluates the model that {run} started from; for the trained model: {trained}",
+                "model.path",
+            )
         return config, overrides
     model = Path(given["model.path"]) if "model.path" in given else find_model(str(run))
     name = re.sub(r"[^\w-]+", "_", str(model).removeprefix(f"{run}/").removeprefix("checkpoints/"))

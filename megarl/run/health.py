@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.machine import check_shared_memory, usable_gpus
 from megarl.runtime.processes import describe_exit, python_command
 from megarl.runtime.terminal import warn
@@ -77,7 +78,7 @@ def _fault_of(name: str, command: list[str]) -> str | None:
     if "no kernel image" in printed:  # torch isn't built for these GPUs, which the ranks will say
         return None
     if status in _NOT_RUN:
-        warn(f"{name} can't be run, and is skipped{said}; correct the command")
+        warn(CORRECTED, f"{name} can't be run, and is skipped{said}; correct the command")
         return None
     return f"{name} {describe_exit(status)}{said}" if status else None
 

@@ -39,9 +39,10 @@ from megarl.run.suspects import Suspects, mark_faulty
 from megarl.runtime.distributed.outcomes import Outcome
 from megarl.runtime.distributed.rank import USER_ERROR
 from megarl.runtime.distributed.rendezvous import LOOPBACK, LOST_SECONDS, loopback_store
+from megarl.runtime.log import fatal, log, reworded
 from megarl.runtime.signals import has_terminal, signals_like_sigterm
 from megarl.runtime.streams import lossy_output
-from megarl.runtime.terminal import note
+from megarl.runtime.terminal import MAX_LINE, printable, shortened
 
 LAUNCH, ATTEMPT = "MEGARL_LAUNCH", "MEGARL_ATTEMPT"  # variables of the ranks
 POLL_SECONDS = 0.25
@@ -340,7 +341,7 @@ class OtherNode(Supervisor):
 
 
 def say(message: str) -> None:
-    note(message)
+    log(printable(reworded(message, shortened(message, MAX_LINE))))
 
 
 def _parse() -> argparse.Namespace:
@@ -370,7 +371,7 @@ def main() -> None:
     finally:
         supervisor.end_ranks()
     if end.cause:
-        say(f"error: {end.cause}")
+        say(fatal(end.cause))
     os._exit(end.status)  # threads may still be waiting for the store
 
 

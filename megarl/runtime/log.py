@@ -12,6 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
+from enum import StrEnum, auto
 from pathlib import Path
 
 from megarl.runtime.secrets import redacted
@@ -19,11 +20,51 @@ from megarl.runtime.secrets import redacted
 LOG_FILE = "logs/megarl.log"
 LOGGER = logging.getLogger("megarl")
 _FORMAT = logging.Formatter("%(asctime)s %(levelname)-7s %(message)s", "%Y-%m-%d %H:%M:%S%z")
-_ALARM = re.compile(r"(tasks\.\S+: )?(reward )?alarm: ")
-_WARNING = re.compile(r"(tasks\.\S+: )?warning: ")
 unwritten: deque[str] = deque(maxlen=10_000)  # lines for the log file
 _topics: set[Hashable] = set()  # what `is_first` has been asked about
 _writing = threading.Lock()
+
+
+class Severity(StrEnum):
+    """The class of a finding, or ERROR for the message that ends a command."""
+
+    ADVICE = auto()  # about a legitimate choice, speed or memory
+    CORRECTED = auto()  # what megarl did about a mistake
+    HARMFUL = auto()  # a wrong result; the run continues only if run.accept names the finding
+    ERROR = auto()
+
+
+ADVICE, CORRECTED = Severity.ADVICE, Severity.CORRECTED
+
+
+class Message(str):
+    """A line that has a severity. It is a string, so every function that shows lines takes it."""
+
+    severity: Severity
+    is_alarm: bool  # trackers send an alert for it
+
+
+def _message(text: str, severity: Severity, is_alarm: bool = False) -> Message:
+    message = Message(text)
+    message.severity, message.is_alarm = severity, is_alarm
+    return message
+
+
+def warning(severity: Severity, text: str) -> Message:
+    return _message(f"warning: {text}", severity)
+
+
+def alarm(severity: Severity, text: str, label: str = "alarm") -> Message:
+    return _message(f"{label}: {text}", severity, is_alarm=True)
+
+
+def fatal(text: str) -> Message:
+    return _message(f"error: {text}", Severity.ERROR)
+
+
+def reworded(line: str, text: str) -> str:
+    """Return the text with the severity of the line, if that has one."""
+    return _message(text, line.severity, line.is_alarm) if isinstance(line, Message) else text
 
 
 class _Handler(logging.Handler):
@@ -44,7 +85,7 @@ def to_stderr(text: str) -> None:
 
 
 def _show(record: logging.LogRecord) -> None:
-    unwritten.append(_FORMAT.format(record) + "\n")
+    unwritten.append(reworded(record.msg, _FORMAT.format(record) + "\n"))
     if show := getattr(record, "show", to_stderr):
         show(record.getMessage())
 
@@ -55,27 +96,24 @@ LOGGER.addHandler(_Handler(_show))
 
 
 def is_alarm(text: str) -> bool:
-    return bool(_ALARM.match(text))
+    return isinstance(text, Message) and text.is_alarm
 
 
 def without_alarm(text: str, label: str) -> str:
     """Return an alarm as an ordinary message under another label, and any other message as it is."""
-    return _ALARM.sub(rf"\1{label}: ", text, count=1) if is_alarm(text) else text
+    return re.sub("(reward )?alarm: ", f"{label}: ", str(text), count=1) if is_alarm(text) else text
 
 
 def waiting_alarms() -> list[str]:
     """Return the alarms that are not in the log file yet, such as those raised before the run had trackers."""
-    messages = (line.rstrip("\n").split(maxsplit=3)[-1] for line in [*unwritten])
-    return [*filter(is_alarm, messages)]
+    return [reworded(line, line.rstrip("\n").split(maxsplit=3)[-1]) for line in [*unwritten] if is_alarm(line)]
 
 
 def log(text: str, show: Callable[[str], object] | None = to_stderr) -> None:
-    """Log a redacted message at the level that it begins with. `show` prints it; None keeps it off the terminal."""
-    text, level = redacted(text), logging.INFO
-    if is_alarm(text) or _WARNING.match(text):
-        level = logging.WARNING
-    elif text.startswith("error: "):
-        level = logging.ERROR
+    """Log a redacted line, at the level of its severity. `show` prints it; None keeps it off the terminal."""
+    text, level = reworded(text, redacted(text)), logging.INFO
+    if isinstance(text, Message):
+        level = logging.ERROR if text.severity is Severity.ERROR else logging.WARNING
     # LOGGER.log would obey logging.disable, which silences Megatron during a save.
     LOGGER.callHandlers(LOGGER.makeRecord(LOGGER.name, level, "", 0, text, (), None, extra={"show": show}))
 
@@ -110,7 +148,7 @@ def write_log(folder: Path) -> None:
 @contextmanager
 def also_to(function: Callable[[str], object]) -> Iterator[None]:
     """Within the block, give each message to the function too."""
-    handler = _Handler(lambda record: function(record.getMessage()))
+    handler = _Handler(lambda record: function(record.msg))
     LOGGER.handlers = [*LOGGER.handlers, handler]  # a new list, since other threads may be iterating over the old one
     try:
         yield

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.phases import report_progress
 from megarl.runtime.terminal import warn
 
@@ -73,7 +74,7 @@ def with_retries(operation: Callable[[], T], path: Path | str, advice: str = "")
         now = time.monotonic()
         if deadline is None and now - _gave_up > RETRY_SECONDS:
             deadline = now + RETRY_SECONDS
-            warn(f"{failure}; retrying for up to {RETRY_SECONDS:.0f} s")
+            warn(CORRECTED, f"{failure}; retrying for up to {RETRY_SECONDS:.0f} s")
         if deadline is None or deadline <= now:
             _gave_up = now if deadline else _gave_up
             raise StorageError(f"{failure}, for {RETRY_SECONDS:.0f} s; check the file system, then resume{advice}")

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from megarl.runtime.log import CORRECTED, alarm
 from megarl.runtime.phases import report_progress
 from megarl.runtime.storage import best_effort
 
@@ -76,7 +77,7 @@ class WaitReporter:
             for wait in waits:
                 if wait.trouble and now >= quiet_until.get(kind := (wait.service, wait.is_outage), 0.0):
                     quiet_until[kind] = now + REPEAT_SECONDS
-                    self._say(f"{'alarm: ' * wait.is_outage}waiting for {wait}")
+                    self._say(alarm(CORRECTED, f"waiting for {wait}") if wait.is_outage else f"waiting for {wait}")
             self._write("\n".join(map(str, waits)))
         self._write("")
 

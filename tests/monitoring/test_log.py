@@ -9,7 +9,7 @@ from whole_runs import megarl
 from megarl.config import load_config
 from megarl.monitoring.logger import RunLog
 from megarl.runtime.guarded_folders import storage_policy
-from megarl.runtime.log import LOG_FILE
+from megarl.runtime.log import ADVICE, LOG_FILE, alarm
 from megarl.runtime.terminal import note, warn, warn_once
 
 EVALUATION = {"eval/prompts": 8, "eval/avg@8": 0.25, "eval/pass@8": 0.5, "eval/score": 0.25, "eval/aime/avg@8": 0.125}
@@ -26,11 +26,11 @@ def logged(folder):
 
 
 def test_the_file_has_the_checks_warnings_and_continues_after_a_restart(tmp_path, capsys):
-    warn("100% of a check")
+    warn(ADVICE, "100% of a check")
     with run_log(tmp_path) as log:
         log.step(0, EVALUATION)
         log.step(1, {"reward/pass_rate": 0.5})
-        log.say("alarm: a response \x1b[2J")
+        log.say(alarm(ADVICE, "a response \x1b[2J"))
     with run_log(tmp_path, start=1) as log:
         note("resumed")
     assert logged(tmp_path) == [
@@ -65,7 +65,7 @@ def test_lines_wait_while_the_file_cannot_be_written(tmp_path):
 def test_silencing_a_librarys_logging_loses_no_message(capsys):
     logging.disable(logging.ERROR)
     try:
-        warn("during a save")
+        warn(ADVICE, "during a save")
     finally:
         logging.disable(logging.NOTSET)
     assert "during a save" in capsys.readouterr().err
@@ -75,7 +75,7 @@ def test_each_command_warns_once_and_logs_nothing_of_another(tmp_path, capsys):
     for folder in (tmp_path / "first", tmp_path / "second"):
         with storage_policy(), run_log(folder):
             for count in range(3):
-                warn_once(f"{count} tokens", topic="tokens")
+                warn_once(ADVICE, f"{count} tokens", topic="tokens")
         note("between two runs")
         assert logged(folder) == [("WARNING", "warning: 0 tokens")]
 

@@ -11,7 +11,7 @@ import torch
 from megarl.config.run import RunConfig
 from megarl.loop.job import _warn_of_far_checkpoint
 from megarl.run.stopping import SAVING, Interrupted, Reason, Stop, Stopped, calm_while_stopping, job_end, write_seconds
-from megarl.runtime.log import forget_messages
+from megarl.runtime.log import ADVICE, alarm, reworded, forget_messages
 from megarl.runtime.storage import StorageError
 from megarl.types import GuardError
 
@@ -216,9 +216,9 @@ def test_what_a_stop_signal_has_broken_is_neither_an_alarm_nor_the_cause(stop_wi
     said = []
     with stop_with(10**6) as stop:
         stop.catch_sigterm()
-        calm_while_stopping(said.append)("alarm: a worker died")
+        calm_while_stopping(said.append)(alarm(ADVICE, "a worker died"))
         signal.raise_signal(signal.SIGTERM)
-        calm_while_stopping(said.append)("tasks.a: reward alarm: a worker died")
+        calm_while_stopping(said.append)(reworded(alarm(ADVICE, ""), "tasks.a: reward alarm: a worker died"))
         stop.for_error(ValueError("a worker died"))
         assert stop.now() and stop.cause == "stopped by SIGTERM" and not stop.error
     assert said == ["alarm: a worker died", "tasks.a: while stopping: a worker died"]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from megarl.runtime.files import write_whole
+from megarl.runtime.log import CORRECTED
 from megarl.runtime.terminal import shortened, warn
 from megarl.types import UserError
 
@@ -89,7 +90,9 @@ def resolve(name: str, kind: Kind) -> str:
         if commit is None:
             raise
         if not constants.HF_HUB_OFFLINE:
-            warn(f"{name}: {_said(error) or 'the hub does not answer'}; using the cached commit {commit[:7]}")
+            warn(
+                CORRECTED, f"{name}: {_said(error) or 'the hub does not answer'}; using the cached commit {commit[:7]}"
+            )
         return commit
 
 

@@ -26,6 +26,7 @@ from megarl.rollout.engines.quantization import quantization_options
 from megarl.rollout.engines.speculation import speculation_options
 from megarl.rollout.weight_sync.transfer import WORKER_EXTENSION
 from megarl.runtime.files import read_json
+from megarl.runtime.log import ADVICE, CORRECTED
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.secrets import with_variables
@@ -159,10 +160,15 @@ def check_engine_options(config: Config, on_gpu: bool, capability: tuple[int, in
         check_known(rollout.vllm)
     for section, given in (("rollout", rollout.temperature), ("eval", config.eval.temperature)):
         if (used := used_temperature(given)) != given:
-            warn(f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}", f"{section}.temperature")
+            warn(
+                CORRECTED,
+                f"{section}.temperature={given:g} is below vLLM's lowest; using {used:g}",
+                f"{section}.temperature",
+            )
     tokens = config.schedule.prompts_per_step * config.schedule.samples_per_prompt * rollout.max_response_tokens
     if rollout.sampling_mask and rollout.top_p == 1 and (size := 4 * rollout.top_k * tokens) > LARGE_MASKS:
         warn(
+            ADVICE,
             f"rollout.sampling_mask=true with top_k={rollout.top_k} and no top_p: a step's masks take up to "
             f"{size / GIB:.0f} GiB, on rank 0 and in the journal; lower rollout.top_p or rollout.top_k",
             "rollout.sampling_mask",
@@ -176,7 +182,7 @@ def check_engine_options(config: Config, on_gpu: bool, capability: tuple[int, in
                 raise UserError(refusal)
         return
     for name in filter(rollout.vllm.get, WRONG_ON_CPUS):
-        warn(f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
+        warn(ADVICE, f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
     if setting := rollout.fp8_setting:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
     if rollout.placement == "ray" and serves_expert_adapters(config, on_gpu=True):

@@ -24,6 +24,7 @@ from megarl.config import Config
 from megarl.planner.gpus import gpu_named
 from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import check_engine_options
+from megarl.runtime.log import ADVICE, warning
 from megarl.runtime.processes import python_path
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
@@ -121,7 +122,9 @@ class RayNodes(Nodes):
             raise WorkerDied(str(error).strip().splitlines()[-1]) from None
         self._node_addresses[node] = address
         if differences := other_releases(versions, package_versions()):
-            self._say(f"warning: Ray's node {address} has {differences}; install the same environment on every node")
+            self._say(
+                warning(ADVICE, f"Ray's node {address} has {differences}; install the same environment on every node")
+            )
 
 
 def agent_variables() -> dict[str, str]:

@@ -19,6 +19,7 @@ from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.replica import EngineReplica, RefusedArguments, RolloutError, State
 from megarl.rollout.engines.router import RequestRouter
+from megarl.runtime.log import CORRECTED, alarm
 from megarl.workers.failures import FailureCause, WorkerDied
 
 RESTARTS = 3  # the most restarts of an engine in a row, without a finished response in between
@@ -182,7 +183,7 @@ class Supervisor:
                 if is_last_attempt or died.would_recur:
                     error_type = RefusedArguments if died.cause is FailureCause.BAD_ARGUMENTS else RolloutError
                     raise error_type(replica.describe(died)) from None
-                self.say(f"alarm: {replica.describe(died)}; trying once more")
+                self.say(alarm(CORRECTED, f"{replica.describe(died)}; trying once more"))
 
     async def _start_process(self, replica: EngineReplica) -> None:
         """Start a new process for the engine, and wait until it has loaded the model. Raises WorkerDied."""
@@ -206,7 +207,7 @@ class Supervisor:
             cause, unfinished = await replica.listen(self.router.dispatch)
             retry_note = f"; its {len(unfinished)} unfinished responses are generated again" if unfinished else ""
             restart_note = "; starting another" if replica.deaths < RESTARTS else ""
-            self.say(f"alarm: {replica.last_error}{retry_note}{restart_note}")
+            self.say(alarm(CORRECTED, f"{replica.last_error}{retry_note}{restart_note}"))
             self.router.retry(unfinished)
             while replica.engine is None:
                 replica.count_death(cause, RESTARTS)
@@ -220,7 +221,7 @@ class Supervisor:
                 except WorkerDied as died:
                     cause = died
                     if not replica.postponed:  # else `sleep` has killed it
-                        self.say(f"alarm: {replica.describe(f'its restart failed: {died}')}")
+                        self.say(alarm(CORRECTED, f"{replica.describe(f'its restart failed: {died}')}"))
             self.restarts += 1
             if not self.restarted.done():
                 self.restarted.set_result(None)
@@ -228,7 +229,7 @@ class Supervisor:
     def _give_up(self, replica: EngineReplica) -> None:
         """Report that the engine won't be restarted again. If all engines are now dead, fail all requests."""
         deaths = f"it died {replica.deaths} times without finishing a response, and is given up"
-        self.say(f"alarm: {replica.describe(deaths)}")
+        self.say(alarm(CORRECTED, f"{replica.describe(deaths)}"))
         if error := self.router.all_dead_error():
             self.router.fail(error)
 

@@ -22,6 +22,7 @@ from megarl.rewards.scoring import Limits
 from megarl.rollout.engines.messages import Request, Response
 from megarl.rollout.teacher.client import Question
 from megarl.runtime.cgroups import cores
+from megarl.runtime.log import ADVICE
 from megarl.runtime.secrets import public
 from megarl.runtime.terminal import warn_once
 from megarl.services.policy import CHECK_MINUTES
@@ -51,9 +52,10 @@ class Teacher:
             taught.teacher_logprobs[forced, 0] = 0  # within the grammar, the teacher has no other choice either
             if not self._top_k:
                 warn_once(
+                    ADVICE,
                     "a served teacher's log-probs are not renormalised over a grammar, which overstates the "
                     "KL of constrained tokens; in a new stage (run.init_from), use recipe.kl_top_k with "
-                    "recipe.kl_in=loss, or model.reference in place of teacher"
+                    "recipe.kl_in=loss, or model.reference in place of teacher",
                 )
         return taught
 

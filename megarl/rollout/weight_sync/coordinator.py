@@ -41,6 +41,7 @@ from megarl.rollout.weight_sync.transfer import (
     listed,
 )
 from megarl.runtime.distributed.rendezvous import LOOPBACK, on_one_node
+from megarl.runtime.log import CORRECTED, warning
 from megarl.runtime.phases import report_progress
 from megarl.workers.background import Background
 
@@ -160,7 +161,8 @@ class WeightSync:
                 if not self._ranks.broadcast(retry_notice):
                     raise
                 if update:
-                    update.say(f"{'warning: ' * isinstance(error, CudaIpcError)}{error}; {retry_notice}")
+                    notice = f"{error}; {retry_notice}"
+                    update.say(warning(CORRECTED, notice) if isinstance(error, CudaIpcError) else notice)
 
     def close(self) -> None:
         """Close this rank's process group and inbox, so that the next sync plans and connects anew."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, record_outcome
+from megarl.runtime.log import ADVICE
 from megarl.runtime.secrets import redacted
 from megarl.runtime.signals import has_terminal
 from megarl.runtime.terminal import error_lines, printable, warn
@@ -129,7 +130,7 @@ def warn_for_job(warnings: Iterable[str]) -> None:
     rank = os.environ.get("RANK")
     if not rank or rank == "0" and not launched_by_megarl():
         for warning in warnings:
-            warn(warning)
+            warn(ADVICE, warning)
 
 
 def check_rendezvous(environment: Mapping[str, str]) -> None:

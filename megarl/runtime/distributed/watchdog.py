@@ -21,7 +21,7 @@ from typing import NoReturn
 from megarl.runtime.distributed.heartbeats import Heartbeats, Loss, stacks
 from megarl.runtime.distributed.rank import LOST_A_RANK, report_error
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
-from megarl.runtime.log import log
+from megarl.runtime.log import fatal, log
 from megarl.runtime.outputs import remove_own
 from megarl.runtime.phases import LOOK_SECONDS, report_progress, silence
 from megarl.runtime.storage import best_effort
@@ -107,7 +107,7 @@ class Watchdog:
         def report() -> None:
             report_error(message, details, status)
             if not self._closed.is_set():  # else the run has logged its end
-                log(printable(f"error: {message}"), show=None)
+                log(printable(fatal(message)), show=None)
 
         try:
             within(ANSWER_SECONDS, report, otherwise=None)
