@@ -12,7 +12,6 @@ import resource
 import shutil
 import socket
 from collections.abc import Callable
-from dataclasses import astuple
 from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,6 +24,7 @@ from megarl.commands.doctor_parts import finding_of, listed_versions, parts
 from megarl.runtime.cgroups import cores, memory_limit
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.libraries import check_libraries, untested
+from megarl.runtime.log import ADVICE, Severity
 from megarl.runtime.machine import OPEN_FILES, check_shared_memory
 from megarl.runtime.memory import GIB
 from megarl.runtime.patch_targets import TARGETS
@@ -40,7 +40,6 @@ FEWEST_FILES = 4096  # open files that ranks and engines should be allowed
 SHARED_GIB = 1.0  # size of /dev/shm, used by NCCL and by engines on several GPUs
 FREE_GIB = 1.0  # disk space for a run whose config isn't given
 PORT = 29500  # where ranks on several nodes meet, unless MASTER_PORT is set
-COLUMNS = ("name", "found", "verdict", "fix", "key")  # of --json: the part, and the fields of its Finding
 STYLES = {"ok": "green", "warning": "yellow", "fails": "bold red"}
 
 
@@ -64,8 +63,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
             findings["config"] = Finding(str(error), "fails")
     findings["disk"] = disk(folder, needed)
     if as_json:
-        rows = [(part, *astuple(finding)) for part, finding in findings.items()]
-        print(json.dumps([dict(zip(COLUMNS, row, strict=True)) for row in rows], indent=2))
+        print(json.dumps([_row(part, finding) for part, finding in findings.items()], indent=2))
     else:
         PlainConsole().print(_table(findings))
     return all(finding.severity != "fails" for finding in findings.values())
@@ -90,15 +88,15 @@ def versions() -> Finding:
         fix = "; ".join(dict.fromkeys(installation(TARGETS[key].library) for key in changed))
         return Finding(
             f"these library internals have changed, so runs that need them are refused: {', '.join(changed)}",
-            "warning",
+            ADVICE,
             fix,
         )
     if others := untested(installed):
         fix = f"if a run fails, {'; '.join(map(installation, others))}"
-        return Finding(f"untested: {', '.join(map(described, others))}", "warning", fix)
+        return Finding(f"untested: {', '.join(map(described, others))}", ADVICE, fix)
     if "megarl" not in found:
         fix = "to check all dependencies, run in the checkout: pip install --no-deps -e ."
-        return Finding(listed_versions(found), "warning", fix)
+        return Finding(listed_versions(found), ADVICE, fix)
     return Finding(listed_versions(found))
 
 
@@ -138,9 +136,7 @@ def shared_memory() -> Finding:
     check_shared_memory()
     size = shutil.disk_usage("/dev/shm").total / GIB
     if size < SHARED_GIB:
-        return Finding(
-            f"{size:.2f} GiB, too small for multi-GPU runs", "warning", "in a container: --shm-size=1g or more"
-        )
+        return Finding(f"{size:.2f} GiB, too small for multi-GPU runs", ADVICE, "in a container: --shm-size=1g or more")
     return Finding(f"{size:.1f} GiB, semaphores work")
 
 
@@ -150,7 +146,7 @@ def open_files() -> Finding:
         return Finding("without limit")
     if hard < FEWEST_FILES:
         fix = f"ulimit -Hn {OPEN_FILES} as root; in a container: --ulimit nofile={OPEN_FILES}"
-        return Finding(f"at most {hard}", "warning", fix)
+        return Finding(f"at most {hard}", ADVICE, fix)
     return Finding(f"up to {hard}")
 
 
@@ -162,9 +158,9 @@ def network() -> Finding:
         socket.getaddrinfo(host, None)
         socket.create_server(("", PORT)).close()
     except socket.gaierror:
-        return Finding(f"hostname {host} does not resolve", "warning", "for several nodes: add it to /etc/hosts")
+        return Finding(f"hostname {host} does not resolve", ADVICE, "for several nodes: add it to /etc/hosts")
     except OSError:
-        return Finding(f"port {PORT} is taken", "warning", "for several nodes: set MASTER_PORT to another port")
+        return Finding(f"port {PORT} is taken", ADVICE, "for several nodes: set MASTER_PORT to another port")
     return Finding(f"{host} resolves, ports are free")
 
 
@@ -176,7 +172,7 @@ def code_sandbox() -> Finding:
     try:
         return Finding(f"bubblewrap works, with {Sandbox().python}")
     except Unusable as reason:
-        return Finding(str(reason), "warning")
+        return Finding(str(reason), ADVICE)
 
 
 MACHINE: dict[str, Callable[[], Finding]] = {
@@ -201,8 +197,13 @@ def check_config(config: Config, weights: bool = True) -> dict[str, Finding]:
         lambda: previews.update(previews_in(check_run(config, "train", resume=resume, weights=weights)))
     )
     keys = " ".join(sorted({finding.key for finding in found} - {""}))
+    worst = max(
+        (finding.severity for finding in found if isinstance(finding.severity, Severity)),
+        key=[*Severity].index,
+        default=ADVICE,
+    )
     verdict = (
-        Finding("\n".join(map(str, found)), "warning", key=keys)
+        Finding("\n".join(map(str, found)), worst, key=keys)
         if found
         else Finding("megarl train --resume would continue" if resume else "megarl train would start")
     )
@@ -252,9 +253,15 @@ def _is_local_adapter(config: Config) -> bool:
     return bool(names[0]) and all(pinned_name(name) == name for name in names if name)
 
 
+def _row(part: str, finding: Finding) -> dict[str, str]:
+    """Return a row of --json. Only a warning has a class."""
+    row = {"name": part, "found": finding.message, "verdict": finding.verdict, "fix": finding.fix, "key": finding.key}
+    return row | {"class": finding.severity if isinstance(finding.severity, Severity) else ""}
+
+
 def _table(findings: dict[str, Finding]) -> Table:
     table = Table.grid(padding=(0, 2))
     for part, finding in findings.items():
         text = Text(finding.message).append(f"\n-> {finding.fix}" if finding.fix else "", style="bold")
-        table.add_row(Text(finding.severity, style=STYLES[finding.severity]), part, text)
+        table.add_row(Text(finding.verdict, style=STYLES[finding.verdict]), part, text)
     return table

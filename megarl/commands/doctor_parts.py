@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from megarl.runtime.distributed.rdma import is_selected, nccl_plugin, pinnable_bytes, verbs_devices
+from megarl.runtime.log import ADVICE, Severity
 from megarl.runtime.machine import has_bf16_products
 from megarl.runtime.memory import GIB
 from megarl.runtime.terminal import Finding
@@ -58,7 +59,7 @@ def gpus() -> Finding:
         return Finding(f"{here}; CUDA_VISIBLE_DEVICES hides them")
     if torch.version.cuda is None:
         fix = f"to use them, install the GPU build as in {INSTALLATION}"
-        return Finding(f"{here}; this torch is a CPU-only build", "warning", fix)
+        return Finding(f"{here}; this torch is a CPU-only build", ADVICE, fix)
     why = said[0].message if said else "torch finds none"
     fix = (
         "install a newer driver; or, for an A100 or H100, install NVIDIA's cuda-compat-13-0 and add its folder to "
@@ -78,7 +79,7 @@ def layers() -> Finding:
 
         if len(folders := cudnn_folders()) > 1:
             fix = "take the system's cuDNN out of LD_LIBRARY_PATH, CUDNN_HOME and CUDA_HOME; torch brings its own"
-            return Finding(f"Transformer Engine mixes the cuDNN libraries of {' and '.join(folders)}", "warning", fix)
+            return Finding(f"Transformer Engine mixes the cuDNN libraries of {' and '.join(folders)}", ADVICE, fix)
 
     from megarl.config.attention import Kernels, wrong_packed_gradients
     from megarl.ops.implementation import uses_transformer_engine
@@ -88,7 +89,7 @@ def layers() -> Finding:
     if torch.cuda.get_device_capability()[0] not in (9, 10):
         return Finding("megarl's own, with torch's FlashAttention")
     fix = "for FP8 and its fused kernels, run python tools/install_gpu.py --transformer-engine"
-    return Finding("megarl's own, which are slower: Transformer Engine isn't installed", "warning", fix)
+    return Finding("megarl's own, which are slower: Transformer Engine isn't installed", ADVICE, fix)
 
 
 def cudnn_folders() -> list[str]:
@@ -110,7 +111,7 @@ def optimizer() -> Finding:
     else:
         return Finding("Apex's, which is installed without its CUDA extensions", "fails", "pip uninstall apex")
     if apex and not is_nvidias:
-        return Finding(f"{used}; the package apex here isn't NVIDIA's", "warning", "pip uninstall apex")
+        return Finding(f"{used}; the package apex here isn't NVIDIA's", ADVICE, "pip uninstall apex")
     return Finding(used)
 
 
@@ -123,7 +124,7 @@ def _cublas(version: str, is_blackwell: bool) -> Finding:
             f"{version} lacks a function without which Transformer Engine {library} doesn't load", "fails", fix
         )
     if is_blackwell and (satisfies(version, ">=12.8.3,<13.6.3") or satisfies(version, ">=13.7,<13.8.2")):
-        return Finding(f"{version} may give wrong gradients on Blackwell (cuBLAS bug 6854729)", "warning", fix)
+        return Finding(f"{version} may give wrong gradients on Blackwell (cuBLAS bug 6854729)", Severity.HARMFUL, fix)
     return Finding(version)
 
 
@@ -156,7 +157,7 @@ def between_nodes() -> Finding:
     """Check what NCCL needs for RDMA. Where something is missing, it falls back to TCP without a warning."""
 
     def tcp(why: str, fix: str) -> Finding:
-        return Finding(f"NCCL would use TCP, which slows jobs on several nodes: {why}", "warning", fix)
+        return Finding(f"NCCL would use TCP, which slows jobs on several nodes: {why}", ADVICE, fix)
 
     if os.environ.get("NCCL_NET", "").lower() == "socket":
         return tcp("NCCL_NET=Socket", "unset NCCL_NET")
@@ -185,7 +186,7 @@ def between_nodes() -> Finding:
     found = f"RDMA on {', '.join(dict.fromkeys(chosen))}" + f", with NCCL's plugin {plugin}" * bool(plugin)
     if (limit := pinnable_bytes()) < GIB:
         fix = "ulimit -l unlimited; in a container: --ulimit memlock=-1, or the capability IPC_LOCK"
-        return Finding(f"{found}, but only {limit / 2**20:g} MiB of memory can be pinned for it", "warning", fix)
+        return Finding(f"{found}, but only {limit / 2**20:g} MiB of memory can be pinned for it", ADVICE, fix)
     return Finding(found)
 
 
@@ -234,7 +235,7 @@ def engine(kind: str) -> Finding:
     built_for = "cpu" if "cpu" in listed_versions(versions) else "gpu"
     if built_for != kind:
         if built_for == "gpu":
-            return Finding(f"{listed_versions(versions)} needs a GPU", "warning", "run doctor on a GPU node")
+            return Finding(f"{listed_versions(versions)} needs a GPU", ADVICE, "run doctor on a GPU node")
         return Finding(f"{listed_versions(versions)} is built for the CPU", "fails", lock)
     return Finding(listed_versions(versions))
 
@@ -250,7 +251,7 @@ def engine_kernels() -> Finding:
         return Finding(f"{listed_versions(found)}: FlashInfer refuses the kernels of another release", "fails", fix)
     if missing := [name for name in kernels if name not in found]:
         slow = "engines with TP, FP8 experts or Qwen3.5 compile kernels at start-up"
-        return Finding(f"no {' or '.join(missing)}: {slow}", "warning", fix.partition(" ")[2])
+        return Finding(f"no {' or '.join(missing)}: {slow}", ADVICE, fix.partition(" ")[2])
     return Finding(f"FlashInfer {found[library]}, precompiled")
 
 

@@ -18,6 +18,7 @@ from megarl.runtime.imports import importing, without_wandb
 from megarl.runtime.libraries import LEARNER, check_libraries
 from megarl.runtime.outputs import check_own
 from megarl.runtime.records import SIGNATURES
+from megarl.runtime.terminal import obeys_accept
 from megarl.types import UserError
 
 
@@ -27,6 +28,11 @@ def replay(options: argparse.Namespace) -> None:
     if not is_rank or os.environ["RANK"] == "0":
         steps, out = found_by_launch() if launched_by_megarl() else _chosen(options)
     config = replay_config(options.run, options.overrides)
+    _replay(config, options, is_rank, steps, out)
+
+
+@obeys_accept
+def _replay(config: Config, options: argparse.Namespace, is_rank: bool, steps: Steps | None, out: Path | None) -> None:
     if steps and not launched_by_megarl():
         check_model(config, "sft")  # a replay has no engines either
         check_reference(config)

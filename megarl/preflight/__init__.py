@@ -19,15 +19,15 @@ from megarl.run.epochs import counted_epochs
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
-from megarl.runtime.terminal import accept
+from megarl.runtime.terminal import obeys_accept
 
 
+@obeys_accept
 def check_run(config: Config, command: str, resume: bool, *, weights: bool = True) -> Splits:
     """Check a run and return its data's problems. Raises UserError naming the key or row, and what would be legal.
 
     Without `weights`, the models' weight files are not needed.
     """
-    accept(config.run.accept)
     check_packages(config, command)
     config = counted_epochs(config, command)
     check_run_folder(config, command, resume)

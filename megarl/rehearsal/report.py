@@ -16,6 +16,7 @@ from megarl.planner.disk import most_journaled_steps
 from megarl.rehearsal.meter import PhaseUsage
 from megarl.rehearsal.plan import PHASES, Hardware, PhasePlan
 from megarl.run.retention import most_checkpoints
+from megarl.runtime.log import ADVICE, warning
 from megarl.runtime.memory import GIB
 from megarl.types import Metrics
 
@@ -108,7 +109,7 @@ def conclusions(
         f"Disk: {sum(uses.values()) / GIB:,.2f} GiB ({terms}), of {free / GIB:,.1f} free.",
     ]
     if sum(uses.values()) > free:
-        lines.append("warning: the run may fill the disk; make room, or keep fewer checkpoints and exports")
+        lines.append(warning(ADVICE, "the run may fill the disk; make room, or keep fewer checkpoints and exports"))
     return lines
 
 
@@ -122,7 +123,7 @@ def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware
     if plan.gpu and update.gpu + more > hardware.gpu_gib:
         safe = max(step.fullest, plan.config.least_micro_batch_tokens)
         lines.append(
-            f"warning: shorter responses may fill them and cause an OOM; set learner.micro_batch_tokens={safe}"
+            warning(ADVICE, f"shorter responses may fill them and cause an OOM; set learner.micro_batch_tokens={safe}")
         )
     return lines
 

@@ -22,7 +22,13 @@ from megarl.runtime.records import config_file
 from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
-FREE = ("model.path", "model.reference", "model.base", *(key for key in CHANGEABLE if key.startswith("learner.")))
+FREE = (
+    "model.path",
+    "model.reference",
+    "model.base",
+    *(key for key in CHANGEABLE if key.startswith("learner.")),
+    "run.accept",
+)
 
 
 @dataclass(frozen=True)

@@ -15,10 +15,11 @@ from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
 from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import read_json
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.terminal import findings_of, obeys_accept
 from megarl.types import UserError
 
 
+@obeys_accept
 def counted_epochs(config: Config, command: str) -> Config:
     """Return the config with the steps of run.epochs, if that is set; it reads the data then. Raises UserError."""
     if (epochs := config.run.epochs) is None:

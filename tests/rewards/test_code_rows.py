@@ -439,7 +439,7 @@ LACKING, UNSOLVED = {"tests": f"import absent_library\n{HARD}"}, {"tests": "asse
 
 def test_the_check_before_the_run_reports_counts_and_the_commonest_cause():
     (found,) = checked([LACKING, GOOD, UNSOLVED, {"tests": "assert 1", "solution": "In prose."}, GOOD, LACKING])
-    assert found.severity == "warning"
+    assert found.verdict == "warning"
     assert "2 of 3 reference solutions pass, an empty program passes 1, and the tests of 2 can't run" in found.message
     assert "(2, first in rows:1)" in found.message and "'absent_library'; install it" in found.message
 
@@ -454,14 +454,14 @@ def test_a_set_whose_solutions_mostly_fail_is_refused_unless_the_run_has_begun(m
         checked([UNSOLVED])
     assert checked([UNSOLVED], check_rows=0) == []
     monkeypatch.setattr("megarl.preflight.data.held_by", lambda folder: "train")
-    assert [found.severity for found in checked([UNSOLVED])] == ["warning"]
+    assert [found.verdict for found in checked([UNSOLVED])] == ["warning"]
 
 
 def test_tests_that_the_key_leaves_out_are_named():
     row = LAYOUTS["CodeContests"][1] | {"solutions": {"language": [1, 3], "solution": ["raw_input()", SCRIPT]}}
     unused, counts = checked([row], tests_key="public_tests")
     assert "doesn't use the column generated_tests" in unused.message
-    assert counts.severity == "note" and "1 of 1 reference solutions pass" in counts.message
+    assert counts.verdict == "note" and "1 of 1 reference solutions pass" in counts.message
 
 
 @pytest.mark.full

@@ -83,7 +83,7 @@ def test_the_table_agrees_with_the_locks_and_the_bounds():
 def test_runs_and_the_doctor_judge_a_version_by_its_release(site, name, version, severity):
     distribution(site, name, version)
     config, found = load_config("quickstart", []), doctor.versions()
-    assert found.severity == severity, found
+    assert found.verdict == severity, found
     if severity == "fails":
         with pytest.raises(
             UserError, match=rf"^{name.removesuffix('-cpu')} {re.escape(version)} is not supported: [^\n]*$"
@@ -99,7 +99,7 @@ def test_a_transformer_engine_of_neither_stack_is_only_untested(site, monkeypatc
     (site / "transformer_engine").symlink_to(Path(sys.prefix, "emulated-gpu/transformer_engine"))
     monkeypatch.delitem(sys.modules, "transformer_engine", raising=False)
     found = doctor.versions()
-    assert (found.severity, found.message) == ("warning", "untested: transformer-engine 2.17.0+abc123")
+    assert (found.verdict, found.message) == ("warning", "untested: transformer-engine 2.17.0+abc123")
 
 
 @pytest.mark.parametrize(("minor", "installed"), [(19, "0.16.0"), (21, "0.19.2")])

@@ -45,7 +45,7 @@ def node(monkeypatch, tmp_path):
 
 def why_tcp():
     finding = doctor_parts.between_nodes()
-    assert finding.severity == "warning" and finding.message.startswith("NCCL would use TCP") and finding.fix
+    assert finding.verdict == "warning" and finding.message.startswith("NCCL would use TCP") and finding.fix
     return finding.message.partition(": ")[2]
 
 
