@@ -15,7 +15,7 @@ PYTEST := $(VENV)/bin/python -m pytest -n $(WORKERS) --dist loadfile --no-loadsc
 UV     := $(VENV)/bin/uv -q --no-python-downloads
 TORCH  := $(shell grep '^torch==' requirements-cpu.lock)
 
-.PHONY: help env env-current test-current programs trl libraries containers quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench docs clean
+.PHONY: help env env-current test-current programs trl libraries containers s3-server quickstart test test-ci test-fast test-full test-faults test-gpu-emulated pairs soak case lint lock base-model study study-base study-chains study-confirmation study-regime bench docs clean
 help:
 	@echo "make quickstart   set up, then train the built-in model on the built-in task (TP=2, CPU)"
 	@echo "make test-fast    set up, then run the tests that are quick and start no processes"
@@ -33,6 +33,7 @@ help:
 	@echo "make programs     install the system programs that test-full needs (Debian or Ubuntu, as root)"
 	@echo "make libraries    install verifiers, agent libraries, reasoning-gym and fla for test-full, apart from the environment"
 	@echo "make containers   install Apptainer (with micromamba) and build the image of examples/terminal for test-full"
+	@echo "make s3-server    install SeaweedFS (with micromamba), the S3 server of test-full"
 	@echo "make lint         run ruff and mypy"
 	@echo "make lock         generate the lock files from pyproject.toml; UPGRADE='a b' or UPGRADE=all takes newer versions"
 	@echo "make study        compare the paper's recipes on the built-in task, three seeds each (CPU, about two hours)"
@@ -83,7 +84,7 @@ test: env
 test-ci: env
 	@$(PYTEST) --tier=ci $(ARGS)
 
-test-full: env programs trl libraries containers
+test-full: env programs trl libraries containers s3-server
 	@CI=true $(PYTEST) --require-programs --shards=$(SHARDS) --record-durations $(if $(filter yes,$(RESUME)),--resume) $(ARGS)
 
 # The current stack needs Python 3.12, which pyenv may have without having selected it.
@@ -155,6 +156,13 @@ $(VENV)/apptainer/.ready: | env
 $(VENV)/terminal.sif: examples/terminal/build_image.py $(VENV)/verifiers/.ready $(VENV)/apptainer/.ready
 	@PATH=$(CURDIR)/$(VENV)/bin:$$PATH:$(CURDIR)/$(VENV)/apptainer/bin PIP_CONSTRAINT=tests/requirements/verifiers.lock \
 		$(VENV)/verifiers/bin/python $< $@
+
+# conda-forge's SeaweedFS, a real S3 server for the tests of run.mirror.
+s3-server: $(VENV)/seaweedfs/.ready
+$(VENV)/seaweedfs/.ready: | env
+	@command -v micromamba >/dev/null || { echo "The S3 tests install SeaweedFS with micromamba: put it on PATH"; exit 1; }
+	@rm -rf $(@D) && micromamba create -q -y -p $(CURDIR)/$(@D) --override-channels -c conda-forge seaweedfs=4.18 >/dev/null
+	@touch $@
 
 test-faults: env
 	@$(VENV)/bin/python tests/fault_table.py
