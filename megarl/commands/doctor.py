@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from packaging.requirements import Requirement
 from rich.table import Table
@@ -46,7 +46,7 @@ STYLES = {"ok": "green", "warning": "yellow", "fails": "bold red"}
 def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
     """Print findings about this machine and, given a config's `name`, about its run. Return whether none fails."""
     findings = {part: finding_of(check) for part, check in MACHINE.items()}
-    folder, needed, torch_works = Path("runs"), FREE_GIB, findings["torch"].severity == "ok"
+    folder, needed, torch_works = Path("runs"), {"checkpoints": FREE_GIB}, findings["torch"].severity == "ok"
     if torch_works:
         findings |= parts()
     if torch_works and name:
@@ -58,7 +58,7 @@ def doctor(name: str | None, overrides: list[str], as_json: bool) -> bool:
             folder = Path(config.run.dir)
             named, config = config, with_models(config, resume=True, weights=False)
             findings |= check_config(config, weights=named == config or _is_local_adapter(config))
-            needed = checkpoints_gib(config)
+            needed = needed_gib(config)
         except UserError as error:
             findings["config"] = Finding(str(error), "fails")
     findings["disk"] = disk(folder, needed)
@@ -213,24 +213,18 @@ def check_config(config: Config, weights: bool = True) -> dict[str, Finding]:
     return {"config": verdict} | prompts
 
 
-def checkpoints_gib(config: Config) -> float:
-    """Return the disk space that the run's checkpoints will take, beyond those that are in its folder already.
-
-    A checkpoint holds the weights, their float32 copy and two moments.
-    """
+def needed_gib(config: Config) -> dict[str, float]:
+    """Return the disk space that each part of the run will take, beyond what is in its folder already."""
     from megarl.models.family import architecture, read_hf_config
-    from megarl.models.storage.find_checkpoint import complete_checkpoints
-    from megarl.planner.memory import trained_parameters
-    from megarl.run.retention import most_checkpoints
+    from megarl.models.storage.find_checkpoint import complete_checkpoints, step_of
+    from megarl.planner.disk import disk_bytes, planned_sizes
 
-    trained = trained_parameters(config, architecture(read_hf_config(config.model.path)))
-    width = 4 if config.model.precision == "fp32" else 2
-    existing = len(complete_checkpoints(Path(config.run.dir) / "checkpoints"))
-    new_checkpoints = max(most_checkpoints(config.run) - existing, 1)
-    return new_checkpoints * (1 + config.recipe.needs_critic) * trained * (width + 12) / GIB
+    sizes = planned_sizes(config, architecture(read_hf_config(config.model.path)))
+    saved = [*map(step_of, complete_checkpoints(Path(config.run.dir) / "checkpoints"))]
+    return {use: size / GIB for use, size in disk_bytes(config, sizes, max(saved, default=0), len(saved)).items()}
 
 
-def disk(folder: Path, needed: float) -> Finding:
+def disk(folder: Path, needed: dict[str, float]) -> Finding:
     """Check whether a run fits on the disk of this folder, which needn't exist yet."""
     place = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
     if not os.access(place, os.W_OK | os.X_OK):
@@ -239,9 +233,13 @@ def disk(folder: Path, needed: float) -> Finding:
     if not usage.total:  # as on some FUSE mounts
         return Finding(f"{place}: its file system doesn't report its free space")
     free = usage.free / GIB
-    if free < needed:
-        fix = "make room, or name another run.dir; run.keep_checkpoints=1 needs the least space"
-        return Finding(f"{place}: {free:.1f} GiB free, a run takes {needed:.1f} or more", "fails", fix)
+    if free < sum(needed.values()):
+        severity: Literal["fails"] | Severity = ADVICE  # the size of samples is only assumed
+        if free < needed["checkpoints"] + needed.get("exports", 0):
+            severity = "fails"
+        terms = ", ".join(f"{use} {gib:,.1f}" for use, gib in needed.items())
+        fix = "make room, name another run.dir, or lower run.keep_checkpoints or run.keep_samples"
+        return Finding(f"{place}: {free:.1f} GiB free, and a run takes about this many: {terms}", severity, fix)
     return Finding(f"{place}: {free:.1f} GiB free")
 
 

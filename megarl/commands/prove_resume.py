@@ -53,6 +53,7 @@ def main(arguments: list[str], program: str) -> None:
     if options.out.exists() or options.out.is_symlink():
         raise UserError(f"{options.out} exists; name another folder with --out")
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
+    settings += ["run.keep_samples=null"]
     config = load_config(options.config, settings)
     check_libraries(*libraries_of(config, "train"))
     whole, killed = options.out / "whole", options.out / "killed"

@@ -33,6 +33,9 @@ class RunConfig(Section):
         description="also save and keep the best checkpoint by this metric: eval/avg@8, eval/score, validation/loss",
     )
     keep_every: Runtime[int] = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
+    keep_samples: Runtime[int | None] = Field(
+        None, ge=0, description="latest steps whose training samples stay in samples/; null: all. Evaluations' all stay"
+    )
     export_every: Runtime[int] = Field(0, ge=0, description="steps between Hugging Face exports to exports/; 0: off")
     init_from: TrainingOnly[PathText | None] = Field(
         None, description="staged training: another run, or its checkpoint, whose weights, optimizer and step to take"

@@ -12,10 +12,9 @@ from rich.table import Table
 
 from megarl.config import Config
 from megarl.data.batches.batching import Plan
-from megarl.planner.disk import most_journaled_steps
+from megarl.planner.disk import MAKE_ROOM, Sizes, disk_bytes, evaluation_count, export_count, most_journaled_steps
 from megarl.rehearsal.meter import PhaseUsage
 from megarl.rehearsal.plan import PHASES, Hardware, PhasePlan
-from megarl.run.retention import most_checkpoints
 from megarl.runtime.log import ADVICE, warning
 from megarl.runtime.memory import GIB
 from megarl.types import Metrics
@@ -49,7 +48,7 @@ def projected_seconds(config: Config, usage: Mapping[str, PhaseUsage], steps: li
     evaluation = took["evaluation"] + took["weight sync"] * config.engines_sleep
     saves = _times(run.steps, run.checkpoint_every, run.keep_every, _steps_by_time(config, usage, step))
     once = took["start"] + took["checkpoint write"]  # earlier checkpoints are written in the background
-    rest = _evaluations(config) * evaluation + saves * took["checkpoint"] + _exports(config) * took["export"]
+    rest = evaluation_count(config) * evaluation + saves * took["checkpoint"] + export_count(config) * took["export"]
     return once + run.steps * step + rest
 
 
@@ -79,17 +78,14 @@ def journal_steps(config: Config, usage: Mapping[str, PhaseUsage], steps: list[M
     return most_journaled_steps(config, step_bytes, _steps_by_time(config, usage, step), _write_steps(usage, step))
 
 
-def projected_bytes(config: Config, folder: Path) -> dict[str, int]:
+def projected_bytes(config: Config, folder: Path, journal: int = 0) -> dict[str, float]:
     """Return the most that the config's run holds on disk, by the files of a rehearsal in this folder."""
 
     def largest(*patterns: str) -> int:
         return sum(max((_size(path) for path in folder.glob(one)), default=0) for one in patterns)
 
-    return {
-        "checkpoints": most_checkpoints(config.run) * largest("checkpoints/step_*"),
-        "exports": _exports(config) * largest("hf", "adapter"),
-        "samples": config.run.steps * largest("samples/step_*") + _evaluations(config) * largest("samples/eval_*"),
-    }
+    samples = largest("samples/step_*", "samples/added_*"), largest("samples/eval_*")
+    return disk_bytes(config, Sizes(largest("checkpoints/step_*"), largest("hf", "adapter"), *samples, journal))
 
 
 def conclusions(
@@ -97,7 +93,7 @@ def conclusions(
 ) -> list[str]:
     """`journal_bytes`: of one step."""
     journal = journal_bytes * journal_steps(config, usage, steps, journal_bytes)
-    uses, free = projected_bytes(config, folder) | {"journal": journal}, shutil.disk_usage(folder).free + _size(folder)
+    uses, free = projected_bytes(config, folder, journal), shutil.disk_usage(folder).free + _size(folder)
     minutes = projected_seconds(config, usage, steps) / 60
     duration = f"{minutes / 60:,.1f} hours" if minutes > 120 else f"{minutes:.1f} minutes"
     cache, preemptions = (max(row[f"engines/{name}"] for row in steps) for name in ("kv_cache_max", "preemptions"))
@@ -109,7 +105,7 @@ def conclusions(
         f"Disk: {sum(uses.values()) / GIB:,.2f} GiB ({terms}), of {free / GIB:,.1f} free.",
     ]
     if sum(uses.values()) > free:
-        lines.append(warning(ADVICE, "the run may fill the disk; make room, or keep fewer checkpoints and exports"))
+        lines.append(warning(ADVICE, f"the run may fill the disk; {MAKE_ROOM}"))
     return lines
 
 
@@ -131,14 +127,6 @@ def unfilled(plan: PhasePlan, step: Plan, update: PhaseUsage, hardware: Hardware
 def _times(steps: int, *periods: int) -> int:
     """Count the steps after which something happens that has these periods (0: never), and happens after the last."""
     return len({steps}.union(*(range(every, steps, every) for every in periods if every)))
-
-
-def _evaluations(config: Config) -> int:
-    return 1 + _times(config.run.steps, config.run.evaluate_every) if config.eval_sets else 0
-
-
-def _exports(config: Config) -> int:
-    return config.run.export + (config.run.export_every and config.run.steps // config.run.export_every)
 
 
 def _size(path: Path) -> int:

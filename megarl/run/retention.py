@@ -38,6 +38,12 @@ def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     return asked | spared_for_replay(Path(run.dir), steps)
 
 
+def is_expired_sample(run: RunConfig, name: str, done: int) -> bool:
+    """Return whether run.keep_samples lets the file of this name in samples/ go after `done` steps."""
+    match = re.fullmatch(r"(?:step|added)_(\d{6,})\.jsonl", name)
+    return match is not None and run.keep_samples is not None and int(match[1]) <= done - run.keep_samples
+
+
 def most_checkpoints(run: RunConfig) -> int:
     """Return how many checkpoints a run may have on disk at a time, with the one that is being written."""
     written = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1

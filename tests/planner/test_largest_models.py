@@ -10,7 +10,7 @@ from sync_table import H100, shipped
 
 from megarl.commands.plan import plan
 from megarl.config import load_config
-from megarl.planner.disk import disk_gib, journal_bytes
+from megarl.planner.disk import Sizes, disk_bytes, disk_gib, journal_bytes, planned_sizes
 from megarl.planner.engine_rates import engine_rates
 from megarl.planner.host_memory import host_gib
 from megarl.planner.memory import check_budget
@@ -74,14 +74,33 @@ def test_the_longest_sequence_has_a_recurrent_state_for_each_draft():
     assert drafting.longest - plain.longest >= 4 * arch.state_bytes(2) / GIB
 
 
-def test_a_run_warns_if_the_disk_has_room_for_its_checkpoints_but_not_for_its_journal(monkeypatch, tmp_path):
+def test_the_start_of_a_run_warns_of_the_disk_by_the_plans_estimate(monkeypatch, tmp_path):
     from megarl.loop.job import Job
 
-    job = MagicMock(config=shipped("qwen3_235b_a22b")[0], done=0, last_step=9)
+    config, arch, _ = shipped("qwen3_235b_a22b", "run.export_every=10")
+    planned = disk_gib(config, arch, Lengths.assumed(config), 300)
+    job = MagicMock(config=config, done=0, last_step=9)
     job.mesh.rank, job.store.folder, job.store.lacks_room.return_value = 0, tmp_path, None
-    job.store.size_of.return_value = 2**30
-    monkeypatch.setattr("megarl.loop.job.free_bytes", lambda folder: 50 * 2**30)
-    Job.check_disk(job, MagicMock(), journal_bytes=2**30)
-    job.log.say.assert_not_called()
-    Job.check_disk(job, MagicMock(), journal_bytes=100 * 2**30)
-    assert "a journal of about 100.0; make room" in job.log.say.call_args.args[0]
+    job.store.size_of.return_value = planned_sizes(config, arch).checkpoint
+    for spare_gib, warnings in ((1, 0), (-1, 1)):
+        free = (sum(planned.values()) + spare_gib) * GIB
+        monkeypatch.setattr("megarl.loop.job.free_bytes", lambda folder, free=free: free)
+        Job.check_disk(job, MagicMock(arch=arch))
+        assert job.log.say.call_count == warnings
+    assert all(f"{use} {gib:,.1f}" in job.log.say.call_args.args[0] for use, gib in planned.items())
+
+
+@pytest.mark.parametrize(
+    ("settings", "done", "exports", "steps", "evaluations"),
+    [
+        ("", 0, 1, 100, 2),
+        ("run.export_every=30 run.evaluate_every=30", 0, 4, 100, 5),
+        ("run.export_every=30 run.evaluate_every=30", 60, 2, 40, 2),
+        ("run.keep_samples=7 run.export=false", 0, 0, 7, 2),
+        ("run.keep_samples=0", 50, 1, 0, 1),
+    ],
+)
+def test_the_disk_holds_the_exports_and_samples_that_are_still_to_come(settings, done, exports, steps, evaluations):
+    config = load_config("quickstart", ["run.steps=100", "run.evaluate_every=0", *settings.split()])
+    uses = disk_bytes(config, Sizes(checkpoint=0, export=1, step=1, evaluation=1000), done)
+    assert (uses["exports"], uses["samples"]) == (exports, steps + 1000 * evaluations)
