@@ -29,6 +29,12 @@ class ModelConfig(Section):
     base: Runtime[PathText | None] = Field(
         None, description="if path is an adapter, the model to merge it into; null: the one that it names"
     )
+    merge_rounding: Checkpointed[Literal["stochastic", "nearest"]] = Field(
+        "stochastic", description="how an adapter to train from is merged into bf16; nearest drops small changes"
+    )
+    adapter_processor: bool = Field(
+        True, description="if path is an adapter, use its chat template and image settings; false: the base model's"
+    )
     _adapter: str | None = None
 
     @property

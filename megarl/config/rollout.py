@@ -58,7 +58,7 @@ class RolloutConfig(Section):
     lora: Runtime[Literal["auto", "adapters", "merged"]] = Field(
         "auto",
         description="with learner.lora; adapters: vLLM applies them; merged: engines get W + B A, which is faster to "
-        "sample from but rounds off small updates in bf16; auto: adapters, except in fp32",
+        "sample from but adds rounding noise in bf16; auto: adapters, except in fp32",
     )
     routing_replay: TrainingOnly[bool] = Field(
         False,

@@ -9,13 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from megarl.config.model import ModelConfig
 from megarl.data.tiktoken_model import needs_conversion
 from megarl.models.storage.hub import pinned_name
 from megarl.models.storage.tokenizer_files import tokenizer_corrections
 from megarl.runtime.files import read_json, refuse_broken_links, refuse_pointer
 from megarl.runtime.libraries import check_libraries
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 OF_IMAGES = "<image_soft_token>"  # in Gemma 3's tokenizers, but without a row in its text models' embedding
@@ -31,17 +30,28 @@ SENTENCEPIECE = {"sentencepiece": "sentencepiece", "google.protobuf": "protobuf"
 
 
 def adapter_template(adapter: str | Path) -> Any:
-    """Return the chat template in an adapter's folder, or None. The folder needn't have a whole tokenizer."""
-    settings, file = Path(adapter, "tokenizer_config.json"), Path(adapter, "chat_template.jinja")
-    if file.is_file():
-        return file.read_text(encoding="utf-8", errors="replace")
-    return read_json(settings).get("chat_template") if settings.is_file() else None
+    """Return the chat template in an adapter's folder, several by name, or None.
+
+    The folder needn't have a whole tokenizer.
+    """
+    folder = Path(adapter)
+    files = {file.stem: file for file in sorted(folder.glob("additional_chat_templates/*.jinja"))}
+    files["default"] = folder / "chat_template.jinja"
+    templates = {name: file.read_text("utf-8", "replace") for name, file in files.items() if file.is_file()}
+    stored = _json(folder / "tokenizer_config.json").get("chat_template")
+    if not templates and isinstance(stored, list):
+        templates = {entry["name"]: entry["template"] for entry in stored}
+    if templates.keys() == {"default"}:
+        return templates["default"]
+    return templates or stored
 
 
-def warn_of_lost_template(adapter: str | Path, base_tokenizer: Any) -> None:
-    if not base_tokenizer.chat_template and adapter_template(adapter):
-        fix = "name a model.base that has this template, and set data.chat_template=true"
-        warn(ADVICE, f"the chat template of {adapter} is not used, and its base model has none; {fix}", "model.base")
+def policy_tokenizer(model: ModelConfig) -> Any:
+    """Load the tokenizer of model.path. An adapter was trained with its own chat template, if it has one."""
+    tokenizer = load_tokenizer(model.path)
+    if model.adapter and model.adapter_processor:
+        tokenizer.chat_template = adapter_template(model.adapter) or tokenizer.chat_template
+    return tokenizer
 
 
 def load_tokenizer(path: str | Path, setting: str = "model.path=") -> Any:

@@ -125,7 +125,8 @@ class LearnerModels:
         """Build a model with `build`, load the weights of model.path, add any LoRA adapters, and add an optimizer."""
         config = self.config
         module = self._build(build, hf_config)
-        load_hf_weights(module, self.arch, self.mesh, config.model.path, config.model.adapter)
+        model = config.model
+        load_hf_weights(module, self.arch, self.mesh, model.path, model.adapter, model.merge_rounding)
         if config.learner.lora:
             add_adapters(module, config.learner.lora, self.mesh, self.arch)
         return Trainable(module, optim, shard_optimizer, config.learner)
@@ -220,11 +221,14 @@ class LearnerModels:
             yield shards
             shards.forget()
 
-    def export(self, folder: Path, ends: Iterable[int] = (), files: PolicyFiles | None = None) -> None:
+    def export(
+        self, folder: Path, ends: Iterable[int] = (), files: PolicyFiles | None = None, keep_in: Path | None = None
+    ) -> None:
         """Write the policy as a Hugging Face folder on rank 0, and any LoRA adapters to adapter/ beside that folder.
 
         `ends` are the token ids that end a response, for generation_config.json. `files` are written into the two
-        folders, in addition to the files of model.path or in their place.
+        folders, in addition to the files of model.path or in their place. Other weights that were in these folders
+        are kept in `keep_in`.
         """
         self._gather_weights()
         model = self.config.model
@@ -233,10 +237,10 @@ class LearnerModels:
             adapter_folder = folder.with_name("adapter")
             module = self.policy.module
             save_adapters(
-                adapter_folder, module, self.arch, lora, self.mesh, model.path, model.adapter, files.of_adapter
+                adapter_folder, module, self.arch, lora, self.mesh, model.path, model.adapter, files.of_adapter, keep_in
             )
         tensors = self.hf_weights()
         if self.mesh.rank == 0:
-            export_model(folder, model.path, to_store(tensors, self.arch), ends, files.of_model)
+            export_model(folder, model.path, to_store(tensors, self.arch), ends, files.of_model, keep_in)
         else:
             list(tensors)  # joins the collectives that send the tensors to rank 0

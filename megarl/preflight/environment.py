@@ -12,7 +12,7 @@ from megarl.config.scores import ignored_reward
 from megarl.data.loading import Split, Splits
 from megarl.data.prompts import checked_prompts
 from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, render
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.tokenizer import policy_tokenizer
 from megarl.data.turn_frame import messages_behind
 from megarl.models.family import architecture, read_hf_config
 from megarl.plugins.loader import ENVIRONMENT, terms
@@ -64,7 +64,7 @@ def _check_tools(config: Config, schemas: Mapping[str, Tools], problems: Splits)
 
     `schemas`: by the name of the factory, "" if there is at most one.
     """
-    data, setting, tokenizer = config.data, config.environment.setting, load_tokenizer(config.model.path)
+    data, setting, tokenizer = config.data, config.environment.setting, policy_tokenizer(config.model)
     if not data.chat_template:
         raise UserError(f"{setting} needs a chat template; set data.chat_template=true")
 

@@ -10,7 +10,7 @@ from megarl.config.contradictions import length_contradictions
 from megarl.data.demonstrations import Demonstrations
 from megarl.data.prompts import checked_prompts
 from megarl.data.tasks import load_tasks
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.tokenizer import policy_tokenizer
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
 from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
@@ -34,7 +34,7 @@ def counted_epochs(config: Config, command: str) -> Config:
 
 
 def _prompts(config: Config, command: str) -> int:
-    tokenizer = load_tokenizer(config.model.path)
+    tokenizer = policy_tokenizer(config.model)
     problems = load_tasks(config, command, resume=True, begun=begun_origins(config))["train"]
     if command == "sft":
         return len(Demonstrations(config, tokenizer, problems).prompts.prompts)

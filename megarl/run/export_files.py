@@ -11,7 +11,7 @@ from typing import Any
 from megarl.config import Config
 from megarl.config.rollout import used_temperature
 from megarl.data.templates import CLOCK
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.tokenizer import policy_tokenizer
 from megarl.data.turn_frame import ends_of_turn
 from megarl.models.storage.export import PolicyFiles
 from megarl.models.storage.generation import generation_settings, stop_tokens
@@ -27,7 +27,7 @@ WITH_TEMPLATE = ("tokenizer_config.json", "chat_template.json", PROCESSOR)  # vL
 
 def policy_files(config: Config, command: str) -> PolicyFiles:
     """Return the files for the exports and checkpoints of a run of `command`, train or sft."""
-    folder, tokenizer = Path(config.model.path), load_tokenizer(config.model.path)
+    folder, tokenizer = Path(config.model.path), policy_tokenizer(config.model)
     old = {name: read_json(folder / name) for name in (*WITH_TEMPLATE, IMAGE_PROCESSOR) if (folder / name).is_file()}
     new, texts = old | {"generation_config.json": _generation(config, command, tokenizer)}, {}
     if config.data.chat_template:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from megarl.config import Config
 from megarl.config.model import ModelConfig
+from megarl.data.image_processor import image_processor
 from megarl.data.tokenizer import refuse_unconverted
 from megarl.models.family import read_hf_config
 from megarl.models.storage.find_model import base_folder, is_adapter, model_folder
@@ -24,7 +25,21 @@ def with_models(config: Config, resume: bool = False, *, weights: bool = True) -
         for key in ("path", "reference")
         if (name := getattr(names, key))
     }
-    return config.model_copy(update={"model": with_base(names.model_copy(update=found), weights=weights)})
+    model = with_base(names.model_copy(update=found), weights=weights)
+    return with_adapter_images(config.model_copy(update={"model": model}))
+
+
+def with_adapter_images(config: Config) -> Config:
+    """Return the config with the image settings of the adapter in model.path, where data.image_processor has none."""
+    model, data = config.model, config.data
+    if not (model.adapter and model.adapter_processor and data.images):
+        return config
+    settings = image_processor(model.path, {}).unlike(Path(model.adapter))
+    sizes = {"size", "min_pixels", "max_pixels"}  # they overrule each other
+    if sizes & data.image_processor.keys():
+        settings = {name: value for name, value in settings.items() if name not in sizes}
+    data = data.model_copy(update={"image_processor": settings | data.image_processor})
+    return config.model_copy(update={"data": data})
 
 
 def check_before_download(config: Config) -> None:

@@ -117,6 +117,8 @@ def served(tmp_path, evaluated, **variables):
     """Provide a function that returns the reply to a chat, once it has compared that with the evaluation."""
     command = re.search(r"```sh\n(.*?)```", (tmp_path / "moved/README.md").read_text(), re.S)[1]
     arguments, seen = shlex.split(command.replace("\\\n", ""))[2:], set()
+    if "--enable-lora" in arguments:  # the card's bfloat16 is for GPUs; a CPU can compute as the fp32 run did
+        arguments += ["--dtype", "float32"]
     with (
         vllm_serve(*arguments, folder=tmp_path / "moved", variables=variables) as url,
         OpenAI(base_url=f"{url}/v1", api_key="none") as client,

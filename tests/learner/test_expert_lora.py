@@ -80,7 +80,7 @@ def test_engines_on_gpus_apply_them_and_others_get_them_merged(qwen3_moe, on_gpu
     )
     assert any(map(is_of_expert, tensors.adapted)) == tensors.is_frozen == on_gpu
     assert engine_adapters.adapter_options(tensors)["max_lora_rank"] == (16 if on_gpu else 8)
-    assert ["merged, which rounds off small updates" in finding.message for finding in said] == [True] * (not on_gpu)
+    assert ["merged, which adds rounding noise" in finding.message for finding in said] == [True] * (not on_gpu)
 
 
 def test_earlier_targets_reach_no_routed_expert(qwen3_moe, mesh):

@@ -12,23 +12,27 @@ import pytest
 import torch
 from model_families import FAMILIES, families_with
 from peft_folders import make_adapter, make_single_expert_adapter, make_stacked_adapter
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from small_runs import metrics_of, rows_of, write_config
 from whole_runs import megarl, train
 
 from megarl.commands import init
-from megarl.config import dump_config, parse_config, yaml12
+from megarl.config import dump_config, load_config, parse_config, yaml12
+from megarl.data.tokenizer import policy_tokenizer
 from megarl.learner.conversion.convert import convert
 from megarl.learner.learner import Learner
+from megarl.models.adapters import factor_name
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.find_model import base_folder, published_name
 from megarl.models.storage.hugging_face import HuggingFaceFiles
 from megarl.models.storage.peft import PeftAdapter
 from megarl.preflight import check_model
+from megarl.rollout.engines.adapters import policy_manifest, serving_adapter, stored_policy
 from megarl.run.export_files import policy_files
 from megarl.run.models import with_models
 from megarl.types import UserError
 
+TEMPLATE = "{{ messages[0].content }}"
 WITH_EXPERTS = {"targets": ["linear_qkv", "linear_fc2", "experts"], "expert_rank": 3}
 
 
@@ -150,6 +154,7 @@ def test_exported_experts_have_one_form_which_the_card_describes(tiny_model, mes
     card, largest = (run / "adapter/README.md").read_text(), max(settings["r"], *settings["rank_pattern"].values())
     assert f"--max-lora-rank {8 if largest <= 8 else 16}" in card and (largest > 8) == bool(lora)
     assert '"is_3d_lora_weight": true' in card and "With PEFT 0.22 or later" in card
+    assert "--dtype bfloat16" in card, "also after fp32 training: vLLM's LoRA kernels take no float32"
 
 
 def test_a_card_keeps_the_users_additions_until_it_describes_another_export(qwen2, mesh, tmp_path):
@@ -161,17 +166,86 @@ def test_a_card_keeps_the_users_additions_until_it_describes_another_export(qwen
     assert "--max-lora-rank 16" in card.read_text() and card.with_name("README.md.1.bak").read_text() == edited
 
 
-@pytest.mark.parametrize("command", ["init", "train"])
-def test_a_chat_template_that_only_the_adapter_has_gets_a_warning(qwen2, tmp_path, capsys, command):
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("chat_template.jinja", TEMPLATE),
+        ("tokenizer_config.json", json.dumps({"chat_template": TEMPLATE})),
+        ("tokenizer_config.json", json.dumps({"chat_template": [{"name": "default", "template": TEMPLATE}]})),
+    ],
+)
+def test_a_run_from_an_adapter_takes_and_exports_its_chat_template(qwen2, tmp_path, file, text):
     base = shutil.copytree(qwen2, tmp_path / "base", ignore=shutil.ignore_patterns("chat_template.*"))
-    adapter = make_adapter(tmp_path / "tuned", base)
-    (adapter / "chat_template.jinja").write_text("{{ messages[0].content }}")
-    if command == "init":
-        (rows := tmp_path / "rows.jsonl").write_text('{"question": "1+1", "answer": "2"}')
-        init.write_config(str(adapter), str(rows), tmp_path / "mine.yaml", gpus=0)
+    (make_adapter(adapter := tmp_path / "tuned", base) / file).write_text(text)
+    (rows := tmp_path / "rows.jsonl").write_text('{"question": "1+1", "answer": "2"}')
+    init.write_config(str(adapter), str(rows), tmp_path / "mine.yaml", gpus=0)
+    config = with_models(load_config(tmp_path / "mine.yaml", ["data.chat_template=true"]))
+    assert policy_tokenizer(config.model).chat_template == TEMPLATE
+    assert policy_files(config, "train").of_model["chat_template.jinja"] == TEMPLATE
+    assert policy_tokenizer(config_of(adapter, adapter_processor=False).model).chat_template is None
+
+
+def test_a_run_from_an_adapter_takes_the_image_settings_that_it_does_not_set(vision_model, tmp_path):
+    base = vision_model("idefics3")
+    adapter, own = tmp_path / "tuned", json.loads((base / "preprocessor_config.json").read_text())
+    adapter.mkdir()
+    (adapter / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": str(base)}))
+    changed = {"do_image_splitting": False, "do_normalize": False}
+    (adapter / "preprocessor_config.json").write_text(json.dumps(own | changed))
+    for takes, expected in ((True, {"do_image_splitting": False}), (False, {})):
+        data = {"train": "arithmetic", "images": True, "chat_template": True, "image_processor": {"do_normalize": True}}
+        config = with_models(parse_config({"model": {"path": str(adapter), "adapter_processor": takes}, "data": data}))
+        assert config.data.image_processor == expected | {"do_normalize": True}
+
+
+@pytest.mark.parametrize(("rounding", "lowest", "highest"), [("stochastic", 0.9, 1.1), ("nearest", 0.0, 0.5)])
+def test_a_bf16_run_from_an_adapter_has_its_small_changes(qwen2, mesh, tmp_path, rounding, lowest, highest):
+    base = shutil.copytree(qwen2, tmp_path / "base")
+    weights = {name: weight.bfloat16() for name, weight in load_file(base / "model.safetensors").items()}
+    save_file(weights, base / "model.safetensors")
+    adapter = make_adapter(tmp_path / "tuned", base, lora_alpha=0.003)
+    config = config_of(adapter, precision="bf16", merge_rounding=rounding)
+    merged = dict(Learner(config, config.recipe, read_hf_config(base), mesh).hf_weights())
+    exact = HuggingFaceFiles(base, adapter)
+    change, kept = (
+        torch.cat([(tensors[name].double() - weights[name].double()).flatten() for name in merged])
+        for tensors in (exact, merged)
+    )
+    assert lowest < kept @ change / (change @ change) < highest
+    assert all(torch.equal(merged[name], exact[name].bfloat16()) for name in merged) == (rounding == "nearest")
+
+
+@pytest.mark.parametrize("on_gpu", [False, True])
+@pytest.mark.parametrize(
+    ("family", "start"), [("qwen3_moe", "single"), ("moonlight", "own"), ("gpt_oss", "own"), ("nemotron_latent", "own")]
+)
+def test_an_evaluation_serves_or_merges_each_part_of_an_adapter(
+    tiny_model, mesh, tmp_path, monkeypatch, family, start, on_gpu
+):
+    monkeypatch.setattr("megarl.rollout.engines.adapters.has_gpus", lambda: on_gpu)
+    base = tiny_model(family)
+    if start == "single":
+        adapter = make_single_expert_adapter(tmp_path / "tuned", base)
     else:
-        check_model(config_of(adapter), command)
-    assert "is not used, and its base model has none" in capsys.readouterr().err
+        adapter = exported(base, mesh, tmp_path, WITH_EXPERTS) / "adapter"
+    config, arch = serving_adapter(config_of(adapter)), architecture(read_hf_config(base))
+    config = config.model_copy(update={"rollout": config.rollout.model_copy(update={"lora": "adapters"})})
+    tensors = policy_manifest(config, arch)
+    sent = dict(stored_policy(config, arch, tensors))
+    assert {name: tuple(tensor.shape) for name, tensor in sent.items()} == tensors.shapes
+    assert any(".experts." in name for name in tensors.adapted) == on_gpu
+
+    def change(weight):
+        return sent[factor_name(weight, "B")] @ sent[factor_name(weight, "A")] if weight in tensors.adapted else 0
+
+    for name, expected in HuggingFaceFiles(base, adapter).tensors(arch):
+        added = change(name)
+        if on_gpu and name.endswith(".down_proj"):  # gpt-oss has inputs first
+            added = change(f"{name}.weight").T
+        elif on_gpu and name.endswith(".gate_up_proj"):  # and alternates gate and up
+            parts = [change(name.replace("gate_up_proj", f"{part}_proj.weight")) for part in ("gate", "up")]
+            added = torch.stack(parts, dim=1).flatten(0, 1).T
+        torch.testing.assert_close(sent[name] + added, expected, atol=1e-6, rtol=0)
 
 
 def test_an_adapter_of_another_model_is_refused(qwen2, qwen3, tmp_path):

@@ -54,6 +54,8 @@ SAMPLE = [Case("qwen3_moe", "train", "untied", "EP", "bf16", PER_RANK), ADAPTERS
 CASES = [*SAMPLE, *(case for row in GRID if (case := Case(**row)) not in SAMPLE)]
 CASES += [
     Case("qwen3_moe", "sft", "untied", "EP", "bf16", GATHERED, lora=True),
+    Case("qwen2", "sft", "tied", "TP", "bf16", GATHERED, lora=True),
+    Case("qwen2", "sft", "tied", "PP", "bf16", GATHERED, lora=True),
     Case("gemma3_text", "sft", "tied", "PP", "fp32", GATHERED, lora=True),
     Case("qwen3_5_text", "sft", "tied", "TP", "fp32", GATHERED, lora=True),
     Case("gemma3", "sft", "tied", "TP", "fp32", PER_RANK, lora=True),

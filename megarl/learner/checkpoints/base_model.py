@@ -10,11 +10,13 @@ from megarl.config.shipped import BUILT_IN, BUILT_IN_MODEL
 from megarl.models.storage.hub import download, is_hub_id, is_read
 from megarl.run.fingerprints import has_same_adapter
 from megarl.runtime.files import fingerprint, read_json
+from megarl.runtime.formats import migrate_config
 from megarl.types import UserError
 
 
-def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConfig, Path | None]:
-    """Return the base model's folder, `given` or else the run's; the adapters' settings; and any initial adapter.
+def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConfig, Path | None, str]:
+    """Return the base model's folder, `given` or else the run's; the adapters' settings; any initial adapter; and how
+    its merge was rounded.
 
     Raises UserError unless the folder has the weights that the run was trained on.
     """
@@ -26,7 +28,8 @@ def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConf
             f"{checkpoint} holds only adapters (learner.lora), and needs its run's {' and '.join(records)}; put it "
             "back into its run folder"
         )
-    values = read_yaml(run / "config.yaml", "a run's config")  # as data: a config may name code, which isn't needed
+    # As data: a config may name code, which isn't needed.
+    values = migrate_config(read_yaml(run / "config.yaml", "a run's config"))
     record = read_json(run / "inputs.json")
     try:
         path, lora = values["model"]["path"], LoraConfig(**values["learner"]["lora"])
@@ -51,4 +54,4 @@ def base_of(checkpoint: Path, given: Path | None = None) -> tuple[Path, LoraConf
                 f"{checkpoint} holds only adapters, and {file} is not the file that they were trained on; name the "
                 "base model with `megarl convert to-hf --base-model FOLDER`"
             )
-    return base, lora, adapter
+    return base, lora, adapter, values["model"].get("merge_rounding", "stochastic")

@@ -26,10 +26,10 @@ from megarl.learner.checkpoints.checkpoint import (
     stored_dtypes,
 )
 from megarl.learner.checkpoints.integrity import how_verified
-from megarl.learner.conversion.certificate import SIGNATURE, certificate
+from megarl.learner.conversion.certificate import SIGNATURE, cast, certificate
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import Stage, build_model, params_dtype, transformer_config
-from megarl.learner.modules.lora import add_adapters, merged
+from megarl.learner.modules.lora import add_adapters, merged, save_adapters
 from megarl.learner.weights import WeightStream, load_hf_weights
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.storage.carried import carried_tensors, compare_carried
@@ -94,9 +94,10 @@ def to_hf(
     mesh: Mesh,
     certify: bool = False,
     base_model: Path | None = None,
+    merges: bool = True,
 ) -> str:
     """Write a Hugging Face folder, and return a line that says what was written. Adapters are merged into their base
-    model: `base_model`, or else the run's."""
+    model: `base_model`, or else the run's. Without `merges`, they go to the subfolder adapter/."""
     checkpoint = find_checkpoint(source)
     shards = open_verified(checkpoint, mesh)
     hf_folder = checkpoint / "hf"
@@ -106,18 +107,21 @@ def to_hf(
     about = {"source": str(checkpoint), "source_verified": how_verified(checkpoint)}
     if base_model and not has_adapters(shards):
         raise UserError(f"{checkpoint} holds a whole model, not adapters; leave out --base-model")
-    base, lora, initial = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None, None)
+    base, lora, initial, rounding = base_of(checkpoint, base_model) if has_adapters(shards) else (None, None, None, "")
     carried = len(carried_tensors(base or hf_folder))
     model = _empty_model(hf_config, "bf16" if dtypes == {torch.bfloat16} else "fp32", mesh)  # rounds nothing
     with new_folder(out) as partial, _on_disk(model, partial.parent):
         if base and lora:
-            load_hf_weights(model, arch, mesh, base, initial)
+            load_hf_weights(model, arch, mesh, base, initial, rounding)
             add_adapters(model, lora, mesh, arch)
             about["adapters_merged_into"] = str(base)
         fill_model(model, mesh, shards)
-        tensors = _in_precision(WeightStream(model, arch, mesh, merged(model)).tensors(), precision)
+        stream = WeightStream(model, arch, mesh, merged(model)) if merges else WeightStream(model, arch, mesh)
+        tensors = _in_precision(stream.tensors(), precision, is_merged=bool(lora))
         save_hf_model(partial, hf_folder, to_store(tensors, arch), carried_from=base)
         compare_carried(base or hf_folder, partial)
+        if lora and not merges:
+            save_adapters(partial / "adapter", model, arch, lora, mesh, str(base))
         if certify:
             proof = certificate(model, arch, precision, partial, partial, mesh, of_checkpoint=about, carried=carried)
     if certify:
@@ -125,9 +129,11 @@ def to_hf(
     return _summary(out, len(hf_names(arch)), model, precision, dtypes, carried)
 
 
-def _in_precision(tensors: Iterator[tuple[str, Tensor]], precision: Precision) -> Iterator[tuple[str, Tensor]]:
+def _in_precision(
+    tensors: Iterator[tuple[str, Tensor]], precision: Precision, is_merged: bool
+) -> Iterator[tuple[str, Tensor]]:
     for name, tensor in tensors:
-        yield name, tensor if name.endswith(FLOAT32) else tensor.to(params_dtype(precision))
+        yield name, tensor if name.endswith(FLOAT32) else cast(tensor, params_dtype(precision), is_merged)
 
 
 def _empty_model(hf_config: Any, precision: Precision, mesh: Mesh) -> Stage:
@@ -149,17 +155,18 @@ def convert(
     mesh: Mesh,
     certify: bool = False,
     base_model: Path | None = None,
+    merges: bool = True,
 ) -> str:
-    """Run a command if `out` is new or empty; `certify` also writes a certificate beside it; `base_model` is for
-    `to_hf`. Raises UserError, or NotWritten if the system refuses the output."""
+    """Run a command if `out` is new or empty; `certify` also writes a certificate beside it; `base_model` and `merges`
+    are for `to_hf`. Raises UserError, or NotWritten if the system refuses the output."""
     check_new_folder(out)
     if certify:
         check_own(beside := certificate_of(out), SIGNATURE, "move it away, or name another output")
         if beside.parent.is_dir() and not os.access(beside.parent, os.W_OK):
             raise UserError(f"{beside} can't be written: no permission in {beside.parent}; name a folder inside {out}")
     try:
-        if base_model:
-            return to_hf(source, out, precision, mesh, certify, base_model)
+        if base_model or not merges:
+            return to_hf(source, out, precision, mesh, certify, base_model, merges)
         return COMMANDS[command](source, out, precision, mesh, certify)
     except UserError as error:
         raise UserError(str(error).replace("model.path=", "")) from None  # this command has no such setting
@@ -198,12 +205,12 @@ def _summary(out: Path, tensors: int, model: Any, precision: Precision, stored: 
 
 def main() -> None:
     """Run `to_hf` in the stored precision, for a process that mustn't import Megatron itself:
-    python -m megarl.learner.conversion.convert CHECKPOINT OUT"""
+    python -m megarl.learner.conversion.convert CHECKPOINT OUT [--unmerged]"""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # leave no copies of the model behind
-    source, out = (Path(argument) for argument in sys.argv[1:])
+    source, out = (Path(argument) for argument in sys.argv[1:3])
     mesh = Mesh(LearnerConfig(world_size=1))
     try:
-        print(convert("to-hf", source, out, None, mesh))
+        print(convert("to-hf", source, out, None, mesh, merges="--unmerged" not in sys.argv[3:]))
     except (UserError, NotWritten, OSError) as error:
         sys.exit(str(error))
     mesh.close()

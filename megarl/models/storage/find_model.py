@@ -78,10 +78,13 @@ def _has_checkpoints(folder: Path) -> bool:
 
 
 @contextmanager
-def hf_folder(model: Path, scratch: Path, say: Callable[[str], object], held: Sequence[int] = ()) -> Iterator[Path]:
+def hf_folder(
+    model: Path, scratch: Path, say: Callable[[str], object], held: Sequence[int] = (), merges: bool = True
+) -> Iterator[Path]:
     """Provide the model as a Hugging Face folder; a checkpoint is converted into a new folder in `scratch`.
 
-    Another process converts it, and keeps the files `held` open.
+    Another process converts it, and keeps the files `held` open. Without `merges`, a checkpoint's adapters go to the
+    folder's adapter/.
     """
     if (model / "config.json").is_file() or is_adapter(model):
         yield model
@@ -90,6 +93,7 @@ def hf_folder(model: Path, scratch: Path, say: Callable[[str], object], held: Se
     with outputs.scratch(scratch, "converted") as folder:
         converted = folder / "converted"
         command = python_command("megarl.learner.conversion.convert", str(model), str(converted))
+        command += [] if merges else ["--unmerged"]
         environment = os.environ | python_path() | {"CUDA_VISIBLE_DEVICES": ""}  # the model may be larger than a GPU
         done = subprocess.run(command, env=environment, capture_output=True, text=True, pass_fds=held)
         if done.returncode:

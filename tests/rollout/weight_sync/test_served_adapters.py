@@ -5,17 +5,19 @@ import pytest
 import torch
 from inspecting import ask, inspect_engines
 from model_families import DISTINCT, FAMILIES
+from peft_folders import make_adapter
 
 from megarl.config import parse_config
 from megarl.learner.agreement import Probe
 from megarl.learner.learner import Learner
 from megarl.models.adapters import is_factor
 from megarl.models.family import architecture, read_hf_config
-from megarl.rollout.engines.adapters import check_adapters, policy_manifest
+from megarl.rollout.engines.adapters import check_adapters, policy_manifest, serving_adapter, stored_policy
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.engines.pool import RolloutPool
 from megarl.rollout.weight_sync.sender import Sender
 from megarl.rollout.weight_sync.transfer import DamagedWeights, WeightTransferError
+from megarl.run.models import with_models
 from megarl.runtime.terminal import findings_of
 from megarl.types import Prompt, Rollout, SampleGroup, UserError
 
@@ -81,6 +83,17 @@ def test_an_engine_computes_the_learners_policy_also_after_sleep(name, tiny_mode
 
 
 @pytest.mark.processes
+def test_an_engine_applies_a_peft_adapter_of_parts_of_fused_layers(qwen2, mesh, tmp_path):
+    config = with_models(config_of(make_adapter(tmp_path / "tuned", qwen2)))
+    served, sampling = Served(config, mesh, tmp_path), serving_adapter(config)  # the learner has it merged
+    tensors = policy_manifest(sampling, served.learner.arch)
+    assert {name.split(".")[-2] for name in tensors.adapted} == {"q_proj", "k_proj", "v_proj", "down_proj"}
+    with RolloutPool(sampling, tmp_path, tensors) as served.pool:
+        served.pool.update_weights(stored_policy(sampling, served.learner.arch, tensors), version=0)
+        assert served.mismatch() < 1e-5
+
+
+@pytest.mark.processes
 def test_adapters_are_checksummed_and_the_frozen_weights_stay_verified(qwen2, mesh, tmp_path, monkeypatch):
     inspect_engines(monkeypatch)
     served, pack = Served(config_of(qwen2, verify_every=2), mesh, tmp_path), Sender._pack
@@ -123,7 +136,7 @@ def test_what_has_to_be_merged_is_said_before_the_start(tiny_model, name, rank, 
         architecture(read_hf_config(tiny_model(name))),
     )
     found = [finding.message for finding in findings_of(lambda: check_adapters(config, arch, on_gpu=True))]
-    assert len(found) == bool(said) and all(said in line and "rounds off small updates" in line for line in found)
+    assert len(found) == bool(said) and all(said in line and "adds rounding noise" in line for line in found)
 
 
 def test_gpus_serve_no_adapters_in_fp32(qwen2):
