@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import os
 from collections.abc import Iterable
+from pathlib import Path
 from typing import TypeVar
 
 import torch
@@ -16,6 +17,7 @@ from torch.distributed.distributed_c10d import _set_pg_timeout, _world
 from megarl.config import LearnerConfig
 from megarl.learner import megatron_patches
 from megarl.runtime.compile_caches import use_local_triton_cache
+from megarl.runtime.distributed.authentication import authenticate_ranks
 from megarl.runtime.distributed.rendezvous import init_process_group
 from megarl.types import UserError
 
@@ -48,7 +50,7 @@ def check_devices(uuids: list[str]) -> None:
 class Mesh:
     """Tensor-, pipeline-, context- and data-parallel groups over all ranks. One per process; `close` it at the end."""
 
-    def __init__(self, config: LearnerConfig) -> None:
+    def __init__(self, config: LearnerConfig, run_folder: Path | None = None) -> None:
         self.rank = int(os.environ.get("RANK", 0))
         self.world_size = int(os.environ.get("WORLD_SIZE", 1))
         if config.world_size not in (None, self.world_size):
@@ -69,6 +71,8 @@ class Mesh:
             init_process_group("nccl" if on_gpu else "gloo", TIMEOUT)
         # Decisions and metrics are host data: they travel over gloo whatever the tensors use.
         self.control = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        if self.world_size > 1:
+            authenticate_ranks(self.control, run_folder)
         if on_gpu:
             check_devices(self.gather(str(torch.cuda.get_device_properties(self.device).uuid)))
         chunks = config.virtual_pipeline_model_parallel_size

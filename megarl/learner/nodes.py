@@ -1,4 +1,4 @@
-"""Check that all ranks belong to one run. Each node has its own packages, config, model, code and run folder; if they
+"""Check that all ranks belong to one run. Each node has its own packages, config, model and code; if they
 differed, the run would go on with a wrong result."""
 
 from __future__ import annotations
@@ -6,7 +6,6 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import uuid
 from collections import Counter
 from pathlib import Path
 
@@ -22,13 +21,10 @@ from megarl.run.fingerprints import inputs
 from megarl.runtime.cgroups import memory_limit
 from megarl.runtime.distributed.rendezvous import reach_ray_engines
 from megarl.runtime.holders import device_of
-from megarl.runtime.shared import CACHE_SECONDS, await_seen
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
-SHARED_SECONDS = CACHE_SECONDS  # for a file of one node to be seen on another
 FIXES = {
-    "run.dir": "put it on a file system that all nodes share",
     "the config": "start every node with the same file and arguments",
     "a file": "give every node the same files",
 }
@@ -39,7 +35,7 @@ def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path 
     check_precision(config.model.precision)
     if config.rollout.placement == "ray":
         reach_ray_engines()
-    mesh = Mesh(config.learner)
+    mesh = Mesh(config.learner, Path(config.run.dir))
     steps = mesh.broadcast(config.run.steps)  # only rank 0 reads the data, and has counted run.epochs
     check_ranks(config.with_steps(steps) if config.run.epochs else config, mesh)
     store = _checkpoint_store(config, mesh)
@@ -58,25 +54,13 @@ def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:
 
 def check_ranks(config: Config, mesh: Mesh) -> None:
     """Raise UserError, on all ranks, if one differs from rank 0, naming the first and what differs. Collective."""
-    word = mesh.broadcast(uuid.uuid4().hex if mesh.rank == 0 else None)
-    marker = Path(config.run.dir) / f".ranks-{word}"
-    try:
-        if mesh.rank == 0:
-            marker.parent.mkdir(parents=True, exist_ok=True)
-            marker.write_text(word)
-        mesh.barrier()
-        own = {
-            "run.dir": await_seen(marker, lambda: marker.is_file() and marker.read_text() == word, SHARED_SECONDS),
-            "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
-            "Python": platform.python_version(),
-            **package_versions(),
-            **_fingerprints(config, mesh),
-        }
-        everyone = mesh.gather((socket.gethostname(), own))
-    finally:
-        if mesh.rank == 0:
-            marker.unlink(missing_ok=True)
-    (first, expected), *others = everyone
+    own = {
+        "the config": xxhash.xxh3_64_hexdigest(dump_config(config).encode()),
+        "Python": platform.python_version(),
+        **package_versions(),
+        **_fingerprints(config, mesh),
+    }
+    (first, expected), *others = mesh.gather((socket.gethostname(), own))
     for rank, (host, found) in enumerate(others, start=1):
         for name in [*expected, *found]:
             if found.get(name) != expected.get(name):

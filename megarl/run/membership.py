@@ -1,33 +1,31 @@
-"""Which nodes run each attempt of a launch: torchrun's elastic rendezvous, on a store that the first node serves.
+"""Which nodes run each attempt of a launch: a rendezvous on a store that the first node serves.
 
 Every attempt has a rendezvous of its own, so a lost node never has to leave one. Nodes are ordered by their number.
+Anyone who reaches the store can write to it, so it holds only JSON; torch's elastic rendezvous unpickles its state.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import pickle
 import socket
 import time
+import uuid
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from torch.distributed import TCPStore
-from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousInfo
-from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler, RendezvousTimeout
+from torch.distributed.elastic.utils.distributed import get_free_port
 
 from megarl.runtime.distributed.rendezvous import LOST_SECONDS
 from megarl.runtime.threads import in_thread, within
 
 T = TypeVar("T")
 HEARTBEAT_SECONDS = 2
-FOR_EVER = timedelta(days=20)  # torch's own limits would compare the clocks of different nodes, or end a spare's wait
+FOR_EVER = timedelta(days=20)  # torch's own limit would end a spare's wait
 LONGEST_TICK = 3.0
 STUCK_SECONDS = 300.0  # for one request, although new connections work; TCP retransmits at least every 120 s
 
@@ -69,7 +67,8 @@ class ControlStore:
         def beat(earlier: TCPStore | None) -> TCPStore | None:
             with suppress(RuntimeError):
                 if connected := earlier or (self.connect() if is_listening(*self._where) else None):
-                    connected.add(f"pulse/{node}", 1)
+                    connected.set(f"pulse/{node}", json.dumps(time.monotonic()))
+                    connected.check(["order"])  # unlike `set`, it waits for an answer
                     return connected
             return None
 
@@ -85,14 +84,22 @@ class ControlStore:
         return store
 
     def get(self, key: str) -> Any:
-        """Return None if it isn't set."""
-        return self.ask(lambda: json.loads(self._store.get(key)) if self._store.check([key]) else None)
+        """Return the key's last value; None if it has none."""
+        return next(reversed(self.values(key)), None)
+
+    def values(self, key: str) -> list[Any]:
+        """Return all that was appended to the key, in one order for all nodes. What isn't JSON is not from a node."""
+        values = []
+        for line in self.ask(lambda: self._store.get(key) if self._store.check([key]) else b"").splitlines():
+            with suppress(ValueError):
+                values.append(json.loads(line))
+        return values
 
     def set(self, key: str, value: object) -> None:
         self.ask(lambda: self._store.set(key, json.dumps(value)))
 
-    def add(self, key: str, amount: int) -> int:
-        return self.ask(lambda: self._store.add(key, amount))
+    def append(self, key: str, value: object) -> None:
+        self.ask(lambda: self._store.append(key, f"\n{json.dumps(value)}"))
 
     def ask(self, call: Callable[[], T]) -> T:
         answer, waited = in_thread(call), Stopwatch()
@@ -102,7 +109,7 @@ class ControlStore:
                 raise Unreachable(f"{self._where[0]} has been unreachable for {LOST_SECONDS:.0f} s")
         try:
             return answer.result()
-        except (RuntimeError, RendezvousError):
+        except RuntimeError:
             self._is_given_up = True
             raise Unreachable(f"the launcher on {self._where[0]} has ended") from None
 
@@ -117,62 +124,53 @@ class Place(NamedTuple):
 class Round:
     """The rendezvous of one attempt, as node number `node` sees it. `look` brings its attributes up to date."""
 
-    def __init__(self, control_store: ControlStore, attempt: int, nodes: int, node: int) -> None:
-        self.members: list[int] = []  # the nodes that have joined, up to `nodes` of them
-        self._control_store, self._name, self._nodes, self._node = control_store, f"attempt_{attempt}", nodes, node
-        self._backend = control_store.ask(lambda: C10dRendezvousBackend(control_store.connect(), self._name))
-        self._joining: Future[RendezvousInfo] | None = None
-        self._heard: dict[int, tuple[object, Stopwatch]] = {}  # each member's last heartbeat, and the time since
+    def __init__(self, control_store: ControlStore, name: str, nodes: int, node: int) -> None:
+        self._store, self._name, self._nodes, self._node = control_store, name, nodes, node
+        self._entry = [node, uuid.uuid4().hex]  # two nodes may have been given one number
+        self._entries: list[Any] = []  # of the nodes that have joined, up to `nodes` of them
+        self._wants_place = False
+        self._port: int | None = None
+        self._heard: dict[int, tuple[object, Stopwatch]] = {}  # each member's last pulse, and the time since
+
+    @property
+    def members(self) -> list[int]:
+        return [node for node, _ in self._entries]
 
     @property
     def is_complete(self) -> bool:
-        return len(self.members) == self._nodes
+        return len(self._entries) == self._nodes
 
     def join(self) -> None:
-        """Ask for a place. A node that comes too late waits as a spare."""
-        os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # the attempt's own agent serves the ranks' store
-        store = self._control_store.ask(self._control_store.connect)
-        self._handler = DynamicRendezvousHandler.from_backend(
-            self._name,
-            store,
-            self._backend,
-            self._nodes,
-            self._nodes,
-            local_addr=f"{self._node:06d}",  # torch sorts the nodes by this
-            timeout=RendezvousTimeout(join=FOR_EVER),
-            keep_alive_interval=HEARTBEAT_SECONDS,
-            keep_alive_max_attempt=int(FOR_EVER.total_seconds()) * 1000,
-        )
-        self._joining = in_thread(self._handler.next_rendezvous)
+        """Ask for a place, with the next `look`. A node that comes too late waits as a spare."""
+        self._wants_place = True
 
     def place(self) -> Place | None:
         """Return this node's, once all members have joined."""
-        if not self._joining or not self._joining.done() or self._joining.exception():
+        if self._port is None or self._entry not in self._entries:
             return None
-        joined = self._joining.result()
-        assert joined.bootstrap_store_info
-        return Place(joined.rank, joined.bootstrap_store_info.master_port)
+        return Place(self._entries.index(self._entry), self._port)
 
     def look(self) -> Round:
-        if stored := self._control_store.ask(self._backend.get_state):
-            state = pickle.loads(stored[0])  # as torch's own handler does
-            self.members = sorted(int(member.addr) for member in state.participants)
-            for member in state.participants:
-                number = int(member.addr)
-                heartbeat = state.last_heartbeats.get(member), self._control_store.add(f"pulse/{number}", 0)
-                if number not in self._heard or self._heard[number][0] != heartbeat:
-                    self._heard[number] = heartbeat, Stopwatch()
+        entries = self._store.values(f"{self._name}/members")
+        if self._wants_place and self._entry not in entries:
+            self._store.append(f"{self._name}/members", self._entry)
+        if not self.is_complete:
+            self._entries = sorted(entries[: self._nodes])
+        if self.is_complete and self._node:
+            self._port = self._port or self._store.get(f"{self._name}/port")
+        elif self.is_complete:
+            self._port = self._port or get_free_port()
+            self._store.set(f"{self._name}/port", self._port)
+            for number in self.members:
+                pulse = self._store.get(f"pulse/{number}")
+                if number not in self._heard or self._heard[number][0] != pulse:
+                    self._heard[number] = pulse, Stopwatch()
         return self
 
     def lost(self) -> list[int]:
-        """Return the other members whose heartbeat hasn't changed for too long, by this node's clock alone."""
+        """On the first node, return the members whose pulse hasn't changed for too long, by this node's clock alone."""
         limit = LOST_SECONDS + HEARTBEAT_SECONDS
         return [node for node, (_, since) in self._heard.items() if since.seconds > limit and node != self._node]
-
-    def close(self) -> None:
-        """End this node's heartbeats and every node's wait for a place. Call it only when the attempt is over."""
-        if self._joining:
-            in_thread(self._handler.shutdown)
 
 
 def is_listening(host: str, port: int) -> bool | None:

@@ -142,10 +142,17 @@ class Supervisor:
             self.ranks = None
 
     def key(self, name: str) -> str:
-        return f"{self.order.attempt}/{name}"
+        return f"{self.order.launch}/{self.order.attempt}/{name}"
 
 
 class FirstNode(Supervisor):
+    def wait_until(self, condition: Callable[[], object], seconds: float = float("inf")) -> bool:
+        def publish_and_check() -> object:
+            self.store.set("order", self.order)  # again, since any client can overwrite it
+            return condition()
+
+        return super().wait_until(publish_and_check, seconds)
+
     def run(self) -> Outcome:
         options, restarts = self.options, Restarts(self.options.max_restarts)
         if self.install_fault and self.is_install_untried:
@@ -180,24 +187,22 @@ class FirstNode(Supervisor):
             end = Outcome(UNAVAILABLE, f"{end.cause}; node {faulty[0]} has caused each of the latest failures", True)
         if faulty == [0]:
             mark_faulty()
-        self.store.set("order", self.order._replace(status=end.status, benched=faulty))
+        self.order = self.order._replace(status=end.status, benched=faulty)
+        self.store.set("order", self.order)
         self.end_ranks(END_SECONDS)
-        self.wait_until(lambda: not self.store.add("listeners", 0), SETTLE_SECONDS)
+        self.wait_until(lambda: not any(dict(self.store.values("listeners")).values()), SETTLE_SECONDS)
         return end
 
     def _attempt(self) -> tuple[Outcome, bool]:
         """Return how it ended, and whether one of its nodes is gone."""
         if fault := self.fault():
             return Outcome(UNAVAILABLE, fault, is_final=True), False
-        meeting = Round(self.store, self.order.attempt, self.order.nodes, self.node)
-        try:
-            if end := self._meet(meeting):
-                return end, False
-            if place := meeting.place():
-                self.run_ranks(place, lambda: meeting.look().lost())
-            return self._judge(meeting)
-        finally:
-            meeting.close()
+        meeting = Round(self.store, self.key("round"), self.order.nodes, self.node)
+        if end := self._meet(meeting):
+            return end, False
+        if place := meeting.place():
+            self.run_ranks(place, lambda: meeting.look().lost())
+        return self._judge(meeting)
 
     def _meet(self, meeting: Round) -> Outcome | None:
         meeting.join()
@@ -207,7 +212,6 @@ class FirstNode(Supervisor):
                 f"only {len(meeting.members)} of NNODES={self.order.nodes} nodes have joined within {seconds:.0f} s"
             )
             return Outcome(UNAVAILABLE, joined, is_final=True)
-        meeting.look()
         if twice := [node for node in meeting.members if meeting.members.count(node) > 1]:
             return Outcome(USER_ERROR, f"two nodes have NODE_RANK={twice[0]}; give each its own", is_final=True)
         return None if meeting.place() else Outcome(TERMINATED, "", is_final=True)
@@ -272,7 +276,7 @@ class OtherNode(Supervisor):
         self.wait_until(lambda: self._read() and (self.order.status is None or self.order.launch == self._launch))
         if self.order.nodes != self.options.nnodes:
             return Outcome(USER_ERROR, f"NNODES={self.options.nnodes}, but node 0 has {self.order.nodes}", True)
-        self.store.add("listeners", 1)
+        self.store.append("listeners", [self.name, True])
         if not self._is_over() and self._has_place:  # it has ended its ranks, while the first node was unreachable
             self.report(Outcome(UNAVAILABLE, f"it was cut off for {LOST_SECONDS:.0f} s", is_final=False))
         end = None
@@ -286,7 +290,7 @@ class OtherNode(Supervisor):
                 self.end_ranks()
                 end = self._take_part()
         with suppress(Unreachable):
-            self.store.add("listeners", -1)
+            self.store.append("listeners", [self.name, False])
         self.end_ranks(END_SECONDS)
         return end
 
@@ -304,7 +308,8 @@ class OtherNode(Supervisor):
         """Take part in the current attempt, or be its spare. Return why this node leaves the launch, if it does."""
         order, had_place = self.order, self._has_place
         self._launch, self._attempt, self._has_place = order.launch, order.attempt, False
-        meeting = Round(self.store, order.attempt, order.nodes, self.node)
+        self.store.append("listeners", [self.name, True])
+        meeting = Round(self.store, self.key("round"), order.nodes, self.node)
 
         def is_waiting_for(event: Callable[[], object], seconds: float = float("inf")) -> bool:
             """Wait for it, and return whether this node is still needed."""
@@ -331,12 +336,10 @@ class OtherNode(Supervisor):
         if not is_waiting_for(lambda: 0 in meeting.look().members):
             return None
         meeting.join()
-        if is_waiting_for(meeting.place) and (place := meeting.place()):
+        if is_waiting_for(lambda: meeting.look().place()) and (place := meeting.place()):
             self._has_place = True
             self.run_ranks(place, self._is_over)
         self.wait_until(lambda: self._is_over() or self.is_stopping and not self.ranks)
-        if self._is_over():
-            meeting.close()
         return None
 
 

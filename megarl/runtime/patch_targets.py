@@ -432,6 +432,8 @@ TARGETS = {
     ),
     "_set_pg_timeout": torch("distributed.distributed_c10d", "def _set_pg_timeout("),
     "_world": torch("distributed.distributed_c10d", "_world = _World()", "def pg_map("),
+    "_pickler": torch("distributed.distributed_c10d", "_pickler = pickle.Pickler", "_pickler(f).dump("),
+    "_unpickler": torch("distributed.distributed_c10d", "_unpickler = pickle.Unpickler", "_unpickler(io.BytesIO("),
     "_get_default_store": torch("distributed.distributed_c10d", "def _get_default_store()"),
     "SubprocessHandler._popen": torch(
         "distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler",

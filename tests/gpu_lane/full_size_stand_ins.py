@@ -11,6 +11,7 @@ from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 from megatron.core.ssm.gated_delta_net import GatedDeltaNet
 from megatron.core.transformer.attention import Attention
 
+import megarl.learner.mesh
 from megarl.learner import learner, learner_models, scatter
 from megarl.learner.families import nemotron_h
 from megarl.learner.mesh import Mesh
@@ -113,6 +114,7 @@ def without_other_ranks():
         rank_batch, one.mesh.rank = real_scatter(one, batch), rank
         return rank_batch
 
+    megarl.learner.mesh.authenticate_ranks = lambda group, folder: None
     Mesh.gather, Mesh.broadcast = gather, lambda mesh, value: value
     Mesh.scatter = lambda mesh, parts: [*parts][mesh.dp_rank]
     learner.run_pass, scatter.scatter = run_pass, scatter_as_rank_0

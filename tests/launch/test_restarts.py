@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+import stranger
 import torch
 from cluster import NEEDS, Cluster
 from safetensors.torch import load_file
@@ -160,6 +161,20 @@ def test_no_rank_outlives_a_first_node_that_dies_or_freezes(cluster, number):
     for process in cluster.processes(0):
         process.send_signal(number)
     assert statuses(cluster, [other]) == [UNAVAILABLE] and not cluster.processes(1)
+
+
+def test_a_job_trains_and_restarts_while_a_stranger_fills_its_store_with_pickles(cluster):
+    (cluster.shared / "sft.yaml").write_text(SFT)
+    rows = [json.dumps({"question": f"{n}+1=", "answer": str(n + 1)}) for n in range(10, 42)]
+    (cluster.shared / "rows.jsonl").write_text("\n".join(rows))
+    marker, run = cluster.shared / "unpickled", cluster.shared / "run"
+    variables = {"MEGARL_FAILPOINT": "rank 1 update 10", "SPARE_NODES": 0}
+    nodes = [cluster.launch(host, "sft", "sft.yaml", "run.dir=run", **variables) for host in (0, 1)]
+    client = cluster.start(2, sys.executable, stranger.__file__, cluster.address(0), marker, run / "metrics.jsonl")
+    assert statuses(cluster, nodes, 600) == [0, 0] and not marker.exists()
+    assert "restart 1, after" in said(cluster) and "resuming from" in said(cluster)
+    assert (run / "hf/model.safetensors").is_file()
+    assert all(key in client.log.read_text() for key in ("order", "pulse/1", "/0/round/members"))
 
 
 def test_a_real_run_resumes_to_the_undisturbed_ones_weights_and_an_occupied_folder_is_still_refused(cluster):

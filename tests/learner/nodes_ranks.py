@@ -2,17 +2,22 @@
 
 import json
 import os
+import pickle
 import sys
 from pathlib import Path
 
+import pytest
+import torch.distributed as dist
 from layout_ranks import Layout, config_for
+from stranger import Marker
 
 from megarl.learner import nodes
 from megarl.learner.mesh import Mesh
 from megarl.learner.nodes import check_ranks
+from megarl.runtime.distributed import authentication
 from megarl.types import UserError
 
-nodes.SHARED_SECONDS = 1.0
+authentication.SHARED_SECONDS = 1.0
 
 
 def main() -> None:
@@ -30,10 +35,21 @@ def main() -> None:
             changes["seed"] = rank
         config = config.model_copy(update={"run": config.run.model_copy(update=changes)})
         try:
+            authentication.authenticate_ranks(mesh.control, Path(config.run.dir))
             check_ranks(config, mesh)
             said[case] = None
         except UserError as error:
             said[case] = str(error)
+    marker = homes / "unpickled"
+    if rank:  # as a peer without the secret would
+        sealing, dist.distributed_c10d._pickler = dist.distributed_c10d._pickler, pickle.Pickler
+        dist.send_object_list([Marker(marker)], dst=0)
+        dist.distributed_c10d._pickler = sealing
+    else:
+        with pytest.raises(RuntimeError, match="lacks the job's secret"):
+            dist.recv_object_list([None], src=1)
+    assert not marker.exists() and not [*homes.rglob(".ranks-*")]
+    assert b"invitation" not in dist.distributed_c10d._object_to_tensor("invitation", "cpu", None)[0].numpy().tobytes()
     everyone = mesh.gather(said)
     if rank == 0:
         out.write_text(json.dumps(everyone))

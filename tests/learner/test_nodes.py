@@ -18,7 +18,7 @@ def test_a_rank_that_is_of_another_run_is_named_with_what_differs(run_ranks, qwe
     run_ranks(Path(__file__).with_name("nodes_ranks.py"), 2, tmp_path / "out.json", tmp_path)
     first, second = json.loads((tmp_path / "out.json").read_text())
     assert first == second and first["alike"] is None
-    assert first["hashed for"] == ["another run folder", "another model"]  # else the ranks see the same folders
+    assert first["hashed for"] == ["another model"]  # else the ranks see the same folders
     for case, name, fix in (
         ("another run folder", "run.dir", "file system that all nodes share"),
         ("another model", "model.path/model.safetensors", "the same files"),
