@@ -5,7 +5,6 @@ run:
   dir: runs/dapo_32b
   steps: 400
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 5
 model:
   path: Qwen/Qwen2.5-32B

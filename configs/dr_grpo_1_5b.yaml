@@ -5,7 +5,6 @@ run:
   dir: runs/dr_grpo_1_5b
   steps: 1860
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 16
 model:
   path: Qwen/Qwen2.5-Math-1.5B

@@ -3,7 +3,6 @@
 run:
   dir: runs/gemma4_12b
   steps: 400
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: google/gemma-4-12B-it

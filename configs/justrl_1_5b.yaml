@@ -5,7 +5,6 @@ run:
   dir: runs/justrl_1_5b
   steps: 4900
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B

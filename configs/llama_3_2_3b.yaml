@@ -8,7 +8,6 @@ setting: minimal_rl # prompt, learning rate, 1024 prompts x 4 samples a step, le
 run:
   dir: runs/llama_3_2_3b
   steps: 260 # where the authors' curves end
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: meta-llama/Llama-3.2-3B-Instruct

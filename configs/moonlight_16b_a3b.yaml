@@ -6,7 +6,6 @@
 run:
   dir: runs/moonlight_16b_a3b
   steps: 400
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: moonshotai/Moonlight-16B-A3B-Instruct

@@ -4,7 +4,6 @@ run:
   dir: runs/nemotron_3_nano
   steps: 400
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: nvidia/NVIDIA-Nemotron-3-Nano-30B-A3B-BF16

@@ -6,7 +6,6 @@ setting: minimal_rl # prompt, learning rate, 1024 prompts x 4 samples a step; th
 run:
   dir: runs/qwen2_5_math_7b
   steps: 280 # where the authors' curves end
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen2.5-Math-7B

@@ -4,7 +4,6 @@ run:
   dir: runs/qwen3_235b_a22b
   steps: 400
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen3-235B-A22B

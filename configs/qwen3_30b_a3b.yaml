@@ -5,7 +5,6 @@ run:
   dir: runs/qwen3_30b_a3b
   steps: 400
   checkpoint_every: 0
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen3-30B-A3B

@@ -4,7 +4,6 @@
 run:
   dir: runs/qwen3_30b_a3b_lora
   steps: 200
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen3-30B-A3B

@@ -3,7 +3,6 @@
 run:
   dir: runs/qwen3_32b_lora
   steps: 200
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen3-32B

@@ -4,7 +4,6 @@
 run:
   dir: runs/qwen3_4b_code
   steps: 100
-  checkpoint_minutes: 30
   evaluate_every: 20
 model:
   path: Qwen/Qwen3-4B-Instruct-2507

@@ -6,7 +6,6 @@
 run:
   dir: runs/qwen3_5_4b_terminal
   steps: 100
-  checkpoint_minutes: 30
   evaluate_every: 20
 model:
   path: Qwen/Qwen3.5-4B

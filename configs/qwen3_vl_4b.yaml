@@ -3,7 +3,6 @@
 run:
   dir: runs/qwen3_vl_4b
   steps: 400
-  checkpoint_minutes: 30
   evaluate_every: 50
 model:
   path: Qwen/Qwen3-VL-4B-Instruct

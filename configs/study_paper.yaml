@@ -17,7 +17,6 @@ run:
   steps: 280 # where the authors' curves for Qwen end
   evaluate_every: 40
   checkpoint_every: 20
-  checkpoint_minutes: 30
   keep_checkpoints: 1
   track_kl: true
 model:

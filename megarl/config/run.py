@@ -11,6 +11,8 @@ from megarl.plugins.loader import FUNCTION
 from megarl.runtime.harmful import Harmful
 from megarl.types import UserError
 
+AUTO = "auto"
+
 
 class RunConfig(Section):
     """The run folder, length, checkpoints and monitoring."""
@@ -25,12 +27,13 @@ class RunConfig(Section):
     )
     checkpoint_every: Runtime[int] = Field(50, ge=0, description="steps between checkpoints; 0: off")
     checkpoint_minutes: Runtime[float] = Field(
-        0, ge=0, description="also save this long after the last checkpoint began, once that is written; 0: off"
+        30, ge=0, description="also save this long after the last checkpoint began, once that is written; 0: off"
     )
     keep_checkpoints: Runtime[int] = Field(2, ge=1, description="latest checkpoints to keep")
     keep_best: Runtime[str | None] = Field(
-        None,
-        description="also save and keep the best checkpoint by this metric: eval/avg@8, eval/score, validation/loss",
+        AUTO,
+        description="also save and keep the best checkpoint by this metric: eval/avg@8, eval/score, validation/loss; "
+        "auto: with evaluate_every, the first of these that the run has; null: off",
     )
     keep_every: Runtime[int] = Field(0, ge=0, description="also save and keep the checkpoint of every Nth step; 0: off")
     keep_samples: Runtime[int | None] = Field(
@@ -91,6 +94,13 @@ class RunConfig(Section):
         if self.epochs and self.steps != type(self).model_fields["steps"].default:
             raise UserError(f"run.steps={self.steps} and run.epochs={self.epochs:g} both set the length; remove one")
         return self
+
+    @property
+    def best_metric(self) -> str | None:
+        """keep_best, or None if that is auto and only the last step, which is kept anyway, is evaluated."""
+        if self.keep_best == AUTO and not self.evaluate_every:
+            return None
+        return self.keep_best
 
     def is_due(self, done: int, every: int) -> bool:
         """Whether something that happens `every` so many steps (0: never) happens after `done` steps."""

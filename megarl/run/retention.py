@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from megarl.config import Config, RewardConfig
-from megarl.config.run import RunConfig
+from megarl.config.run import AUTO, RunConfig
 from megarl.plugins.loader import is_sum, terms
 from megarl.run.incidents import spared_for_replay
 from megarl.run.metrics_file import read_metrics
@@ -19,10 +19,14 @@ from megarl.types import Metrics, UserError
 
 # Of the journal, since a checkpoint began. While it is smaller, it keeps ten times the steps.
 MOST_STEPS, MOST_BYTES = 50, 2**31
+_AUTOMATIC = ("validation/loss", "eval/avg")  # without either, the mean score decides
 
 
 def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> int | None:
     """Return the best of these steps, the earliest of equals: the lowest loss, or the highest other metric."""
+    if metric == AUTO:  # avg@k doesn't depend on k, which a resume may change
+        rows = [{re.sub(r"^eval/avg@\d+$", "eval/avg", name): value for name, value in row.items()} for row in rows]
+        metric = next((name for name in _AUTOMATIC if any(name in row for row in rows)), "eval/score")
     sign = 1 if metric == "validation/loss" else -1
     if of_scores := re.fullmatch(r"(.+?)/(score|part/.+)", metric):  # without any verdict they are 0, which may be high
         rows = (row for row in rows if row.get(f"{of_scores[1]}/undecided") != 1)
@@ -33,7 +37,7 @@ def best_step(metric: str, rows: Iterable[Metrics], steps: Collection[int]) -> i
 def spared_steps(config: Config, steps: Collection[int]) -> set[int]:
     """Return those of the checkpoints' steps that must not be deleted."""
     run = config.run
-    best = best_step(run.keep_best, read_metrics(Path(run.dir)), steps) if run.keep_best else None
+    best = best_step(run.best_metric, read_metrics(Path(run.dir)), steps) if run.best_metric else None
     asked = {step for step in steps if step == best or run.is_due(step, run.keep_every)}
     return asked | spared_for_replay(Path(run.dir), steps)
 
@@ -48,7 +52,7 @@ def most_checkpoints(run: RunConfig) -> int:
     """Return how many checkpoints a run may have on disk at a time, with the one that is being written."""
     written = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1
     written = run.steps if run.checkpoint_minutes else written
-    spared = bool(run.keep_best) + (run.keep_every and run.steps // run.keep_every)
+    spared = bool(run.best_metric) + (run.keep_every and run.steps // run.keep_every)
     return min(run.keep_checkpoints + 1, written) + spared
 
 
@@ -61,7 +65,7 @@ def check_metric(config: Config, command: str, sets: Collection[str]) -> None:
         rewards = {name: tasks[name.partition("/")[0] if config.tasks else ""].reward for name in sets}
         groups = {"eval": [*rewards.values()]} | {f"eval/{name}": [rewards[name]] for name in sets if len(sets) > 1}
         known = [f"{group}/{name}" for group, own in groups.items() for name in _measures(config, own)]
-    if config.run.keep_best not in (None, *known):
+    if config.run.keep_best not in (None, AUTO, *known):
         fix = f"use {', '.join(known)}" if known else f"set data.{'validation' if command == 'sft' else 'eval'}"
         raise UserError(f"run.keep_best={config.run.keep_best} is not an evaluation metric of this run; {fix}")
 

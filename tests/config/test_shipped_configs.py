@@ -13,6 +13,7 @@ from published_models import COLOCATED, MODELS, WITH_IMAGES, published_files, sh
 from megarl.cli import main
 from megarl.config import load_config
 from megarl.config.load import read_yaml
+from megarl.config.run import RunConfig
 from megarl.config.shipped import CONFIGS
 from megarl.data.loading import load_splits
 from megarl.data.tasks import load_tasks
@@ -55,7 +56,8 @@ def refusal(name):
 def test_every_gpu_config_is_tested_here_and_saves_by_time():
     on_gpus = {name for name in CONFIGS if read_yaml(name, "")["model"]["precision"] == "bf16"}
     assert on_gpus - {"eval_paper", "study_paper"} == set(ON_GPUS)
-    assert all(0 < read_yaml(name, "")["run"]["checkpoint_minutes"] <= 60 for name in on_gpus - {"eval_paper"})
+    default = RunConfig().checkpoint_minutes
+    assert all(0 < read_yaml(name, "")["run"].get("checkpoint_minutes", default) <= 60 for name in on_gpus)
 
 
 @pytest.mark.slow

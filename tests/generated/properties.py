@@ -114,10 +114,13 @@ def kept_for_a_reason(run):
     """The steps whose checkpoints must be there: the last, every keep_every-th, and the best."""
     asked = run.config.run
     steps = {asked.steps} | run.due(asked.keep_every)
-    rows = [row for row in metrics_of(run.folder) if asked.keep_best in row and row["step"] in run.steps]
-    if rows:
-        sign = -1 if asked.keep_best.endswith("loss") else 1
-        steps.add(max(rows, key=lambda row: sign * row[asked.keep_best])["step"])
+    rows, metric = [row for row in metrics_of(run.folder) if row["step"] in run.steps], asked.keep_best
+    if metric == "auto" and asked.evaluate_every:
+        usual = "validation/loss", f"eval/avg@{run.config.eval.samples_per_prompt}", "eval/score"
+        metric = next((name for name in usual if any(name in row for row in rows)), None)
+    if rows := [row for row in rows if metric in row]:
+        sign = -1 if metric.endswith("loss") else 1
+        steps.add(max(rows, key=lambda row: sign * row[metric])["step"])
     return steps
 
 
@@ -136,7 +139,7 @@ def has_all_it_asked_for(run):
         "eval/score",
         *(f"eval/task/{one}/score" for one in config.tasks),
     ]
-    names = [*(names if trains else ["validation/loss"]), *filter(None, [asked.keep_best])]
+    names = [*(names if trains else ["validation/loss"]), *({asked.keep_best} - {None, "auto"})]
     yield from (f"step {step} lacks {name}" for step in sorted(evaluated) for name in names if name not in rows[step])
     if trains and (asked.track_kl or config.recipe.kl_coef):
         unmeasured = [step for step in run.steps if must_have_kl(rows[step]) and "policy/kl_k3" not in rows[step]]

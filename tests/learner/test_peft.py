@@ -248,6 +248,13 @@ def test_an_evaluation_serves_or_merges_each_part_of_an_adapter(
         torch.testing.assert_close(sent[name] + added, expected, atol=1e-6, rtol=0)
 
 
+@pytest.mark.parametrize(("base", "expected"), [("b", ("nearest", False)), (None, ("stochastic", True))])
+def test_a_stored_run_from_an_adapter_keeps_its_merge_and_template(base, expected):
+    recorded = {"format_version": 5, "model": {"path": "a", "base": base, "precision": "bf16"}, "data": {"train": "x"}}
+    model = parse_config(recorded).model
+    assert (model.merge_rounding, model.adapter_processor) == expected
+
+
 def test_an_adapter_of_another_model_is_refused(qwen2, qwen3, tmp_path):
     with pytest.raises(UserError, match=r"changes model.layers.4.* check model.base"):
         check_model(config_of(make_adapter(tmp_path, qwen3), base=str(qwen2)), "train")

@@ -10,7 +10,6 @@ from ray_clusters import ray_cluster
 from megarl.config import parse_config
 from megarl.preflight.machine import check_machine
 from megarl.rewards.pool import RewardPool
-from megarl.runtime.terminal import findings_of
 from megarl.types import UserError
 from megarl.workers.background import Background
 
@@ -95,9 +94,9 @@ def test_another_release_on_a_node_is_named_but_not_another_build():
     assert other_releases(theirs, ours) == "math-verify 0.8.0 instead of 0.9.0"
 
 
-@pytest.mark.parametrize(("folder", "warns"), [("runs/mine", True), ("/shared/mine", False)])
-def test_a_run_folder_in_rays_copy_of_the_working_dir_gets_a_warning(tmp_path, monkeypatch, folder, warns):
+def test_a_run_folder_in_rays_copy_of_the_working_dir_is_refused(tmp_path, monkeypatch):
     (copy := tmp_path / "runtime_resources/working_dir_files/_ray_pkg_1").mkdir(parents=True)
     monkeypatch.chdir(copy)
-    found = findings_of(lambda: check_machine(config_of(dir=folder), generates=False))
-    assert any(finding.key == "run.dir" for finding in found) == warns
+    with pytest.raises(UserError, match="^run.dir=runs/mine is in Ray's copy .* use an absolute path"):
+        check_machine(config_of(dir="runs/mine"), generates=False)
+    check_machine(config_of(dir=str(tmp_path / "mine")), generates=False)
