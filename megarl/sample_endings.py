@@ -10,7 +10,7 @@ from megarl.types import RewardStatus, Sample
 
 
 class Ending(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
-    """Why a sample has ended. Its status says whether it is scored or masked."""
+    """Why a sample has ended. This doesn't say whether it is scored or masked."""
 
     ANSWER = "answer"  # the policy or the environment has finished
     TOKEN_LIMIT = "token_limit"
@@ -53,6 +53,7 @@ def stored_details(sample: Sample) -> dict[str, Any]:
     """Return a stored sample's ending and, where it has them, its reason, what was logged, and its episode."""
     episode = sample.episode or {}
     details = {"reason": sample.reason or episode.get("reason"), "extra": sample.extra}
+    details |= {"caused_failure": sample.caused_failure, "penalised": sample.is_penalised}
     details |= {key: episode.get(key) for key in ("metrics", "tools", "unread")}
     turns = {"turns": episode["turns"]} if episode else {}
     return {"ending": str(ending_of(sample))} | {key: value for key, value in details.items() if value} | turns

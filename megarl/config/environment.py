@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
@@ -136,13 +137,13 @@ class EnvironmentConfig(Section):
         description="budget of an episode: the distinct tokens of all its branches after the first prompt; null: "
         "rollout.max_response_tokens",
     )
-    error_score: float | None = Field(
-        None,
-        description="score of an episode in which your function or get_reward raises after a turn; null: it is masked "
-        "out",
+    error_score: float | Literal["lowest"] | None = Field(
+        "lowest",
+        description="score of an episode in which your function, get_reward or a harness fails after a turn; lowest: "
+        "the lowest of its group, at most 0; null: it is masked out",
     )
-    timeout_score: float | None = Field(
-        None, description="score of an episode whose own code exceeds `seconds` after a turn; null: it is masked out"
+    timeout_score: float | Literal["lowest"] | None = Field(
+        "lowest", description="likewise, for an episode whose own code or tests exceed their time limit after a turn"
     )
     turn_rewards: bool = Field(
         False, description="the environment calls `episode.reward`; needs a critic or recipe.advantage"
@@ -198,6 +199,13 @@ class EnvironmentConfig(Section):
             raise ValueError(f"expected {', '.join(ENVIRONMENTS)}, or a function of yours as module:function")
         return name
 
+    @field_validator("error_score", "timeout_score", mode="before")
+    @classmethod
+    def _is_a_score(cls, score: Any) -> Any:
+        if score not in (None, "lowest") and not (type(score) in (int, float) and math.isfinite(score)):
+            raise ValueError("should be a number, lowest, or null to mask the episode")
+        return score
+
     @field_validator("tools", mode="before")
     @classmethod
     def _one_tool_is_a_list(cls, tools: Any) -> Any:
@@ -226,7 +234,8 @@ class EnvironmentConfig(Section):
         if (self.name or self.verifiers) and len(self._settings) > 1:
             raise UserError(f"{self._settings[0]} and {self._settings[1]} both define the environment; remove one")
         for key in ("error_score", "timeout_score", "max_result_characters"):
-            if getattr(self, key) is not None and (self.verifiers or not self.has_episodes):
+            is_unused = not self.has_episodes or (self.verifiers and key == "max_result_characters")
+            if is_unused and getattr(self, key) not in (None, "lowest"):
                 raise UserError(f"environment.{key} is for environment.name, tools, factory or mcp_servers; remove it")
         for name, server in self.mcp_servers.items():
             if bool(server.url or server.headers) == bool(server.command or server.args or server.env) or not (

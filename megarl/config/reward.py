@@ -95,16 +95,25 @@ class RewardConfig(Section):
         "math", description=f"{' | '.join(REWARDS)} | your module:function | a weighted sum: math + 0.2 * format"
     )
     correct_at: Controlled[float | None] = Field(
-        1.0, description="score from which a response counts as correct in filters and pass rates; null: scores only"
+        1.0,
+        description="score from which a response counts as correct in filters and pass rates; null: scores only, "
+        "which is the default for a reward model's raw scores",
     )
     correct_term: Controlled[str | None] = Field(
-        None, description="the term of a sum whose unweighted score decides correctness; sum or null: the whole sum"
+        None,
+        description="the term of a sum whose unweighted score decides correctness; sum: the whole sum; null: the "
+        "largest term",
     )
     truncated_score: Controlled[float | None] = Field(
         None, description="score of a truncated response; null: 0, or that of a finished wrong one if it is lower"
     )
     grade_truncated: Controlled[bool] = Field(
         False, description="the reward scores truncated and empty responses too, in place of truncated_score"
+    )
+    mask_failures: Controlled[bool] = Field(
+        False,
+        description="mask a response on which the reward raises or times out; false: it gets the lowest score of its "
+        "group, at most 0",
     )
     as_messages: Controlled[bool] = Field(
         False, description="TRL functions get messages even if the prompt column holds texts"
@@ -132,6 +141,23 @@ class RewardConfig(Section):
     judge: JudgeConfig | None = Field(None, description="for reward.name=judge: url, model, prompt, limits")
     code: CodeConfig = Field(CodeConfig(), description="for reward.name=code: tests_key and sandbox limits")
 
+    @property
+    def deciding_term(self) -> str | None:
+        """The term that decides what is correct: `correct_term`, or else the largest. None or "sum": the whole sum.
+
+        Among equal weights, a built-in verifier counts as larger than `format` and the user's functions. The sum still
+        decides if the threshold is on the sum's scale, as in `math + 0.2 * format` with correct_at=1.2.
+        """
+        weights = terms(self.name)
+        if self.correct_term or self.correct_at is None or len(weights) == 1:
+            return self.correct_term
+        ranks = {term: (weight, term in REGISTRY and term != "format") for term, weight in weights.items()}
+        largest, second, *_ = sorted(ranks, key=ranks.__getitem__, reverse=True)
+        if ranks[largest] == ranks[second] or weights[largest] <= 0:
+            return None
+        is_on_its_scale = weights[largest] == 1 and (self.correct_at < 1 or weights[second] < 0)
+        return largest if self.correct_at == 1 or is_on_its_scale else None
+
     @field_validator("name")
     @classmethod
     def _reward_exists(cls, name: str) -> str:
@@ -139,6 +165,13 @@ class RewardConfig(Section):
             if part not in REWARDS and not re.fullmatch(FUNCTION, part):
                 raise ValueError(f"expected {', '.join(REWARDS)}, or a function of yours as module:function")
         return name
+
+    @model_validator(mode="after")
+    def _raw_scores_have_no_default_threshold(self) -> RewardConfig:
+        is_unset = "correct_at" not in self.model_fields_set and not self.correct_term
+        if is_unset and self.judge and self.judge.is_unbounded and self.deciding_term in (None, "judge"):
+            vars(self)["correct_at"] = None  # the section is frozen
+        return self
 
     @model_validator(mode="after")
     def _settings_fit_the_reward(self) -> RewardConfig:

@@ -55,7 +55,7 @@ def _is_bounded(reward: RewardConfig) -> bool:
 
 def raw_threshold(reward: RewardConfig) -> str | None:
     """Return what counts as correct, if a reward model's raw score may decide it."""
-    decides = reward.correct_at is not None and reward.correct_term in (None, "sum", "judge")
+    decides = reward.correct_at is not None and reward.deciding_term in (None, "sum", "judge")
     if not (decides and reward.judge and reward.judge.is_unbounded):
         return None
     return (
@@ -67,7 +67,7 @@ def raw_threshold(reward: RewardConfig) -> str | None:
 def ambiguity(reward: RewardConfig) -> str | None:
     """Return why it isn't clear which responses a sum counts as correct."""
     weights = terms(reward.name)
-    if reward.correct_term or reward.correct_at is None or [*weights.values()] == [1]:
+    if reward.deciding_term or reward.correct_at is None or [*weights.values()] == [1]:
         return None
     main = max(weights, key=weights.__getitem__)
     most = sum(weight for weight in weights.values() if weight > 0)
@@ -89,7 +89,7 @@ def penalty_decides(reward: RewardConfig) -> str | None:
     """Return how a penalty alone can make a response incorrect. That may be meant, so it is never refused."""
     weights = terms(reward.name)
     main, penalties = max(weights, key=weights.__getitem__), sum(min(weight, 0) for weight in weights.values())
-    if reward.correct_term or reward.correct_at is None or not penalties:
+    if reward.deciding_term or reward.correct_at is None or not penalties:
         return None
     if round(weights[main] + penalties, 9) >= reward.correct_at:
         return None

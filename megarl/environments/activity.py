@@ -23,8 +23,11 @@ from megarl.environments.messages import Progress, Stall
 _SAMPLE_SECONDS = 0.1
 _OWN_CPU_SHARE = 0.8  # of environment.seconds: a call that has computed this long has used up its time
 _LOCKED_SECONDS = 1.0  # without computing; a thread that contends for the GIL or an allocator's mutex waits less
-# The starts of the names of modules in which a client waits for a server.
-_NETWORK = re.compile(r"socket|ssl|http|urllib|requests|grpc|websockets|aiohttp\.(client|connector|streams)")
+# The packages and modules, with their submodules, in which a client waits for a server.
+_NETWORK = re.compile(
+    r"(socket|ssl|http\.client|httpx2?|httpcore2?|httplib2|urllib\.request|urllib3|requests|grpc|websockets"
+    r"|aiohttp\.(client\w*|connector|streams))(\.|$)"
+)
 
 
 @dataclass

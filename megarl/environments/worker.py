@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from megarl.environments.activity import Activity, EpisodeThreads
-from megarl.environments.causes import Masked, is_of_infrastructure
+from megarl.environments.causes import HungTests, Masked, SharedClient
 from megarl.environments.chat_endpoint import LIMIT_CODE, TOO_LONG
 from megarl.environments.episode import CLEAN_UPS, CURRENT, Episode, OutOfTokens, awaited_at_exit
 from megarl.environments.messages import (
@@ -32,12 +32,13 @@ from megarl.environments.messages import (
     Waiting,
 )
 from megarl.environments.tools.loop import ToolLoop, load_tools
-from megarl.environments.tools.tool import Offer
+from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.adapter import Adapter
 from megarl.plugins.loader import Unusable, first_line, load_function, number_of
 from megarl.runtime.secrets import print_traceback, redacted
 from megarl.runtime.signals import signals_like_sigterm
 from megarl.sample_endings import Ending
+from megarl.services.outages import is_of_infrastructure
 from megarl.services.policy import CALLER, Caller
 from megarl.services.waits import REPORT_SECONDS
 from megarl.types import ServiceDown
@@ -130,12 +131,14 @@ async def _play(play: Callable[[Episode], Any], episode: Episode, number: int) -
         link.send(Outage(number, str(down)))
     except Masked as masked:
         link.send(Failed(number, str(masked)[:MAX_ERROR], ending=masked.ending))
+    except HungTests as hung:
+        link.send(Failed(number, str(hung), ending=Ending.TIMEOUT, may_be_policys=True))
     except BaseException as error:  # an environment may raise anything
         if not isinstance(error, OutOfTokens):
             print_traceback()
         failed = failure_of(number, error)
         is_of_user = link.method == "get_reward" if isinstance(play, ToolLoop) else not has_returned
-        if is_of_infrastructure(error, 400 if link.is_refused_for_turn else None):
+        if is_of_infrastructure(error, (SharedClient, ToolUnavailable), 400 if link.is_refused_for_turn else None):
             failed = replace(failed, ending=Ending.OUTAGE)
         elif is_of_user and isinstance(error, Exception) and not failed.is_exhausted:
             failed = replace(failed, may_be_policys=True)  # agent libraries raise on an unknown tool, for example

@@ -21,6 +21,7 @@ class TrainState:
     requested: dict[str, Any] = field(default_factory=dict)
     stopped: bool = False  # a callback has made this step the last
     skipping: dict[str, Any] | None = None  # of recipe.skip_zero_variance
+    progress: dict[str, Any] = field(default_factory=dict)  # of megarl.monitoring.stop_rules, on rank 0
 
     @classmethod
     def read(cls, checkpoint: Path | None) -> TrainState:

@@ -1,7 +1,7 @@
 """The table of alarms: each metric that needs attention, when, what that means and what to try.
 
 A running job checks the `Jump` rows in alarms.py, and the `Rule` rows in trends.py. `megarl status` and `megarl report`
-check the `Rule` rows on the recorded metrics.
+check the `Rule` rows on the recorded metrics. None of them is harmful: the rules that stop a run are in stop_rules.py.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import numpy as np
 
 from megarl.recipes.fields import RecipeFields
 from megarl.recipes.validation import mismatch_correction
+from megarl.runtime.log import ADVICE, CORRECTED, Severity
 from megarl.types import Metrics
 
 WINDOW = 10  # steps that are averaged, at the beginning and at the end
@@ -79,9 +80,7 @@ def _alarming_steps(shares: np.ndarray) -> float:
 def _has_only_failed_episodes(run: Run) -> bool:
     """Whether each step with a reward alarm has it because of its environment, and not of its verifier."""
     alarmed = [row for row in run.rows if row.get("reward/alarm")]
-    return all(
-        row.get("episode/masked", 0) > FAILED_VERDICTS >= row.get("ending/grading_failure", 1) for row in alarmed
-    )
+    return all("episode/masked" in row and row.get("ending/grading_failure", 1) <= FAILED_VERDICTS for row in alarmed)
 
 
 def _remedies(run: Run) -> str:
@@ -94,8 +93,8 @@ def _remedies(run: Run) -> str:
     text = f" Calls of {', '.join(tools)} have exceeded environment.seconds." if tools else ""
     keys = [f"environment.{ending}_score" for ending in ("timeout", "error") if has(f"ending/{ending}")]
     unset = [key for key in keys if run.settings.get(key) is None]
-    if unset and not run.settings.get("environment.verifiers.taskset"):
-        text += f" To penalise those that the policy causes, set {' and '.join(unset)} {_STAGE}."
+    if unset:
+        text += f" To penalise those that the policy causes, set {' and '.join(unset)} to lowest {_STAGE}."
     return text
 
 
@@ -162,6 +161,7 @@ def _correction(run: Run) -> str:
 class Rule:
     """An alarm if `measure` of all values of a metric, a pattern as in charts, is above or below a limit."""
 
+    severity: Severity
     metric: str
     measure: Callable[..., float]
     says: str  # may contain {value} and {metric}
@@ -183,6 +183,7 @@ class Rule:
 class Jump:
     """An alarm if a step's value is far from those of the steps before, and by at least `least`."""
 
+    severity: Severity
     metric: str
     least: float
     try_this: str
@@ -193,6 +194,7 @@ class Jump:
 
 
 ZERO_GRADIENT = Rule(
+    ADVICE,
     "alarms/zero_gradient",
     total,
     "Steps that learned nothing: {value:.0f}",
@@ -202,6 +204,7 @@ ZERO_GRADIENT = Rule(
     above=0,
 )
 NO_REWARD = Rule(
+    ADVICE,
     "reward/pass_rate",
     recent,
     f"No response of the last {WINDOW} steps was correct",
@@ -215,16 +218,18 @@ NO_REWARD = Rule(
 ALARMS = (
     ZERO_GRADIENT,
     NO_REWARD,
-    Jump("optim/loss", 0.01, f"inspect the step's samples, and if it persists lower optim.lr {_STAGE}"),
-    Jump(GRAD_NORM, 0.01, f"if it persists, lower optim.lr {_STAGE}; run.on_spike=skip skips such updates"),
-    Jump("policy/kl_k1", 0.01, f"lower optim.lr or raise recipe.kl_coef {_STAGE}", witness="policy/kl_k3"),
+    Jump(ADVICE, "optim/loss", 0.01, f"inspect the step's samples, and if it persists lower optim.lr {_STAGE}"),
+    Jump(ADVICE, GRAD_NORM, 0.01, f"if it persists, lower optim.lr {_STAGE}; run.on_spike=skip skips such updates"),
+    Jump(ADVICE, "policy/kl_k1", 0.01, f"lower optim.lr or raise recipe.kl_coef {_STAGE}", witness="policy/kl_k3"),
     Jump(
+        ADVICE,
         "mismatch/mean",
         1e-4,
         "locate the mismatch with megarl diff",
         least_with_experts=OFF_POLICY,
     ),
     Rule(
+        CORRECTED,
         "updates/refused",
         total,
         "Refused updates: {value:.0f}",
@@ -234,6 +239,7 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        ADVICE,
         "alarms/spikes",
         total,
         "Spikes of loss, gradient norm, KL or mismatch: {value:.0f}",
@@ -243,10 +249,11 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        CORRECTED,
         "reward/alarm",
         total,
         f"Steps in which the verifier failed on over {FAILED_VERDICTS:.0%} of the responses: {{value:.0f}}",
-        "Responses without a verdict are masked out of the loss, and count as not correct.",
+        "They count as not correct. One that has caused its failure is penalised by default; the others are masked.",
         "Read samples with the status timeout or error; raise the limit that they have hit, such as "
         "reward.cpu_seconds or reward.memory_mib.",
         above=0,
@@ -254,6 +261,7 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        CORRECTED,
         "episode/masked",
         _alarming_steps,
         f"Steps in which over {FAILED_VERDICTS:.0%} of the samples were episodes that failed: {{value:.0f}}",
@@ -263,6 +271,7 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        ADVICE,
         r"tool/.+/errors",
         _failed_share,
         "{value:.0%} of a tool's calls fail ({metric})",
@@ -273,6 +282,7 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        CORRECTED,
         "episode/worker_deaths",
         counted,
         "Environment workers that died or were stuck: {value:.0f}",
@@ -281,6 +291,7 @@ ALARMS = (
         above=0,
     ),
     Rule(
+        ADVICE,
         r"reward/part/.+",
         _spread,
         "The reward term {metric} has never varied",
@@ -289,6 +300,7 @@ ALARMS = (
         below=1e-9,
     ),
     Rule(
+        ADVICE,
         "reward/no_answer",
         recent,
         "{value:.0%} of the responses have no answer that the verifier finds",
@@ -298,6 +310,7 @@ ALARMS = (
         unless=distils,
     ),
     Rule(
+        ADVICE,
         "response/truncated",
         recent,
         "{value:.0%} of the responses are truncated",
@@ -309,6 +322,7 @@ ALARMS = (
         unless=distils,
     ),
     Rule(
+        ADVICE,
         "groups/mixed",
         recent,
         "Only {value:.0%} of the groups have correct and wrong responses",
@@ -319,6 +333,7 @@ ALARMS = (
         unless=lambda run: has_no_groups(run) or has_varied_scores(run),
     ),
     Rule(
+        ADVICE,
         "updates/skipped",
         recent,
         "{value:.0%} of the steps had nothing to learn from",
@@ -327,6 +342,7 @@ ALARMS = (
         above=0.2,
     ),
     Rule(
+        ADVICE,
         "policy/entropy",
         of_beginning,
         "Entropy has fallen to {value:.0%} of its initial value",
@@ -337,6 +353,7 @@ ALARMS = (
         unless=is_sft,
     ),
     Rule(
+        ADVICE,
         "mismatch/mean",
         recent,
         "Engine and learner differ by {value:.2g} nats per token",
@@ -345,6 +362,7 @@ ALARMS = (
         above=OFF_POLICY,
     ),
     Rule(
+        ADVICE,
         "mismatch/correction",
         recent,
         "The mismatch correction keeps only {value:.0%} of the gradient's weight",
@@ -353,6 +371,7 @@ ALARMS = (
         below=0.5,
     ),
     Rule(
+        ADVICE,
         "samples/rejected",
         _rejected_share,
         "{value:.0%} of the samples are rejected for their mismatch",
@@ -362,6 +381,7 @@ ALARMS = (
         others=("samples/kept",),
     ),
     Rule(
+        ADVICE,
         r"eval/avg@\d+",
         below_best,
         "Held-out accuracy is {value:.3f} below its best",
@@ -372,6 +392,7 @@ ALARMS = (
         bounds=("low", "high"),
     ),
     Rule(
+        CORRECTED,
         "engines/restarts",
         counted,
         "Engine restarts: {value:.0f}",
@@ -381,6 +402,7 @@ ALARMS = (
         is_reported_at_once=True,
     ),
     Rule(
+        ADVICE,
         "engines/recomputed_prefill",
         recent,
         "{value:.0%} of the episodes' prompt tokens are prefilled again",
@@ -390,6 +412,7 @@ ALARMS = (
         above=0.5,
     ),
     Rule(
+        ADVICE,
         "experts/idle",
         recent,
         "{value:.0%} of the experts get no tokens",

@@ -58,9 +58,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         **{f"reward/{name}": value for name, value in scores.items()},
         **split_metrics(groups),
         **{name: float(np.mean(logged[name])) for name in sorted(logged)},
-        "groups/zero_variance": float(
-            np.mean([len({s.reward for s in g.drawn if s.status.is_verdict}) < 2 for g in groups])
-        ),
+        "groups/zero_variance": float(np.mean([len({s.reward for s in g.drawn if s.has_score}) < 2 for g in groups])),
         "samples/generated": len(samples) + len(others),
         "tokens/generated": sampled_tokens + sum(sample.sampled_tokens for sample in others),
         "samples/kept": int((plan.responses > 0).sum()),
@@ -75,6 +73,7 @@ def sample_metrics(rollout: Rollout, plan: Plan, step: int) -> Metrics:
         "response/entropy": -logprob / max(sampled_tokens, 1),
         "response/truncated": float(np.mean([sample.truncated for sample in samples])),
         **{f"reward/{status}": statuses[status] / len(samples) for status in RewardStatus},
+        "reward/penalised": float(np.mean([sample.is_penalised for sample in samples])),
         "reward/alarm": float(is_alarming(statuses)),
         # Weight versions that a token's sampler was behind.
         "staleness/mean": (step * tokens - sum(int(own.sum()) for own in versions)) / tokens,
@@ -138,7 +137,8 @@ def _ending_shares(samples: list[Sample]) -> Metrics:
     if any(sample.episode for sample in samples):
         pairs = zip(samples, endings, strict=True)
         counts["episode/masked"] = sum(
-            sample.status.failed and ending is not Ending.GRADING_FAILURE for sample, ending in pairs
+            sample.status.failed and not sample.is_penalised and ending is not Ending.GRADING_FAILURE
+            for sample, ending in pairs
         )
     return {name: count / len(samples) for name, count in counts.items()}
 
@@ -250,7 +250,7 @@ def evaluation_metrics(groups: list[SampleGroup], configured: int = 1) -> Metric
     """Return avg@k, pass@k and the mean score, with k samples a problem; for several sets also those of each set.
 
     The values over several sets are means over the sets. A sample without a verdict counts as not right;
-    `eval/undecided` is the share of such samples. `configured`: the number of sets, including any without prompts.
+    `eval/undecided` is the share of masked samples. `configured`: the number of sets, including any without prompts.
     """
     sets: dict[str, list[SampleGroup]] = {}
     for group in groups:
@@ -284,5 +284,5 @@ def _set_metrics(groups: list[SampleGroup]) -> Metrics:
         "prompts": len(groups),
         "response_length": float(np.mean([len(s.response_ids) for s in samples])),
         "truncated": float(np.mean([s.truncated for s in samples])),
-        "undecided": float(np.mean([not s.status.is_verdict for s in samples])),
+        "undecided": float(np.mean([not s.has_score for s in samples])),
     }

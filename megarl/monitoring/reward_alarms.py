@@ -162,9 +162,11 @@ class Alarm:
         keys = " and ".join(sorted({verdict.unset_key for verdict in failed} - {""}))
         fix = keys and f"; to penalise the policy instead, set {keys} in a new run or stage (run.init_from)"
         of = f" on {example.extracted[:EXAMPLE_CHARACTERS]!r}" if example.extracted else ""
+        treatment = "which are masked out of the loss"
+        if any(verdict.caused_failure for verdict in failed):
+            treatment = "which get their group's lowest score, or are masked after an outage or if all of it fails"
         return alarm(
             CORRECTED,
-            f"{counts} of {statuses.total()} verdicts, which are masked out of the loss; "
-            f"e.g. {example.status}{of}: {example.reason}{fix}",
+            f"{counts} of {statuses.total()} verdicts, {treatment}; e.g. {example.status}{of}: {example.reason}{fix}",
             label=REWARD_ALARM,
         )

@@ -22,10 +22,10 @@ def part_means(parts: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 def score_metrics(groups: Sequence[SampleGroup]) -> Metrics:
-    """Return `score`, over the responses with a verdict, and part/TERM."""
+    """Return `score`, over the responses that have one, and part/TERM."""
     samples = [sample for group in groups for sample in group.drawn]
     parts = part_means(sample.parts for sample in samples)
-    score = float(np.mean([sample.reward for sample in samples if sample.status.is_verdict] or [0.0]))
+    score = float(np.mean([sample.reward for sample in samples if sample.has_score] or [0.0]))
     return {"score": score} | {f"part/{name.replace(':', '.')}": value for name, value in parts.items()}
 
 

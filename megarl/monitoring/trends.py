@@ -14,10 +14,11 @@ from typing import Any
 from megarl.config import Config
 from megarl.monitoring.alarm_rules import RULES, WINDOW, alarms
 from megarl.monitoring.pass_at_k import estimate, mean_estimate
-from megarl.runtime.log import ADVICE, alarm
+from megarl.runtime.log import alarm
 from megarl.types import Metrics
 
 _ENOUGH_SAMPLES = 256  # with so many, a share is judged before WINDOW steps have passed
+_SEVERITIES = {rule.means: rule.severity for rule in RULES}
 _OF_EVENTS = [rule for rule in RULES if rule.counts_events and not rule.is_reported_at_once]
 _OF_LEVELS = [rule for rule in RULES if not rule.counts_events and not rule.is_reported_at_once]
 
@@ -55,7 +56,7 @@ class Trends:
             is_new = row["step"] - self._last_seen.get(holding["metric"], -math.inf) > WINDOW
             self._last_seen[holding["metric"]] = row["step"]
             if is_new:
-                yield alarm(ADVICE, f"{holding['says']}. {holding['means']} {holding['try']}")
+                yield alarm(_SEVERITIES[holding["means"]], f"{holding['says']}. {holding['means']} {holding['try']}")
 
     def _alarms(self) -> list[dict[str, str]]:
         run = self._run

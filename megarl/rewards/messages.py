@@ -69,6 +69,7 @@ class Failed:
     reason: str
     worn: bool = False  # the worker should be replaced
     is_outage: bool = False  # a service stays down, and the run has to stop
+    may_be_policys: bool = False  # no network, server or machine has failed
 
 
 @dataclass(frozen=True)

@@ -50,6 +50,7 @@ class Verdict:
     parts: dict[str, float] = field(default_factory=dict)  # the score of each part of a sum
     extra: dict[str, Any] = field(default_factory=dict)  # what a user's function has logged
     unset_key: str = ""  # of a failed episode: the config key that would have scored it
+    caused_failure: bool = False  # the response has caused the timeout or error, and is to be penalised
 
 
 def worker_count(cores: int) -> int:
@@ -91,6 +92,7 @@ class RewardPool:
     - `settings` is the whole section `reward`, for the judge and the code reward.
     - `nodes` are the other nodes that run workers.
     - `log` is the file for what the workers of the user's functions print.
+    - `mask_failures` blames no response for a timeout or an error.
     """
 
     def __init__(
@@ -112,6 +114,7 @@ class RewardPool:
         correct_term: str | None = None,
         python: str | None = None,
         log: Path | None = None,
+        mask_failures: bool = False,
     ) -> None:
         """Check and store the settings. No thread or worker starts before the pool's first use."""
         if min(workers, recycle_after, concurrency) < 1 or cpu_seconds <= 0:
@@ -125,6 +128,7 @@ class RewardPool:
         self.grade_truncated = grade_truncated or reward_named(reward).grades_truncated
         self.checked = 0
         self._correct_term = None if correct_term == "sum" else correct_term
+        self._mask_failures = mask_failures
         self._python = python
         self._log = log
         self._name = reward
@@ -315,7 +319,8 @@ class RewardPool:
         """
         for name, verdict in verdicts.items():
             if verdict.status.failed:
-                return Verdict(verdict.status, None, f"{name}: {verdict.reason}")
+                is_caused = any(part_verdict.caused_failure for part_verdict in verdicts.values())
+                return Verdict(verdict.status, None, f"{name}: {verdict.reason}", caused_failure=is_caused)
         extra = {key: value for verdict in verdicts.values() for key, value in verdict.extra.items()}
         decided = {
             name: _unless_restated(self._parts[name], verdict, prompt)
@@ -353,7 +358,8 @@ class RewardPool:
             else:
                 (score,) = await self._call_worker(name, Batch(group.prompt, [completion], group.state))
         except NoVerdict as failure:
-            return Verdict(failure.status, None, str(failure))
+            is_shared = name in group.calls and len(group.completions) > 1  # then any response may have caused it
+            return self._failed(failure.status, str(failure), failure.may_be_policys and not is_shared)
         if score.warning:
             warn_once(ADVICE, f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
         return self._verdict_from_score(score)
@@ -424,7 +430,7 @@ class RewardPool:
             (score,) = await self._call_worker(name, question)
             verdict = self._verdict_from_score(score)
         except NoVerdict as failure:
-            verdict = Verdict(failure.status, None, str(failure))
+            verdict = self._failed(failure.status, str(failure), failure.may_be_policys)
             if failure.status is RewardStatus.TIMEOUT and self._parts[name].outweighs(*question):
                 verdict = self._verdict_from_score(Score(False), f"{failure}, and much more than the ground truth")
         finally:
@@ -447,6 +453,10 @@ class RewardPool:
                 self._cache.popitem(last=False)
         return verdict
 
+    def _failed(self, status: RewardStatus, reason: str, is_caused: bool) -> Verdict:
+        """Return the verdict on a response whose grading has failed. `is_caused`: by that response."""
+        return Verdict(status, None, reason, caused_failure=is_caused and not self._mask_failures)
+
     def _verdict_from_score(self, score: Score, reason: str = "checked") -> Verdict:
         """Convert a score to a verdict, whose status is CORRECT if the score is True or a number >= `correct_at`.
 
@@ -454,8 +464,9 @@ class RewardPool:
         if it has an error message, or else ABSTAINED.
         """
         if score.value is None:
-            status = RewardStatus.ERROR if score.error else RewardStatus.ABSTAINED
-            return Verdict(status, None, score.error or "no verdict", extra=score.extra)
+            if score.error:
+                return replace(self._failed(RewardStatus.ERROR, score.error, score.caused_failure), extra=score.extra)
+            return Verdict(RewardStatus.ABSTAINED, None, "no verdict", extra=score.extra)
         if self.correct_at is None:
             return Verdict(RewardStatus.SCORED, None, reason, float(score.value), extra=score.extra)
         is_correct = score.value if isinstance(score.value, bool) else score.value >= self.correct_at

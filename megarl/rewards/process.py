@@ -36,11 +36,11 @@ CANCEL_SECONDS = 10.0  # for a worker to give a call up, or the call's own limit
 
 
 class NoVerdict(Exception):
-    """A call has failed: TIMEOUT or ERROR."""
+    """A call has failed: TIMEOUT or ERROR. `may_be_policys`: a response of the call can have caused that."""
 
-    def __init__(self, status: RewardStatus, reason: str) -> None:
+    def __init__(self, status: RewardStatus, reason: str, may_be_policys: bool = True) -> None:
         super().__init__(reason)
-        self.status = status
+        self.status, self.may_be_policys = status, may_be_policys
 
 
 @dataclass(eq=False)
@@ -215,8 +215,10 @@ class Workers:
                     _settle(one.result, ServiceDown(message.reason))
             else:
                 worker.done.append(message.number)
-                outcome = message.scores if isinstance(message, Done) else NoVerdict(RewardStatus.ERROR, message.reason)
-                _settle(call.result, outcome)
+                if isinstance(message, Done):
+                    _settle(call.result, message.scores)
+                else:
+                    _settle(call.result, NoVerdict(RewardStatus.ERROR, message.reason, message.may_be_policys))
         worker.retired |= worker.served >= self._limits.recycle_after or isinstance(message, Failed) and message.worn
 
     def _lost(self, worker: _Worker, died: WorkerDied) -> None:

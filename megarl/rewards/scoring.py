@@ -64,6 +64,7 @@ class Score:
     error: str = ""
     extra: dict[str, Any] = field(default_factory=dict)  # JSON values that the function has logged
     warning: str = ""  # for the user, who is told once
+    caused_failure: bool = False  # the response can have caused the error
 
 
 Scores = list[Score] | Awaitable[list[Score]]

@@ -1,4 +1,4 @@
-"""The score of responses that the reward hasn't seen, because they are truncated or empty."""
+"""The score of responses that have none from the reward: truncated and empty ones, and those that caused a failure."""
 
 from __future__ import annotations
 
@@ -12,21 +12,28 @@ UNSCORED = (RewardStatus.TRUNCATED, RewardStatus.NO_ANSWER)
 
 
 def score_unscored(groups: Sequence[SampleGroup], truncated: float | None, across_prompts: bool = True) -> None:
-    """Give them 0, or the lowest score of their group if that is lower: running out of tokens never beats a wrong
-    answer. A group without one takes the lowest of all these groups, which are of one task, if `across_prompts`.
+    """Give them 0, or the lowest score of their group if that is lower: neither running out of tokens nor a crash beats
+    a wrong answer. A group without one takes the lowest of all these groups, of one task, if `across_prompts`.
+
+    A group that fails entirely stays masked, because its row or the user's code may be at fault. One sample alone can't
+    show that, so if `across_prompts`, it is scored unless all groups fail.
 
     `truncated`: reward.truncated_score. It may be called again when the groups have grown.
     """
-    samples = [group.graded for group in groups]
-    of_all = _lowest(one for own in samples for one in own) if across_prompts else 0.0
-    for own in samples:
-        has_wrong = any(one.status in FINISHED and not one.correct for one in own)
-        lowest = _lowest(own) if has_wrong else min(of_all, _lowest(own))
-        for sample in own:
+    task_lowest = _lowest(sample for group in groups for sample in group.graded) if across_prompts else 0.0
+    scores_lone_failures = across_prompts and any(group.has_verdict for group in groups)
+    for group in groups:
+        samples = group.graded
+        has_wrong = any(sample.status in FINISHED and not sample.correct for sample in samples)
+        lowest = _lowest(samples) if has_wrong else min(task_lowest, _lowest(samples))
+        scores_failures = group.has_verdict or (len(group.drawn) == 1 and scores_lone_failures)
+        for sample in samples:
             if sample.status is RewardStatus.TRUNCATED and truncated is not None:
                 sample.score = truncated
             elif sample.status in UNSCORED:
                 sample.score = lowest or None
+            elif sample.caused_failure:
+                sample.score = lowest if scores_failures else None
 
 
 def score_evaluation(groups: Iterable[SampleGroup], truncated: Mapping[str, float | None]) -> None:
@@ -42,7 +49,8 @@ def score_evaluation(groups: Iterable[SampleGroup], truncated: Mapping[str, floa
         samples = [sample for group in own for sample in group.drawn]
         terms = dict.fromkeys((term for sample in samples for term in sample.parts), 0.0)
         for sample in samples:
-            sample.parts = terms.copy() if sample.status in UNSCORED else sample.parts
+            if sample.status in UNSCORED or sample.is_penalised:
+                sample.parts = terms.copy()
 
 
 def _lowest(samples: Iterable[Sample]) -> float:

@@ -65,7 +65,7 @@ class TaskDraw:
     ) -> list[SampleGroup]:
         """Return one group of samples for each prompt, from the request, response, text and verdict of every place.
 
-        Truncated and empty responses, which the reward hasn't seen, get their scores here.
+        Truncated and empty responses, and those that have caused a failure, get their scores here.
         """
         n, reward = self.n, self.task.config.reward
         samples = [
@@ -77,6 +77,7 @@ class TaskDraw:
                 parts=verdict.parts,
                 extracted=verdict.extracted,
                 reason=verdict.reason if verdict.status.failed else None,
+                caused_failure=verdict.caused_failure,
                 extra=verdict.extra,
                 seed=requests[place].seed,
             )
@@ -179,8 +180,11 @@ class ResponseCollector:
         self._grading.put(place, response)
         self._on_response()
         can_be_journaled = self._can_be_journaled()
-        has_failed_verdict = place in self._recorded_verdicts and self._recorded_verdicts[place].status.failed
-        is_masked = response.failure is not None or has_failed_verdict
+        recorded = self._recorded_verdicts.get(place)
+        if recorded:
+            is_masked = recorded.status.failed and not recorded.caused_failure
+        else:
+            is_masked = response.failure is not None and not (response.episode or {}).get("caused_failure")
         if self._teacher and response.teacher_logprobs is None and not is_masked:
             self._teacher_calls[place] = asyncio.create_task(self._teacher.taught(self._requests[place], response))
         if is_new and can_be_journaled:

@@ -56,6 +56,7 @@ def write_graded(folder: Path, step: int, rollout: Rollout, also: Container[str]
     graded = (one for group in (*rollout.groups, *rollout.replaced) for one in group.graded)
     verdicts = [
         [one.seed, _digest(one.response_ids), one.status, one.extracted, one.reason, one.score, one.parts, one.extra]
+        + [True] * one.caused_failure
         for one in graded
     ]
     states = {"requested_states": rollout.requested_states, "states": rollout.states} if "state" in also else {}
@@ -90,9 +91,12 @@ def recorded_verdicts(
 @lru_cache(maxsize=8)  # a step may ask for each of its groups
 def _verdicts_in(path: Path, version: object) -> dict[tuple[int, int], Verdict]:
     with path.open("rb") as file:
+        rows = json.loads(file.readline())["verdicts"]
         known = {
-            (seed, digest): Verdict(RewardStatus(status), extracted, reason or "recorded", *rest)
-            for seed, digest, status, extracted, reason, *rest in json.loads(file.readline())["verdicts"]
+            (seed, digest): Verdict(
+                RewardStatus(status), extracted, reason or "recorded", score, parts, extra, caused_failure=any(caused)
+            )
+            for seed, digest, status, extracted, reason, score, parts, extra, *caused in rows
         }
     return {} if sum(verdict.status.failed for verdict in known.values()) > len(known) / 2 else known
 
@@ -109,6 +113,7 @@ def read_graded(folder: Path, step: int) -> Rollout:
         seed: int, index: int, status: str, score: float | None, parts: Any = (), text: str = "", *marks: bool
     ) -> Sample:
         verdict = {"status": RewardStatus(status), "score": score, "parts": dict(parts)}
+        verdict["caused_failure"] = RewardStatus(status).failed and score is not None
         return responses[seed].as_sample(index, text, **verdict, **dict(zip(MARKS, marks, strict=False)))
 
     def group(stored: dict[str, Any]) -> SampleGroup:

@@ -105,8 +105,9 @@ class Grading:
                 completion = replace(completion, text="")  # it gets no answer's score, whatever the prompt has opened
             return self._rewards.submit(group, place, completion)
         if response.failure is not None:
-            unset_key = (response.episode or {}).get("unset_key", "")
-            verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure, unset_key=unset_key))
+            facts = response.episode or {}
+            cause = {"unset_key": facts.get("unset_key", ""), "caused_failure": facts.get("caused_failure", False)}
+            verdict.set_result(Verdict(RewardStatus.ERROR, None, response.failure, **cause))
         elif response.score is not None:
             verdict.set_result(self._rewards.scored(response.score))
         else:

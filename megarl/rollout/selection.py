@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -54,29 +55,35 @@ def passes_filter(config: Config, group: SampleGroup, step: int, states: States 
         return True
     if group.passed is None:
         graded_group = graded_copy(config, group)
-        decisions: list[bool] = []  # one for each sample that has a verdict
+        decisions: list[bool] = []  # one for each sample of the copy
         if graded_group.samples:
             arguments = sample_arguments(config, [graded_group], step, states)
             decisions, group.filter_metrics = own_filter(config.recipe, arguments, len(graded_group.samples))
         remaining_decisions = iter(decisions)
-        group.passed = [sample.status.is_verdict and next(remaining_decisions) for sample in group.samples]
+        group.passed = [is_scored and next(remaining_decisions) for is_scored in _scored_alone(group)]
     return any(group.passed)
 
 
 def graded_copy(config: Config, group: SampleGroup) -> SampleGroup:
-    """Return a copy of the group whose `samples` are copies of those that have a verdict.
+    """Return a copy of the group whose `samples` are copies of those that have a score.
 
-    The scores of its truncated and empty responses follow from this group alone, because timing decides which other
-    groups are complete.
+    The scores of its truncated, empty and failed responses follow from this group alone, because timing decides which
+    other groups are complete.
     """
-    graded_group = SampleGroup(group.prompt, [copy(sample) for sample in group.samples if sample.status.is_verdict])
+    graded_group = SampleGroup(group.prompt, [*map(copy, compress(group.samples, _scored_alone(group)))])
     score_unscored([graded_group], config.truncated_scores[group.prompt.task], across_prompts=False)
     return replace(graded_group, unused=group.unused)
 
 
+def _scored_alone(group: SampleGroup) -> list[bool]:
+    """Return which of `group.samples` have a score whatever the other groups hold."""
+    has_verdict = group.has_verdict
+    return [sample.status.is_verdict or (sample.caused_failure and has_verdict) for sample in group.samples]
+
+
 def pass_rate(group: SampleGroup) -> float:
-    """Return the fraction of correct samples among a group's drawn samples with a verdict, or 0 if none has one."""
-    is_correct = [sample.correct for sample in group.drawn if sample.status.is_verdict]
+    """Return the fraction of correct samples among a group's drawn samples that aren't masked, or 0 if all are."""
+    is_correct = [sample.correct for sample in group.drawn if sample.status.is_verdict or sample.caused_failure]
     return sum(is_correct) / len(is_correct) if is_correct else 0.0
 
 

@@ -79,7 +79,7 @@ class PromptSkipper:
         self._recent = {earlier: results for earlier, results in self._recent.items() if earlier >= oldest_unseen}
         self._recent[step] = []
         for group in groups:  # with the hook's additions: a group that they rescue has a gradient
-            rewards = [sample.reward for sample in (*group.samples, *group.unused) if sample.status.is_verdict]
+            rewards = [sample.reward for sample in (*group.samples, *group.unused) if sample.has_score]
             if len(rewards) > 1:
                 is_useless = len(set(rewards)) == 1 or is_filtered(self._config.recipe, group)
                 self._recent[step].append((prompts.drawn_places[group.prompt.id], is_useless))

@@ -136,7 +136,7 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
         ("reward.name=own:right+own:tidy reward.correct_term=own:right", None),
         ("reward.name=0.5*math recipe=grpo", "warning: .* nothing would be correct"),
         ("reward.name=0.5*math", "error: .* reward.correct_term=math"),
-        ("reward.name=math-0.1*format", "warning: .* a penalty .* reward.correct_term=math"),
+        ("reward.name=math-0.1*format", None),
         ("reward.name=2*math-0.1*format", None),
         ("reward.name=own:right reward.correct_at=null", "error: .* recipe.group_filter=zero_variance"),
         ("reward.correct_term=format", "error: .* not a term of reward.name"),

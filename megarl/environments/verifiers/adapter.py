@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import statistics
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
-from megarl.environments.causes import Masked
+from megarl.environments.causes import HungTests, Masked
 from megarl.environments.chat_endpoint import chat_endpoint
 from megarl.environments.episode import Episode
 from megarl.environments.slots import keep_alive
-from megarl.environments.tools.tool import Offer
+from megarl.environments.tools.tool import Offer, ToolUnavailable
 from megarl.environments.verifiers.containers import Containers, trouble_of
 from megarl.environments.verifiers.loading import (
     KEY,
@@ -36,6 +37,10 @@ SOME_TOOL = {"type": "function", "function": {"name": "tool", "description": "A 
 _STAGE_SECONDS = {"setup": 1800.0, "agent": 3600.0, "finalize": 600.0, "scoring": 1800.0}
 _HOOK_SECONDS = {"episode": 24 * 3600.0, "finalize": 2 * 3600.0}  # around all of an episode's agents, and after them
 _TRIAL_SECONDS = 75.0  # a worker's whole start may take 120
+# verifiers' types for errors of the harness and of the task's code. Its other types are for sandboxes and servers.
+_POLICYS_ERRORS = ("HarnessError", "TaskError", "EnvError")
+# The task's code may call a server too. Of its exception, verifiers keeps only the text "WHERE: TYPE: MESSAGE".
+_CLIENT_ERROR = re.compile(r": \w*(Connect|ReadTimeout|APITimeout|RateLimit|InternalServer|Authentication|Status)\w*: ")
 
 
 class Adapter:
@@ -132,10 +137,24 @@ class Adapter:
                 raise Masked(Ending.SETUP_FAILURE, f"the set-up of {_name(task)} failed: {cause}")
             if trace.is_timeout and (trace.stop_condition != "agent_timeout" or not any(trace is t for t in traces)):
                 stage = trace.stop_condition.removesuffix("_timeout")
-                raise Masked(Ending.TIMEOUT, f"the stage {stage} of {trace.agent.name} has used up its timeout")
+                cause = f"the stage {stage} of {trace.agent.name} has used up its timeout"
+                if any(trace is trained for trained in traces):
+                    raise HungTests(cause)
+                raise Masked(Ending.TIMEOUT, cause)
+        if played.is_timeout and any("timeout.finalize" in error.message for error in played.errors):
+            raise HungTests("the tests after the agents have used up env.timeout.finalize")
         if not played.ok or not traces:
             cause = f"{errors[0].type}: {errors[0].message}" if errors else f"{self._agent} didn't play"
+            if any(map(_is_outage, errors)):
+                raise RuntimeError(self._hide(cause)) from ToolUnavailable()
             raise RuntimeError(self._hide(cause))
+
+
+def _is_outage(error: Any) -> bool:
+    """Whether an error that verifiers has recorded is one of a sandbox or a server. 400 refuses the policy's turn."""
+    if error.type in _POLICYS_ERRORS:
+        return bool(_CLIENT_ERROR.search(error.message))
+    return bool(error.status_code != 400)
 
 
 def _name(task: Any) -> str:

@@ -167,12 +167,19 @@ class Branches:
         return replace(failed, reason=f"{failed.reason} (in the tool {tool})")
 
     def _scored(self, failed: Failed) -> Over | Failed:
-        """Return the end with environment.error_score or timeout_score, if the policy can have caused the failure."""
+        """Apply environment.error_score or timeout_score, if the policy can have caused the failure.
+
+        A number ends the episode with that score. The lowest score is known only once the group is graded.
+        """
         environment, tree = self._config.environment, self.main.tree
-        if not failed.may_be_policys or not tree.calls or environment.verifiers:
+        if not failed.may_be_policys or not tree.calls:
             return failed
         key = "timeout_score" if failed.ending is Ending.TIMEOUT else "error_score"
-        if (score := getattr(environment, key)) is None:
+        score = getattr(environment, key)
+        if score == "lowest":
+            tree.facts["caused_failure"] = True
+            return failed
+        if score is None:
             tree.facts["unset_key"] = f"environment.{key}"
             return failed
         tree.tool_errors += 1

@@ -1,0 +1,106 @@
+"""The rules that stop a run which learns nothing: its reward gives no verdicts, or its steps make no updates."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+from megarl.config import Config
+from megarl.config.tasks import about
+from megarl.rewards.unscored import FINISHED
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.log import is_first
+from megarl.runtime.terminal import harmful
+from megarl.types import Metrics, Rollout, SampleGroup
+
+STEPS_WITHOUT_VERDICT = 3
+STEPS_WITHOUT_UPDATE = 10
+ENOUGH_GROUPS = 8  # of a task with a small share of each step, so that a few hard problems don't stop the run
+
+
+class StopRules:
+    """Counts consecutive steps in `state`, which checkpoints hold, so that a resumed run counts on.
+
+    The rules are checked after a step. A run that is resumed after a fix therefore gets a step to show that it works.
+    """
+
+    def __init__(self, config: Config, state: dict[str, Any]) -> None:
+        self._config, self._state = config, state
+        state.setdefault("idle_steps", 0)  # consecutive steps without an update
+        state.setdefault("failing", {})  # task -> its consecutive steps without a verdict, their groups, and a reason
+        state.setdefault("score_ranges", {})  # task without a notion of correctness -> its lowest and highest score
+
+    @property
+    def idle_steps(self) -> int:
+        return int(self._state["idle_steps"])
+
+    def count(self, step: int, rollout: Rollout, metrics: Metrics, has_advantage: bool) -> None:
+        """Count a step, from 0. `has_advantage`: whether any sample in its loss had a nonzero advantage."""
+        by_task = defaultdict[str, list[SampleGroup]](list)
+        for group in (*rollout.groups, *rollout.replaced):
+            by_task[group.prompt.task].append(group)
+        is_solved = True
+        for task, groups in by_task.items():
+            self._count_verdicts(task, groups)
+            is_solved &= self._is_solved(task, groups)
+        if is_solved or self._has_update(metrics, has_advantage):
+            self._state["idle_steps"] = 0
+        elif not self._config.recipe.needs_critic or step >= self._config.critic.head_start_steps:
+            self._state["idle_steps"] += 1
+
+    def check(self) -> None:
+        """Raise HarmfulFinding if the steps so far break a rule that run.accept doesn't name."""
+        config = self._config
+        least_groups = min(ENOUGH_GROUPS, STEPS_WITHOUT_VERDICT * config.schedule.prompts_per_step)
+        for task, (steps, groups, reason) in self._state["failing"].items():
+            if config.learns_from_rewards and steps >= STEPS_WITHOUT_VERDICT and groups >= least_groups:
+                self._report(
+                    Harmful.NO_VERDICTS,
+                    about(task, f"no response of the last {steps} steps got a verdict, mostly because of: {reason}")
+                    + "; fix the reward or the environment and continue with --resume (run.accept_code allows edited "
+                    "code)",
+                )
+        if self.idle_steps >= STEPS_WITHOUT_UPDATE:
+            self._report(
+                Harmful.NO_UPDATES,
+                f"the last {self.idle_steps} steps made no update: their samples had no advantage or were filtered "
+                "out, or their gradients were zero or refused; read samples/, and start a run or stage (run.init_from) "
+                "with easier problems in data.train, a higher schedule.samples_per_prompt or "
+                "rollout.max_response_tokens, or a reward.correct_at that right answers reach",
+            )
+
+    def _report(self, finding: Harmful, message: str) -> None:
+        if finding not in self._config.run.accept or is_first((finding, self)):
+            harmful(finding, message)
+
+    def _count_verdicts(self, task: str, groups: Sequence[SampleGroup]) -> None:
+        """Truncated and empty responses show nothing about the reward, which hasn't seen them."""
+        samples = [sample for group in groups for sample in group.drawn]
+        failing = self._state["failing"]
+        reasons = Counter(sample.reason or "the reward abstains" for sample in samples if not sample.status.is_verdict)
+        if any(sample.status in FINISHED for sample in samples):
+            failing.pop(task, None)
+        elif reasons:
+            steps, group_count, _ = failing.get(task, (0, 0, ""))
+            failing[task] = [steps + 1, group_count + len(groups), " ".join(reasons.most_common(1)[0][0].split())]
+
+    def _is_solved(self, task: str, groups: Sequence[SampleGroup]) -> bool:
+        """Whether all responses are right. Without a notion of correctness, right is the highest of varying scores."""
+        samples = [sample for group in groups for sample in group.drawn if sample.has_score]
+        if not samples:
+            return False
+        if groups[0].has_correctness:
+            return all(sample.correct for sample in samples)
+        scores = [sample.reward for sample in samples]
+        seen = [*scores, *self._state["score_ranges"].get(task, ())]
+        self._state["score_ranges"][task] = [min(seen), max(seen)]
+        return min(seen) < max(seen) == min(scores)
+
+    def _has_update(self, metrics: Metrics, has_advantage: bool) -> bool:
+        """Whether a step has learned. An entropy bonus or a KL to the initial policy doesn't count."""
+        config, recipe = self._config, self._config.recipe
+        is_applied = metrics["updates/count"] > metrics.get("updates/refused", 0)
+        has_teacher = config.model.reference or any(task.teacher for task in config.trained_tasks.values())
+        needs_no_advantage = recipe.needs_critic or recipe.token_objective or has_teacher or not recipe.reward_coef
+        return bool(is_applied and metrics.get("optim/grad_norm_max") and (has_advantage or needs_no_advantage))
