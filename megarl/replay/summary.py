@@ -11,7 +11,7 @@ from pathlib import Path
 from rich.table import Table
 
 from megarl.config import Config
-from megarl.data.tokenizer import load_tokenizer
+from megarl.data.tokenizer import policy_tokenizer
 from megarl.learner.mesh import Mesh
 from megarl.learner.model import check_precision
 from megarl.models.storage.find_checkpoint import latest_checkpoint, step_of
@@ -36,7 +36,7 @@ def replay(config: Config, steps: Steps | None, out: Path | None) -> None:
     mesh = Mesh(config.learner)
     mesh.wait_for_rank_0()
     steps, console = mesh.broadcast(steps), PlainConsole(quiet=mesh.rank != 0, soft_wrap=True)
-    tokenizer = load_tokenizer(config.model.path)
+    tokenizer = policy_tokenizer(config.model)
     of_tokens = lru_cache(maxsize=64)(lambda one: texts(tokenizer, one.sample.response_ids))
 
     def prompt_text(one: Traced) -> str:
