@@ -10,7 +10,7 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.learner.gradient_check import TOKENS, GradientCheck, check_gradient
 from megarl.learner.learner import Learner
 from megarl.loop.job import Job
-from megarl.runtime.log import ADVICE, CORRECTED, alarm
+from megarl.runtime.log import ADVICE, CORRECTED, alarm, lasting_alarm
 from megarl.runtime.phases import phase
 from megarl.types import GuardError
 
@@ -33,7 +33,7 @@ def check_learner(job: Job, learner: Learner, *, on_any_device: bool = False) ->
     """Raise WrongGradient if the gradient check fails. It runs only on GPUs, unless `on_any_device`. Collective."""
     log, mesh = job.log, job.mesh
     for replacement in learner.kernels.replacements:
-        log.say(alarm(CORRECTED, replacement))
+        log.say(lasting_alarm(CORRECTED, replacement))
     if not job.config.learner.gradient_check or not (on_any_device or mesh.device.type == "cuda"):
         return
     with phase("gradient_check") as checking:

@@ -21,7 +21,7 @@ from megarl.config import Config
 from megarl.data.prompts import stable_hash
 from megarl.monitoring.wandb_run import NOT_UPLOADED, UPLOAD_SECONDS
 from megarl.plugins.loader import first_line
-from megarl.runtime.log import ADVICE, CORRECTED, alarm, is_alarm
+from megarl.runtime.log import ADVICE, CORRECTED, alarm, is_alarm, lasting_alarm
 from megarl.runtime.processes import describe_exit, kill_tree, python_command, python_path
 from megarl.runtime.secrets import public
 from megarl.runtime.threads import in_thread
@@ -76,7 +76,7 @@ class Trackers:
         except Exception as error:  # of a library, the disk or the network
             del self._queues[name]
             self._say(
-                alarm(
+                lasting_alarm(
                     ADVICE,
                     f"{name} has failed, and gets no more steps ({first_line(error)}); metrics.jsonl has all steps",
                 )

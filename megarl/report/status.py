@@ -6,6 +6,7 @@ import json
 import shlex
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import mean
@@ -21,6 +22,7 @@ from megarl.run.attempts import Restart, last_attempt, read_attempts
 from megarl.run.resume import HELD, held_by
 from megarl.run.saved_code import code_changes
 from megarl.runtime.files import holder
+from megarl.runtime.log import DAMAGE_FILE
 from megarl.runtime.records import config_file
 from megarl.runtime.terminal import printable
 from megarl.services.waits import read_waits
@@ -42,7 +44,7 @@ class Status:
     evaluations: list[Metrics]
     checkpoint: str | None
     logs: str
-    alarms: list[str]  # those of the report, each with what to try
+    alarms: list[str]  # those of the report, each with what to try, and those of lasting damage
     remarks: list[str]  # what couldn't be read
     go_on: str | None  # the command that resumes the run
     restarts: list[Restart] = field(default_factory=list)
@@ -146,6 +148,8 @@ def _alarms(run: Run) -> list[str]:
     if any(alarm["metric"].startswith("eval/") for alarm in alarms(run)):
         add_intervals(run)  # which tell whether it is chance; only then, since they take reading the samples
     found = [f"{alarm['says']}. {alarm['try']}" for alarm in alarms(run)]
+    with suppress(FileNotFoundError):
+        found += (run.folder / DAMAGE_FILE).read_text(encoding="utf-8", errors="replace").splitlines()
     stalled = run.folder / "logs/stalled"
     if any(stalled.glob("rank_*.txt")) or (stalled.is_dir() and not any(stalled.iterdir())):  # empty on a full disk
         found.append(f"The run stalled. {stalled} has the stack traces of all ranks.")

@@ -18,6 +18,7 @@ from pathlib import Path
 from megarl.runtime.secrets import redacted
 
 LOG_FILE = "logs/megarl.log"
+DAMAGE_FILE = "logs/lasting_alarms.log"  # those of the latest attempt, for megarl status
 LOGGER = logging.getLogger("megarl")
 _FORMAT = logging.Formatter("%(asctime)s %(levelname)-7s %(message)s", "%Y-%m-%d %H:%M:%S%z")
 unwritten: deque[str] = deque(maxlen=10_000)  # lines for the log file
@@ -42,11 +43,12 @@ class Message(str):
 
     severity: Severity
     is_alarm: bool  # trackers send an alert for it
+    is_lasting: bool  # the run goes on without what has failed
 
 
-def _message(text: str, severity: Severity, is_alarm: bool = False) -> Message:
+def _message(text: str, severity: Severity, is_alarm: bool = False, is_lasting: bool = False) -> Message:
     message = Message(text)
-    message.severity, message.is_alarm = severity, is_alarm
+    message.severity, message.is_alarm, message.is_lasting = severity, is_alarm, is_lasting
     return message
 
 
@@ -58,13 +60,17 @@ def alarm(severity: Severity, text: str, label: str = "alarm") -> Message:
     return _message(f"{label}: {text}", severity, is_alarm=True)
 
 
+def lasting_alarm(severity: Severity, text: str) -> Message:
+    return _message(f"alarm: {text}", severity, is_alarm=True, is_lasting=True)
+
+
 def fatal(text: str) -> Message:
     return _message(f"error: {text}", Severity.ERROR)
 
 
 def reworded(line: str, text: str) -> str:
     """Return the text with the severity of the line, if that has one."""
-    return _message(text, line.severity, line.is_alarm) if isinstance(line, Message) else text
+    return _message(text, line.severity, line.is_alarm, line.is_lasting) if isinstance(line, Message) else text
 
 
 class _Handler(logging.Handler):
@@ -139,6 +145,9 @@ def write_log(folder: Path) -> None:
             file.parent.mkdir(parents=True, exist_ok=True)
             with file.open("a", encoding="utf-8", errors="backslashreplace") as opened:
                 opened.writelines(lines)
+            if lasting := [line for line in lines if isinstance(line, Message) and line.is_lasting]:
+                with (folder / DAMAGE_FILE).open("a", encoding="utf-8", errors="backslashreplace") as opened:
+                    opened.writelines(" ".join(line.partition("alarm: ")[2].split()) + "\n" for line in lasting)
             for _ in lines:
                 unwritten.popleft()
         finally:

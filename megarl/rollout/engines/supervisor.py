@@ -19,7 +19,7 @@ from megarl.rollout.engines.nodes import Nodes
 from megarl.rollout.engines.options import engine_options
 from megarl.rollout.engines.replica import EngineReplica, RefusedArguments, RolloutError, State
 from megarl.rollout.engines.router import RequestRouter
-from megarl.runtime.log import CORRECTED, alarm
+from megarl.runtime.log import CORRECTED, alarm, lasting_alarm
 from megarl.workers.failures import FailureCause, WorkerDied
 
 RESTARTS = 3  # the most restarts of an engine in a row, without a finished response in between
@@ -229,7 +229,7 @@ class Supervisor:
     def _give_up(self, replica: EngineReplica) -> None:
         """Report that the engine won't be restarted again. If all engines are now dead, fail all requests."""
         deaths = f"it died {replica.deaths} times without finishing a response, and is given up"
-        self.say(alarm(CORRECTED, f"{replica.describe(deaths)}"))
+        self.say(lasting_alarm(CORRECTED, replica.describe(deaths)))
         if error := self.router.all_dead_error():
             self.router.fail(error)
 
