@@ -73,7 +73,7 @@ def _eval(options: argparse.Namespace) -> None:
     prefork(config, "eval")
     from megarl.evaluate import evaluate
 
-    evaluate(config)
+    evaluate(config, options.config)
 
 
 def _plan(options: argparse.Namespace) -> None:

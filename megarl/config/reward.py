@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field, JsonValue, field_validator, model_validator
 
 from megarl.config.section import Changeable, Controlled, PathText, Runtime, Section
-from megarl.config.teacher import check_server
+from megarl.config.teacher import KEY_VARIABLE, check_server
 from megarl.plugins.loader import FUNCTION, gives_scores, terms
 from megarl.rewards import REWARDS as REGISTRY
 from megarl.services.policy import WAIT_MINUTES
@@ -25,7 +25,7 @@ class JudgeConfig(Section):
     api: Literal["chat", "classify"] = Field(
         "chat", description="chat: an LLM writes a score; classify: a reward model behind vLLM's /classify"
     )
-    api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
+    api_key_variable: Runtime[str | None] = Field(None, description=KEY_VARIABLE)
     prompt: str | None = Field(
         None,
         description="template with {response}, {problem}, {answer} and any {column}; null: asks whether the final "

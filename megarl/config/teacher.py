@@ -11,8 +11,10 @@ from megarl.runtime.secrets import VARIABLE
 from megarl.services.policy import WAIT_MINUTES
 from megarl.types import UserError
 
+KEY_VARIABLE = "environment variable that holds the API key; null: OPENAI_API_KEY for OpenAI's own URL, else no key"
 
-def check_server(section: str, url: str, variable: str) -> None:
+
+def check_server(section: str, url: str, variable: str | None) -> None:
     """Raises UserError. Its message repeats no value, which may be a key."""
     name, plain = section.rpartition(".")[2], re.fullmatch(r"(?i)https?://[^/?#@:][^/?#@]*([/#][^?]*)?\??", url.strip())
     if not plain and not VARIABLE.search(url):
@@ -20,7 +22,7 @@ def check_server(section: str, url: str, variable: str) -> None:
             f"{section}.url must be like http://{name}:8000/v1, without credentials or a query; the key belongs in "
             f"the environment ({section}.api_key_variable, or ${{NAME}} in the URL)"
         )
-    if not re.fullmatch(r"[A-Z_][A-Z0-9_]*", variable):
+    if variable is not None and not re.fullmatch(r"[A-Z_][A-Z0-9_]*", variable):
         raise UserError(
             f"{section}.api_key_variable is the name of a variable, such as {name.upper()}_KEY, not the key"
         )
@@ -33,7 +35,7 @@ class TeacherConfig(Section):
         description="base URL, such as http://teacher:8000/v1; ${NAME} is an environment variable"
     )
     model: str = Field(min_length=1, description="model name on that server")
-    api_key_variable: Runtime[str] = Field("OPENAI_API_KEY", description="environment variable that holds the API key")
+    api_key_variable: Runtime[str | None] = Field(None, description=KEY_VARIABLE)
     concurrency: Runtime[int] = Field(64, ge=1, le=1000, description="requests in flight")
     timeout_seconds: Runtime[float] = Field(120.0, gt=0, description="timeout of one request")
     retries: Runtime[int] = Field(3, ge=0, description="retries of a request that fails while others succeed")

@@ -15,10 +15,8 @@ from megarl.config.environment import EnvironmentConfig
 from megarl.data.problems import Problem
 from megarl.environments.verifiers.adapter import COLUMN
 from megarl.environments.verifiers.loading import RELEASE
-from megarl.runtime.log import ADVICE
 from megarl.runtime.processes import OTHER_PYTHON, describe_exit
 from megarl.runtime.secrets import VARIABLE, secrets_in, without_secrets
-from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 
@@ -31,10 +29,9 @@ def problems(
         raise UserError(f"{where} needs a task set; set environment.verifiers.taskset")
     start, stop, options = _parsed(source, where)
     if not all(map(VARIABLE.fullmatch, secrets_in(options, "environment.verifiers.env"))):
-        warn(
-            ADVICE,
+        raise UserError(
             f"data.{split} holds a secret, and a source's name appears in samples, reports and trackers; move the "
-            "secret to environment.verifiers.env.taskset",
+            "secret to environment.verifiers.env.taskset"
         )
     if limit:
         stop = min(start + limit, stop or start + limit)

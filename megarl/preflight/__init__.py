@@ -34,7 +34,7 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_precision(config)
     check_machine(config, generates=command != "sft")
     check_trackers(config)
-    check_secrets(config)
+    check_secrets(config, command)
     check_model(config, command, weights=weights)
     if weights:
         find_origin(config)

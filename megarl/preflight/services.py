@@ -9,12 +9,15 @@ from pathlib import Path
 
 from megarl.config import Config, RewardConfig
 from megarl.monitoring.wandb_run import check_wandb
-from megarl.run.resume import held_by, keys_of
+from megarl.run.resume import held_by, keys_of, without_task
 from megarl.runtime.log import ADVICE
-from megarl.runtime.secrets import VARIABLE, secrets_in
+from megarl.runtime.recorded_secrets import with_placeholders
+from megarl.runtime.secrets import check_variables, secrets_in
 from megarl.runtime.terminal import note, warn
 from megarl.services.policy import CHECK_MINUTES
 from megarl.types import ServiceDown, UserError
+
+_UNUSED = {"eval": ("run.", "recipe.", "teacher.", "learner.", "data.train"), "sft": ("recipe.", "teacher.")}  # keys
 
 
 @contextmanager
@@ -45,18 +48,16 @@ def check_trackers(config: Config) -> None:
         Exporter(run.prometheus_port, run.prometheus_address).close()
 
 
-def check_secrets(config: Config) -> None:
-    """Say where a secret that is written into the config stays, and warn of a variable for one that isn't set."""
+def check_secrets(config: Config, command: str = "train") -> None:
+    """Raise UserError if the command needs a secret whose variable isn't set. Say how secrets are recorded."""
     for key, value in keys_of(config).items():
-        secrets = secrets_in(value, key)
-        if secrets and key.endswith("chat_template_kwargs"):
+        if not without_task(key).startswith(_UNUSED.get(command, ())):
+            check_variables(value, key)
+        if secrets_in(value, key) and key.endswith("chat_template_kwargs"):
             warn(ADVICE, f"{key} holds a secret, which the prompts in samples and reports show; exports lack it", key)
-            continue
-        if not all("$" in secret for secret in secrets):
-            note(f"{key} holds a secret, which stays in the run's config.yaml; write ${{NAME}} and export NAME", key)
-        for name in VARIABLE.findall(" ".join(secrets)):
-            if not os.environ.get(name):
-                warn(ADVICE, f"{key}: no environment variable {name}, so ${{{name}}} is not filled in; export it", key)
+    names = with_placeholders(config.model_dump(mode="json"))[1]
+    if unset := [name for name in names if name not in os.environ]:
+        note(f"the run's config.yaml gets variables in place of secrets; to use that file, export {', '.join(unset)}")
 
 
 def _has_begun(config: Config) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+SHORTEST = 6  # characters of a value that is looked for in other texts
 # The mappings whose keys the user chooses, also within a task. The group is the user's part of a dotted key.
 _FREE_FORM = re.compile(
     r"(?:arguments|judge\.request|verifiers\.env|vllm|megatron|chat_template_kwargs|image_processor"

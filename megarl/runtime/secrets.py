@@ -10,7 +10,9 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote, unquote
 
-from megarl.runtime.secret_parts import NUMBER, is_key_variable, map_secrets, map_secrets_in_text
+from megarl.runtime.recorded_secrets import PLACEHOLDER, PREFIX, map_texts, with_placeholders
+from megarl.runtime.secret_parts import NUMBER, SHORTEST, is_key_variable, map_secrets, map_secrets_in_text
+from megarl.types import UserError
 
 HIDDEN = "***"
 VARIABLE = re.compile(r"\$\{([A-Za-z_]\w*)\}")
@@ -19,7 +21,6 @@ URL = re.compile(
 )
 # Some servers take their key as a part of the path, so only these parts are shown.
 PLAIN = re.compile(rf"(?:v\d\w{{0,6}}|api|mcp|sse|openai|(?:Bearer )?{VARIABLE.pattern}|)")
-SHORTEST = 6  # characters of a value that is looked for in a server's words
 _URL_KEY = re.compile(r"(^|[._])url$")
 _VALUE_KEY = re.compile(r"\bmcp_servers\..+\.(headers|env|args)\b")
 
@@ -27,9 +28,21 @@ _VALUE_KEY = re.compile(r"\bmcp_servers\..+\.(headers|env|args)\b")
 def with_variables(value: Any, key: str) -> Any:
     """Return a free-form setting with the environment's value for each ${NAME} that stands for a secret.
 
-    Any other ${NAME} may be a placeholder of the user's own template, and stays. So does one that isn't set.
+    Any other ${NAME} may be a placeholder of the user's own template, and stays. Raises UserError.
     """
+    check_variables(value, key)
+    return _filled(value, key)
 
+
+def check_variables(value: Any, key: str) -> None:
+    """Raise UserError if a ${NAME} that stands for a secret isn't set: it would be sent as it is."""
+    for name in [*PLACEHOLDER.findall(str(value)), *VARIABLE.findall(" ".join(secrets_in(value, key)))]:
+        if not os.environ.get(name, "").strip():
+            other_fix = " with the secret of the original config, or use that config" * name.startswith(PREFIX)
+            raise UserError(f"{key}: no environment variable {name}; export it{other_fix}")
+
+
+def _filled(value: Any, key: str) -> Any:
     def fill(secret: Any) -> Any:
         if not isinstance(secret, str):
             return secret
@@ -82,13 +95,18 @@ def is_same_setting(now: Any, before: Any, key: str) -> bool:
     """Compare two values of a setting, apart from their secrets: a key may be rotated during a run."""
 
     def masked(value: Any) -> Any:
-        return map_secrets(value, key, lambda secret: HIDDEN)
+        return _hide_placeholders(map_secrets(with_placeholders(value, key)[0], key, lambda secret: HIDDEN))
 
-    return masked(now) == masked(before) or masked(with_variables(now, key)) == masked(with_variables(before, key))
+    return now == before or masked(now) == masked(before) or masked(_filled(now, key)) == masked(_filled(before, key))
+
+
+def _hide_placeholders(value: Any) -> Any:
+    return map_texts(value, lambda text: PLACEHOLDER.sub(HIDDEN, text))
 
 
 def public(value: Any, key: str = "") -> Any:
     """Return a config's plain values, or the value of one dotted key, without what may be a key or a password."""
+    value = _hide_placeholders(with_placeholders(value, key)[0])
     return _public_services(map_secrets(value, key, lambda secret: _shown(str(secret))), key)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl
@@ -15,6 +16,7 @@ from megarl.services.errors import CallFailed, Refused, failure_of
 from megarl.services.secrets import expanded
 
 SHOWN = 200  # characters of a server's words, in the reason of an error
+_OPENAI = re.compile(r"https://(\w+\.)?api\.openai\.com(:443)?(/|$)", re.IGNORECASE)
 
 
 class ModelServer:
@@ -25,9 +27,16 @@ class ModelServer:
 
         self.name = f"{section}.url={public(settings['url'], 'url')}"
         self._model, self._seconds = settings["model"], settings["timeout_seconds"]
-        url, key = expanded(f"{section}.url", settings["url"]), os.environ.get(settings["api_key_variable"], "").strip()
+        url = expanded(f"{section}.url", settings["url"])
+        is_openai = bool(_OPENAI.match(url))
+        variable = settings["api_key_variable"] or ("OPENAI_API_KEY" if is_openai else "")
+        key = os.environ.get(variable, "").strip()
+        self._key_advice = "" if variable else f" (no key was sent; name its variable in {section}.api_key_variable)"
         self.secrets = Secrets(url, [key, *secrets_in(dict(settings), section)])
         base, _, query = url.partition("?")
+        # The client would add the user's organization, project and headers for OpenAI from these.
+        names = [] if is_openai else [name for name in os.environ if name.startswith("OPENAI_")]
+        withheld = {name: os.environ.pop(name) for name in names}
         try:
             self._client = openai.AsyncOpenAI(
                 base_url=base.rstrip("/").removesuffix("/v1" * at_root),
@@ -38,6 +47,8 @@ class ModelServer:
             )
         except Exception as error:  # of its HTTP library, whose message may repeat a part of the URL
             raise Unusable(f"{self.name} can't be used ({type(error).__name__}); check it, and the proxy") from None
+        finally:
+            os.environ.update(withheld)
 
     async def post(self, route: str, body: Mapping[str, Any]) -> Any:
         """Return the JSON value of the reply. Raises CallFailed."""
@@ -51,6 +62,8 @@ class ModelServer:
         except openai.OpenAIError as error:
             reason = self.shown(f"{type(error).__name__}: {error} {error.__cause__ or ''}")
             if isinstance(error, openai.APIStatusError):
+                if error.status_code in (401, 403):
+                    reason += self._key_advice
                 raise failure_of(error.status_code, error.response.headers, reason) from None
             raise (Refused if type(error.__cause__).__name__ == "ConnectError" else CallFailed)(reason) from None
         try:

@@ -5,13 +5,15 @@ import traceback
 
 import pytest
 
-from megarl.config import dump_config, parse_config
+from megarl.config import dump_config, parse_config, yaml12
 from megarl.config.overrides import apply_overrides
 from megarl.plugins.calls import UserFunction
 from megarl.preflight.services import check_secrets
 from megarl.report.runs import read_so_far
 from megarl.run.export_files import policy_files
+from megarl.run.privacy import config_record
 from megarl.run.resume import differing
+from megarl.runtime.recorded_secrets import with_placeholders
 from megarl.runtime.secrets import public, with_variables
 from megarl.runtime.terminal import findings_of
 from megarl.services.model_server import ModelServer
@@ -92,15 +94,34 @@ def test_other_values_are_shown_and_passed_as_they_are_written(monkeypatch):
     monkeypatch.setenv("MY_KEY", KEY)
     assert public(HARMLESS, "recipe.arguments") == with_variables(HARMLESS, "recipe.arguments") == HARMLESS
     assert findings_of(lambda: check_secrets(config_of(HARMLESS))) == []
+    assert config_record(config_of(HARMLESS)) == dump_config(config_of(HARMLESS))
 
 
 def test_a_run_resumes_after_its_keys_are_rotated_and_moved_to_the_environment_as_advised(monkeypatch):
     before, now = config_of({"all": SECRETS}), config_of({"all": replaced(SECRETS, "${MY_KEY}")})
-    assert "write ${NAME}" in findings_of(lambda: check_secrets(before))[0].message
-    assert "no environment variable MY_KEY" in findings_of(lambda: check_secrets(now))[0].message
+    assert "export MEGARL_SECRET_" in findings_of(lambda: check_secrets(before))[0].message
+    with pytest.raises(UserError, match="no environment variable MY_KEY"):
+        check_secrets(now)
     monkeypatch.setenv("MY_KEY", KEY[::-1])
     assert findings_of(lambda: check_secrets(now)) == differing(now, before, ()) == []
+    assert differing(now, parse_config(yaml12.load(config_record(before))), ()) == []
     assert differing(config_of({"hint_key": "hint"}), config_of({"hint_key": "solution"}), ())
+
+
+@pytest.mark.parametrize("settings", [*SECRETS, {"openai": f"use sk-{KEY}", "password": 1234}])
+def test_a_recorded_config_has_variables_that_restore_its_secrets_and_are_never_sent(settings, monkeypatch):
+    config = config_of(settings)
+    text, (_, variables) = config_record(config), with_placeholders(config.model_dump(mode="json"))
+    recorded = parse_config(yaml12.load(text))
+    assert KEY not in text and "1234" not in text and config_record(recorded) == text
+    assert differing(config, recorded, ()) == [] and public(config.model_dump()) == public(recorded.model_dump())
+    with pytest.raises(UserError, match=f"no environment variable ({'|'.join(variables)}); export it"):
+        check_secrets(recorded)
+    with pytest.raises(UserError, match="no environment variable MEGARL_SECRET_"):
+        UserFunction("run.callbacks", f"{__name__}:fail", (), recorded.run.callback_arguments)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert parse_config(yaml12.load(text)).model_dump() == config.model_dump()
 
 
 def test_a_malformed_override_is_not_repeated_with_its_secret():

@@ -1,0 +1,96 @@
+"""A run's folder is as private as its inputs, and none of its configs holds a secret."""
+
+import stat
+
+import pytest
+
+from megarl.config import dump_config, parse_config, yaml12
+from megarl.preflight.services import check_secrets
+from megarl.run.privacy import config_record, keep_private, remove_secrets
+from megarl.run.resume import differing
+from megarl.runtime.formats import KEY as FORMAT
+from megarl.types import UserError
+
+KEY = "made-up-key-12345"
+BASE = {"model": {"path": "built-in"}, "data": {"train": "arithmetic"}}
+
+
+@pytest.mark.parametrize(
+    ("name", "mode", "expected"),
+    [
+        ("other.txt", 0o600, 0o755),
+        (".", 0o700, 0o755),  # it closes the run's folder too
+        ("c.yaml", 0o600, 0o700),
+        ("c.yaml", 0o640, 0o750),
+        ("data", 0o700, 0o700),
+        ("data/a.jsonl", 0o600, 0o700),
+        ("tests/b.jsonl", 0o600, 0o700),
+        ("model/model.safetensors", 0o600, 0o700),
+    ],
+)
+def test_the_folder_is_closed_to_those_who_cannot_read_an_input(name, mode, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for file in ("other.txt", "c.yaml", "data/a.jsonl", "tests/b.jsonl", "model/model.safetensors", "run/lock"):
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).parent.chmod(0o755)
+        (tmp_path / file).touch()
+        (tmp_path / file).chmod(0o644)
+    (tmp_path / name).chmod(mode)
+    config = parse_config({"model": {"path": "model"}, "data": {"train": "data/*.jsonl", "eval": "held_out=tests"}})
+    keep_private(tmp_path / "run", config, "c.yaml")
+    assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == expected
+
+
+def test_a_folder_of_all_users_is_refused_for_private_inputs(tmp_path):
+    (tmp_path / "c.yaml").touch(0o600)
+    tmp_path.chmod(0o1777)
+    with pytest.raises(UserError, match="c.yaml is private"):
+        keep_private(tmp_path, parse_config(BASE), tmp_path / "c.yaml")
+    keep_private(tmp_path / "run", parse_config(BASE), tmp_path / "c.yaml")
+    assert stat.S_IMODE((tmp_path / "run").stat().st_mode) == 0o700
+
+
+@pytest.mark.parametrize(
+    "server",
+    [
+        *({"url": url} for url in (f"https://me:{KEY}@host/mcp", f"https://host/s/{KEY}/mcp", f"http://host?a={KEY}")),
+        {"url": "http://host", "headers": {"Authorization": f"Bearer {KEY}", "X-Mine": KEY, "Cookie": "$COOKIE"}},
+        {"command": "serve", "args": ["server.py", "--key", KEY], "env": {"TOKEN": KEY}},
+    ],
+)
+def test_one_variable_restores_a_servers_key(server, monkeypatch):
+    config = parse_config(BASE | {"environment": {"mcp_servers": {"web": server}}})
+    text = config_record(config)
+    assert KEY not in text and differing(config, recorded := parse_config(yaml12.load(text)), ()) == []
+    with pytest.raises(UserError, match="no environment variable") as refused:
+        check_secrets(recorded, "eval")
+    monkeypatch.setenv(str(refused.value).split(";")[0].split()[-1], KEY)
+    assert parse_config(yaml12.load(text)).environment == config.environment
+
+
+def test_an_evaluation_needs_no_key_of_a_callback_and_a_rotated_key_of_any_form_is_not_recorded(monkeypatch):
+    run = {"callbacks": ["mine:notify"], "callback_arguments": {"openai": f"sk-{KEY}"}}
+    text = config_record(parse_config(BASE | {"run": run}))
+    check_secrets(parse_config(yaml12.load(text)), "eval")
+    monkeypatch.setenv("MEGARL_SECRET_RUN_CALLBACK_ARGUMENTS_OPENAI", "plain_words")
+    rotated = parse_config(yaml12.load(text))
+    assert rotated.run.callback_arguments == {"openai": "plain_words"} and config_record(rotated) == text
+
+
+def test_earlier_records_lose_their_secrets_and_a_users_config_stays(tmp_path):
+    config = parse_config(BASE | {"run": {"callbacks": ["mine:notify"], "callback_arguments": {"api_key": KEY}}})
+    texts = {"history/001": dump_config(config), "evaluations/a": dump_config(config)}
+    texts["evaluations/mine"] = f"# mine\n{dump_config(config)}"
+    for name, text in texts.items():
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "config.yaml").write_text(text)
+    remove_secrets(tmp_path)
+    now = [(tmp_path / name / "config.yaml").read_text() for name in texts]
+    assert now == [config_record(config), config_record(config), texts["evaluations/mine"]]
+
+
+def test_an_earlier_releases_default_does_not_name_openais_key():
+    judge = {"url": "http://judge/v1", "model": "m", "api_key_variable": "OPENAI_API_KEY"}
+    values = BASE | {"reward": {"name": "judge", "judge": judge}}
+    assert parse_config(values).reward.judge.api_key_variable == "OPENAI_API_KEY"
+    assert parse_config(values | {FORMAT: 5}).reward.judge.api_key_variable is None
