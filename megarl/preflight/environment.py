@@ -20,8 +20,9 @@ from megarl.rewards.scoring import columns_of
 from megarl.rollout.decoding import Reader
 from megarl.rollout.multi_turn.parsing import Parser
 from megarl.rollout.multi_turn.processes import check_environment
+from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import note, warn
+from megarl.runtime.terminal import harmful, note, warn
 from megarl.types import Prompt, UserError
 
 _TRIAL_TASKS = 4  # at most; one broken image must not refuse a run
@@ -41,7 +42,7 @@ def check_episodes(config: Config, problems: Splits) -> None:
         for words in offer.notes:
             note(words, "environment.verifiers" if environment.verifiers else "environment.factory")
         if offer.gives_scores and (warning := ignored_reward(config)):
-            warn(ADVICE, warning, "reward.name")
+            harmful(Harmful.IGNORED_REWARD, warning, "reward.name")
         if ENVIRONMENT in terms(config.reward.name) and not offer.gives_scores:
             raise UserError(
                 f"reward.name={config.reward.name}, but {environment.setting} gives no score; add a method get_reward, "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
-from pathlib import Path
 
 import numpy as np
 
@@ -11,9 +10,8 @@ from megarl.config import Config
 from megarl.data.image_processor import Patches, image_processor
 from megarl.models.family import architecture, read_hf_config
 from megarl.models.vision import check_encoder, mrope_axes
-from megarl.run.resume import held_by
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import harmful
 from megarl.types import Image, UserError
 
 
@@ -21,9 +19,7 @@ def check_vision(config: Config, path: str, command: str, weights: bool) -> None
     """Raise UserError if `command` can't give images to the model in `path`."""
     processor, hf_config = image_processor(path, config.data.image_processor), read_hf_config(path)
     if mistake := processor.misread():
-        if held_by(Path(config.run.dir)) is None:  # earlier releases began such runs
-            raise UserError(mistake)
-        warn(ADVICE, mistake, "data.image_processor")
+        harmful(Harmful.IMAGE_SETTING, mistake, "data.image_processor")
     mrope_axes(path, len(architecture(hf_config).rotary(hf_config)[0]))
     if weights:
         check_encoder(path)

@@ -16,13 +16,16 @@ from megarl.rewards.code.rows import is_program, left_out, solutions_of
 from megarl.rewards.code.signatures import imports_of
 from megarl.rewards.pool import Group, RewardPool, Verdict
 from megarl.rewards.scoring import Completion, TrainerState, columns_of
+from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import note, warn
+from megarl.runtime.terminal import harmful, note, warn
 from megarl.types import Prompt, UserError
 
 if TYPE_CHECKING:
     from megarl.data.problems import Problem
 
+CHECKER = "generated_checker"  # the column of a program that accepts several right outputs
+BLOCK = 1024  # rows whose tests are in memory at a time
 MOST_KINDS = 16
 MOST_SOLUTIONS = 3  # of one row that are tried: sets with many have some for an older Python
 
@@ -52,23 +55,30 @@ def try_reward(pool: RewardPool, name: str, where: str, prompt: Prompt, size: in
         raise UserError(f"reward.name={name} fails on {prompt.id} ({where}) and {response}: {verdict.reason}")
 
 
-def check_tests(where: str, prompts: Iterable[Prompt], key: str | None) -> tuple[dict[str, list[int]], list[int]]:
+def check_tests(
+    where: str, prompts: Iterable[Prompt], key: str | None
+) -> tuple[dict[str, list[int]], list[int], list[int]]:
     """Read the tests that loading hasn't read, and raise UserError if the code reward can't run them all.
 
-    Returns the places of each source's rows, and of the first row that imports each module.
+    Returns the places of each source's rows, of the first row that imports each module, and of the rows that need a
+    checker, which are not among the former.
     """
     sources, importers = defaultdict[str, list[int]](list), dict[str, int]()
-    refused, unused = dict[str, str](), dict[str, str]()
+    refused, unused, with_checker = dict[str, str](), dict[str, str](), list[int]()
     for place, prompt in enumerate(prompts):
         try:
             modules = imports_of(tests_of(prompt, key)) if prompt.imports is None else prompt.imports
         except ValueError as error:
             refused[prompt.id] = str(error)
             continue
+        columns = left_out(columns_of(prompt), key)
+        if CHECKER in columns:
+            with_checker.append(place)
+            continue
         sources[prompt.source].append(place)
         for module in modules:
             importers.setdefault(module, place)
-        for column in left_out(columns_of(prompt), key):
+        for column in columns:
             unused.setdefault(column, prompt.id)
     if refused:
         first, *others = refused
@@ -80,26 +90,24 @@ def check_tests(where: str, prompts: Iterable[Prompt], key: str | None) -> tuple
     for column, row in unused.items():
         fix = "; remove reward.code.tests_key to run all tests" if "test" in column else ""
         warn(ADVICE, f"{row} ({where}): reward.name=code doesn't use the column {column}{fix}", "reward.code.tests_key")
-    return sources, [*importers.values()]
+    return sources, [*importers.values()], with_checker
 
 
-def try_tests(
-    pool: RewardPool, where: str, problems: Sequence[Problem], key: str | None, rows: int, may_refuse: bool = True
-) -> None:
+def try_tests(pool: RewardPool, where: str, problems: Sequence[Problem], key: str | None, rows: int) -> dict[int, str]:
     """Run the tests of `rows` rows of each source, and of a row for each module that tests import. Report the counts.
 
-    Raises UserError if most of a source's sample would reward no right program. `pool` has the code reward alone.
+    Returns place -> reason for the rows whose tests are unusable. If an empty program passes a row of the sample, it
+    is tried on the whole source. Raises HarmfulFinding if most of a sample is faulty. `pool` has the code reward alone.
     """
-    sources, importers = check_tests(where, (problem.as_prompt() for problem in problems), key)
+    sources, importers, with_checker = check_tests(where, (problem.as_prompt() for problem in problems), key)
+    unusable = dict.fromkeys(with_checker, f"right outputs may differ, and reward.name=code doesn't run {CHECKER}")
     pool.check()
     for source, places in sources.items() if rows else ():
         sample = random.Random(0).sample(places, min(rows, len(places)))
         prompts = {
             place: problems[place].as_prompt() for place in sorted({*sample, *{*importers}.intersection(places)})
         }
-        idle = _verdicts(pool, prompts, dict.fromkeys(prompts, "pass"))
-        broken = {place: verdict.reason for place, verdict in idle.items() if verdict.status.failed}
-        vacuous = {place: "a program that does nothing passes" for place, verdict in idle.items() if verdict.score}
+        broken, vacuous = _of_empty_program(pool, prompts)
         solved = _of_solutions(pool, {place: one for place, one in prompts.items() if place not in broken}, key)
         rejected = {place: f"its solution fails: {cause_of(one)}" for place, one in solved.items() if not one.score}
         counts = (
@@ -113,9 +121,25 @@ def try_tests(
         ((cause, count),) = Counter(faults.values()).most_common(1)
         first = prompts[min(place for place in faults if faults[place] == cause)].id
         message = f"{counts}. Commonest cause ({count}, first in {first}): {cause}; {_fix(cause)}"
-        if may_refuse and len((rejected | broken).keys() & sample) > len(sample) / 2:
-            raise UserError(f"{message} (reward.code.check_rows=0 skips this check)")
-        warn(ADVICE, message, "reward.code")
+        if len(faults.keys() & sample) > len(sample) / 2:
+            harmful(Harmful.FAULTY_TESTS, message, "reward.code")
+        else:
+            warn(ADVICE, message, "reward.code")
+        unusable |= broken | vacuous
+        others = [place for place in places if place not in prompts] if vacuous else []
+        for start in range(0, len(others), BLOCK):
+            block = {place: problems[place].as_prompt() for place in others[start : start + BLOCK]}
+            broken, vacuous = _of_empty_program(pool, block)
+            unusable |= broken | vacuous
+    return dict(sorted(unusable.items()))
+
+
+def _of_empty_program(pool: RewardPool, prompts: dict[int, Prompt]) -> tuple[dict[int, str], dict[int, str]]:
+    """Return place -> reason for the rows whose tests can't run, and for those that an empty program passes."""
+    verdicts = _verdicts(pool, prompts, dict.fromkeys(prompts, "pass"))
+    broken = {place: verdict.reason for place, verdict in verdicts.items() if verdict.status.failed}
+    passed = (place for place, verdict in verdicts.items() if verdict.score and place not in broken)
+    return broken, dict.fromkeys(passed, "a program that does nothing passes")
 
 
 def cause_of(verdict: Verdict) -> str:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 from pathlib import Path
 
 from megarl.config.shipped import CONFIGS
 from megarl.models.storage.find_model import find_model
 from megarl.run.resume import held_by
-from megarl.runtime.log import ADVICE
 from megarl.runtime.records import config_file, recorded_in
-from megarl.runtime.terminal import warn
 from megarl.types import UserError
 
 
@@ -31,15 +28,6 @@ def evaluation_of(config: str, overrides: list[str]) -> tuple[str, list[str]]:
     if run is None or held not in ("train", "sft"):
         return config, overrides
     given = dict(override.partition("=")[::2] for override in overrides)
-    if not is_folder and "run.dir" in given:  # as in earlier releases, the config then means just what it says
-        if "model.path" not in given:
-            trained = shlex.join(["megarl", "eval", str(run)])
-            warn(
-                ADVICE,
-                f"this evaluates the model that {run} started from; for the trained model: {trained}",
-                "model.path",
-            )
-        return config, overrides
     model = Path(given["model.path"]) if "model.path" in given else find_model(str(run))
     name = re.sub(r"[^\w-]+", "_", str(model).removeprefix(f"{run}/").removeprefix("checkpoints/"))
     defaults = [f"model.path={model}", f"run.dir={run / 'evaluations' / name}"]

@@ -21,6 +21,8 @@ from megarl.rollout.decoding import Reader
 from megarl.rollout.engines.messages import Request, Sampling
 from megarl.rollout.journal import Journal
 from megarl.rollout.multi_turn.episodes import Episodes
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import HarmfulFinding, accepting
 from megarl.types import SampleGroup
 
 pytestmark = pytest.mark.processes
@@ -272,15 +274,18 @@ def test_an_mcp_servers_images_are_seen_or_the_user_is_told(here, capsys):
     policy, rows = in_turns(call("shot", {}), answer("1")), [{"question": "1?"}] * 2
     played = Played(here, environment, policy, rows)
     assert results_of(played.responses[0]) == ["Here.\n<image>"] and numbers(played.responses[0].images) == [1]
-    played = Played(here, environment, policy, rows, images=False)
+    with pytest.raises(HarmfulFinding, match="a tool returns images"):
+        Played(here, environment, policy, rows, images=False)
+    with accepting([Harmful.UNSEEN_EPISODE_IMAGES]):
+        played = Played(here, environment, policy, rows, images=False)
     assert results_of(played.responses[0]) == ["Here.\n[image]"] and played.responses[0].images is None
     assert capsys.readouterr().err.count("set data.images=true") == 1
 
 
 @pytest.mark.full
-def test_no_image_of_an_episode_goes_unseen_without_a_word(here, capsys):
-    played = Played(here, {"name": "kit:blind"})
-    assert played.responses[0].images == () and "none of the row's images" in capsys.readouterr().err
+def test_no_image_of_an_episode_goes_unseen_without_a_word(here):
+    with pytest.raises(HarmfulFinding, match="none of the row's images"):
+        Played(here, {"name": "kit:blind"})
     policy = in_turns(call("look", {"form": "pillow"}))
     for environment in ({"name": "kit:cut"}, {"tools": ["kit:look"]}):
         (response,) = Played(here, environment, policy, [{"question": "1?"}], images=False).responses

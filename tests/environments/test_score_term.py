@@ -15,7 +15,7 @@ from megarl.preflight.environment import check_episodes
 from megarl.rollout.decoding import Reader
 from megarl.rollout.grading import Grading
 from megarl.rollout.task import reward_pool
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.terminal import HarmfulFinding, findings_of
 from megarl.types import UserError
 
 pytestmark = pytest.mark.processes
@@ -81,10 +81,17 @@ def test_the_score_is_summed_with_the_other_terms():
     assert verdicts[0].parts == {"environment": 1, "kit:brevity": 0.5} and "gives no score" in warning
 
 
-def test_an_ignored_reward_is_warned_of_and_a_masked_failure_is_offered_its_key():
-    verdicts, (warning,) = graded(with_reward({"name": "kit:agent"}, ["fine", "raises"], name="kit:brevity"))
-    assert verdicts[0].score == 1 and "reward.name=kit:brevity is ignored" in warning
-    assert with_reward({"name": "kit:agent"}, name=warning.split("'")[1]).reward.name == "environment + kit:brevity"
+def test_a_named_reward_must_grade_some_episode():
+    with pytest.raises(HarmfulFinding, match="reward.name=kit:brevity is ignored") as refusal:
+        graded(with_reward({"name": "kit:agent"}, ["fine"] * 8, name="kit:brevity"))
+    advised = str(refusal.value).split("'")[1]
+    assert with_reward({"name": "kit:agent"}, name=advised).reward.name == "environment + kit:brevity"
+    verdicts, warnings = graded(with_reward({"name": "kit:agent"}, ["fine"] * 8 + ["unscored"], name="kit:brevity"))
+    assert verdicts[-1].score == 0.5 and not warnings
+
+
+def test_a_masked_failure_is_offered_its_key():
+    verdicts, _ = graded(with_reward({"name": "kit:agent"}, ["fine", "raises"]))
     alarm = Alarm().message(1, verdicts)
     assert "ValueError: no such table" in alarm and "environment.error_score" in alarm and "timeout_score" not in alarm
 

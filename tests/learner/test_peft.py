@@ -30,6 +30,8 @@ from megarl.preflight import check_model
 from megarl.rollout.engines.adapters import policy_manifest, serving_adapter, stored_policy
 from megarl.run.export_files import policy_files
 from megarl.run.models import with_models
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import HarmfulFinding, accepting
 from megarl.types import UserError
 
 TEMPLATE = "{{ messages[0].content }}"
@@ -130,12 +132,17 @@ def test_square_experts_of_peft_0_18_are_refused_since_shapes_show_no_exchange(t
         assert bool(PeftAdapter(adapter).unknown_layout(architecture(read_hf_config(base)))) == is_unknown
 
 
-def test_a_run_that_began_from_an_unknown_layout_continues_with_a_warning(tiny_model, tmp_path, monkeypatch, capsys):
+def test_a_run_that_began_from_an_unknown_layout_continues_only_if_that_is_accepted(
+    tiny_model, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     config = config_of(make_stacked_adapter(tmp_path / "tuned", tiny_model("qwen3_moe"), **UNSLOTH)[0])
     Path(config.run.dir, "hf").mkdir(parents=True)
-    check_model(config, "sft")
-    assert re.search("warning: .*Unsloth .* this one began with PEFT's reading", capsys.readouterr().err)
+    with pytest.raises(HarmfulFinding, match="Unsloth .*adapter_layout"):
+        check_model(config, "sft")
+    with accepting([Harmful.ADAPTER_LAYOUT]):
+        check_model(config, "sft")
+    assert re.search("warning: .*Unsloth", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(

@@ -3,15 +3,22 @@
 import ast
 import json
 import re
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from peft_folders import make_stacked_adapter
+from pictures import png
+from tiny_models import make_model
+from vision_models import make_vision_model
 
 import megarl
 from megarl.commands.api import launch
 from megarl.config import load_config
 from megarl.preflight import check_run
+from megarl.run.models import with_models
 from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import Severity
 from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of, harmful, obeys_accept
@@ -46,19 +53,176 @@ class Case:
     fix: list[str] = field(default_factory=list)  # overrides that follow the advice
     fixed_files: dict[str, str] = field(default_factory=dict)  # edits that follow it
     during_run: bool = False  # the checks can't find it, so the test trains
+    make: Callable[[], object] = lambda: None  # writes its other files, such as models
+    follow: Callable[[], object] | None = None  # edits those as the advice says
+    needs: tuple[str, ...] = ()  # programs
+
+
+MISTAKES = """
+import random
+from megarl.algorithms import Given
+
+COEF = [1.0]
+
+def brief(response, answer): return float(len(response) < 3)
+def avoids(response, banned): return float(banned not in response)
+def avoids_column(response, answer, banned): return float(banned not in response)
+def swapped(question, answer): return 0.0
+def by_source(data_source, solution_str, ground_truth, extra_info): return {"a": 1.0}[data_source]
+def any_source(data_source, solution_str, ground_truth, extra_info): return 1.0
+def positional(r, groups, ok, n): return r
+def confirmed(r, groups, ok, n, /): return r
+def with_reference(logprobs, advantages, ref_logprobs=None): return logprobs * advantages
+def noisy(logprobs): return logprobs * random.random()
+def seeded(logprobs, step): return logprobs * random.Random(step).random()
+def scaled(logprobs): return logprobs * COEF[0]
+def set_global(step): COEF[0] += 1
+def set_state(state): state["coef"] = state.get("coef", 1) + 1
+def mixed(correct): return bool(correct.any())
+def unboxed(): return Given("1")
+def scored(): return Given("1", score=1)
+
+async def scoring(episode): return float(len(await episode.generate()) < 3)
+async def seeing(episode): await episode.generate()
+async def blind(episode):
+    episode.begin([{"role": "user", "content": episode.problem}])
+    await episode.generate()
+"""
+CODE = ["reward.name=code", "data.answer_key=null", "data.auto_format=false"]
+TESTED, VACUOUS = sums(range(4), tests="assert f() == 1"), sums(range(4, 8), tests="assert 1 + 1 == 2")
+IMAGES = ["model.path=vision", "data.images=true", "data.chat_template=true", "data.max_prompt_tokens=128"]
+UNSLOTH = {"auto_mapping": {"base_model_class": "Qwen3MoeForCausalLM", "unsloth_fixed": True}}
+
+
+def make_image_inputs():
+    make_vision_model(Path("vision"), "idefics3", splits=False)
+    Path("0.png").write_bytes(png(0))
+    write({"train.jsonl": jsonl(sums(image="0.png"))})
+
+
+def make_unsloth_adapter():
+    make_stacked_adapter(Path("tuned"), make_model(Path("base").absolute(), "qwen3_moe"), **UNSLOTH)
+
+
+def name_layout():
+    settings = json.loads(Path("tuned/adapter_config.json").read_text())
+    write({"tuned/adapter_config.json": json.dumps(settings | {"lora_B_layout": "grouped_by_expert"})})
 
 
 CASES: dict[str, Case] = {
     # a model and its settings
+    "unused setting": Case(
+        Harmful.UNUSED_SETTING,
+        "data.train_limit: no task inherits",
+        ["data.train_limit=6", "tasks.a={data: {train: train.jsonl, train_limit: 8}}"],
+        fix=["data.train_limit=null"],
+    ),
+    "mistyped task": Case(
+        None,
+        "tasks.smus is not a task, did you mean sums",
+        ["tasks.smus.data.train=train.jsonl"],
+        {"run.yaml": CONFIG + "tasks: {sums: {data: {train: train.jsonl}}}"},
+        ["tasks.smus={data: {train: train.jsonl}}"],
+    ),
+    "adapter layout": Case(
+        Harmful.ADAPTER_LAYOUT,
+        'add "lora_B_layout": "grouped_by_expert"',
+        ["model.path=tuned"],
+        make=make_unsloth_adapter,
+        follow=name_layout,
+    ),
+    "short reference": Case(
+        Harmful.SHORT_REFERENCE,
+        "model.reference=short: data.max_prompt_tokens + ",
+        ["model.path=policy", "model.reference=short", "run.track_kl=true"],
+        fix=["data.max_prompt_tokens=24"],
+        make=lambda: (
+            make_model(Path("policy"), "qwen2"),
+            make_model(Path("short"), "qwen2", max_position_embeddings=32),
+        ),
+    ),
+    "image setting": Case(
+        Harmful.IMAGE_SETTING,
+        "counts as true",
+        [*IMAGES, "data.image_processor.do_image_splitting='no'"],
+        fix=["data.image_processor.do_image_splitting=false"],
+        make=make_image_inputs,
+    ),
     # data
     # rewards and custom functions
+    "parameter of another name": Case(
+        Harmful.REWARD_ARGUMENT,
+        "gets the response as `question`",
+        ["reward.name=mistakes:swapped"],
+        fixed_files={"mistakes.py": MISTAKES.replace("swapped(question,", "swapped(prompt, response,")},
+    ),
+    "reward that fails on a source": Case(
+        Harmful.FAILING_REWARD,
+        "fails on train.jsonl:9",
+        ["reward.name=mistakes:by_source"],
+        {"train.jsonl": jsonl(sums(data_source="a") + sums([9], data_source="b"))},
+        ["reward.name=mistakes:any_source"],
+    ),
+    "tests that an empty program passes": Case(
+        Harmful.FAULTY_TESTS,
+        "a program that does nothing passes",
+        CODE,
+        {"train.jsonl": jsonl(TESTED + VACUOUS)},
+        fixed_files={"train.jsonl": jsonl(TESTED)},
+        needs=("bwrap",),
+    ),
+    "parameters by position": Case(
+        None,
+        "confirm with `, /`",
+        ["recipe=grpo", "recipe.advantage=mistakes:positional"],
+        fix=["recipe.advantage=mistakes:confirmed"],
+    ),
+    "missing argument": Case(
+        Harmful.MISSING_ARGUMENT,
+        "can't get ref_logprobs",
+        ["recipe=grpo", "recipe.token_objective=mistakes:with_reference"],
+        fix=["run.track_kl=true"],
+    ),
+    "random objective": Case(
+        Harmful.RANDOM_OBJECTIVE,
+        "is not deterministic",
+        ["recipe=grpo", "recipe.token_objective=mistakes:noisy"],
+        fix=["recipe.token_objective=mistakes:seeded"],
+    ),
+    "filter without grades": Case(
+        Harmful.UNGRADED_FILTER,
+        "takes correct",
+        ["recipe=grpo", "recipe.filter=mistakes:mixed", "reward.name=mistakes:brief", "reward.correct_at=null"],
+        fix=["reward.correct_at=1"],
+    ),
+    "rejected solutions": Case(
+        Harmful.REJECTED_SOLUTIONS,
+        "rejects 4 of 4 responses",
+        ["recipe=grpo", "recipe.group_hook=mistakes:unboxed"],
+        fix=["recipe.group_hook=mistakes:scored"],
+    ),
     # during a run
+    "reward that a score replaces": Case(
+        Harmful.IGNORED_REWARD,
+        "reward.name=mistakes:brief is ignored",
+        ["recipe=grpo", "environment.name=mistakes:scoring", "reward.name=mistakes:brief"],
+        fix=["reward.name=environment + mistakes:brief"],
+        during_run=True,
+    ),
+    "episode without its images": Case(
+        Harmful.UNSEEN_EPISODE_IMAGES,
+        "none of the row's images",
+        [*IMAGES, "environment.name=mistakes:blind"],
+        fix=["environment.name=mistakes:seeing"],
+        during_run=True,
+        make=make_image_inputs,
+    ),
 }
 
 
 def parameters():
     for name, case in CASES.items():
-        marks = [pytest.mark.processes, *[pytest.mark.full] * case.during_run]
+        marks = [pytest.mark.processes, pytest.mark.needs(*case.needs), *[pytest.mark.full] * case.during_run]
         yield pytest.param(case, id=name, marks=marks)
 
 
@@ -71,13 +235,17 @@ def write(files):
 @pytest.mark.parametrize("case", [*parameters()])
 def test_a_harmful_finding_ends_with_its_advice_or_when_it_is_accepted(case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    write({"run.yaml": CONFIG, "train.jsonl": jsonl(sums())} | case.files)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setitem(sys.modules, "mistakes", None)
+    del sys.modules["mistakes"]
+    write({"run.yaml": CONFIG, "train.jsonl": jsonl(sums()), "mistakes.py": MISTAKES} | case.files)
+    case.make()
 
     def start(*overrides, resume=False):
         if case.during_run:
             launch("run.yaml", [*case.overrides, *overrides], resume=resume)
         else:
-            check_run(load_config("run.yaml", [*case.overrides, *overrides]), "train", resume)
+            check_run(with_models(load_config("run.yaml", [*case.overrides, *overrides])), "train", resume)
 
     with pytest.raises(UserError, match=re.escape(case.words)) as refusal:
         start()
@@ -87,7 +255,9 @@ def test_a_harmful_finding_ends_with_its_advice_or_when_it_is_accepted(case, tmp
     assert accepted == ([f"run.accept=[{case.finding}]"] if case.finding else [])
     if case.finding:
         start(*accepted, resume=case.during_run)
-    assert case.fix or case.fixed_files
+    assert case.fix or case.fixed_files or case.follow
+    if case.follow:
+        case.follow()
     write(case.fixed_files)
     start(*case.fix, "run.dir=fixed")
 

@@ -16,15 +16,16 @@ import pytest
 
 from megarl.config import parse_config
 from megarl.config.reward import CodeConfig
-from megarl.data.problems import Problem
+from megarl.data.problems import Problem, Problems
 from megarl.preflight import check_reward
 from megarl.rewards.code import program_in, scorer
 from megarl.rewards.code.cases import tests_of as read_tests
 from megarl.rewards.code.compare import prints, returns
 from megarl.rewards.code.sandbox import Sandbox
 from megarl.rewards.scoring import Batch, Completion
-from megarl.runtime.terminal import findings_of
-from megarl.types import UserError
+from megarl.rollout.source import _with_skipped
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import HarmfulFinding, accepting, findings_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("bwrap")]
 
@@ -426,11 +427,17 @@ def test_a_usage_example_is_not_the_program(tests, blocks, chosen):
     assert program_in(fenced(*blocks), starter).split() == " ".join(blocks[place] for place in chosen).split()
 
 
+def code_config(**code):
+    sections = {"reward": {"name": "code", "code": code}, "schedule": {"prompts_per_step": 1}}
+    return parse_config({"model": {"path": "m"}, "data": {"train": "arithmetic"}} | sections)
+
+
+def problems_of(rows):
+    return Problems(problem(row, number) for number, row in enumerate(rows, 1))
+
+
 def checked(rows, **code):
-    reward = {"name": "code", "code": code}
-    config = parse_config({"model": {"path": "m"}, "data": {"train": "arithmetic"}, "reward": reward})
-    problems = [problem(row, number) for number, row in enumerate(rows, 1)]
-    return findings_of(lambda: check_reward(config, "train", {"train": problems}))
+    return findings_of(lambda: check_reward(code_config(**code), "train", {"train": problems_of(rows)}))
 
 
 GOOD = {"tests": HARD, "solutions": json.dumps(["print 'old'", "from fractions import old; old()", FUNCTION])}
@@ -438,23 +445,34 @@ LACKING, UNSOLVED = {"tests": f"import absent_library\n{HARD}"}, {"tests": "asse
 
 
 def test_the_check_before_the_run_reports_counts_and_the_commonest_cause():
-    (found,) = checked([LACKING, GOOD, UNSOLVED, {"tests": "assert 1", "solution": "In prose."}, GOOD, LACKING])
+    with accepting([Harmful.FAULTY_TESTS]):
+        found, *_ = checked([LACKING, GOOD, UNSOLVED, {"tests": "assert 1", "solution": "In prose."}, GOOD, LACKING])
     assert found.verdict == "warning"
     assert "2 of 3 reference solutions pass, an empty program passes 1, and the tests of 2 can't run" in found.message
     assert "(2, first in rows:1)" in found.message and "'absent_library'; install it" in found.message
 
 
 def test_a_missing_module_is_found_outside_the_sample():
-    (found,) = checked([GOOD] * 50 + [LACKING], check_rows=1)
+    found, _ = checked([GOOD] * 50 + [LACKING], check_rows=1)
     assert "2 of 51 rows" in found.message and "first in rows:51" in found.message
 
 
-def test_a_set_whose_solutions_mostly_fail_is_refused_unless_the_run_has_begun(monkeypatch):
-    with pytest.raises(UserError, match="its solution fails: AssertionError.*check_rows=0"):
+def test_a_set_whose_solutions_mostly_fail_is_refused():
+    with pytest.raises(HarmfulFinding, match="its solution fails: AssertionError.*faulty_tests"):
         checked([UNSOLVED])
     assert checked([UNSOLVED], check_rows=0) == []
-    monkeypatch.setattr("megarl.preflight.data.held_by", lambda folder: "train")
-    assert [found.verdict for found in checked([UNSOLVED])] == ["warning"]
+
+
+def test_rows_with_unusable_tests_are_skipped_and_listed_also_outside_the_sample():
+    vacuous, plain = {"tests": "assert 1"}, {"tests": HARD}
+    rows = [plain] * 8 + [vacuous, LACKING, vacuous, plain | {"generated_checker": "print(1)"}]
+    config, problems = code_config(check_rows=10), problems_of(rows)
+    counts, dropped = findings_of(lambda: check_reward(config, "train", {"train": problems}))
+    assert "an empty program passes 1," in counts.message and "4 of 12 rows" in dropped.message
+    skipped = _with_skipped(config, {"train": problems}).schedule.skip_prompts
+    assert {*skipped} == {row.row for row in problems.unusable} == {f"rows:{number}" for number in (9, 10, 11, 12)}
+    with pytest.raises(HarmfulFinding, match="4 of 12 rows of data.eval"):
+        check_reward(config, "eval", {"eval": problems_of(rows)})
 
 
 def test_tests_that_the_key_leaves_out_are_named():

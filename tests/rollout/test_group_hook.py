@@ -20,6 +20,8 @@ from megarl.rollout.callbacks import Callbacks, RunControl
 from megarl.rollout.group_hook import GroupHook
 from megarl.rollout.rounds import sample_step
 from megarl.rollout.selection import credit_step
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import HarmfulFinding, accepting
 from megarl.types import RewardStatus, Rollout, SampleGroup, UserError
 
 DATA = {"train": "arithmetic", "chat_template": False, "prompt_template": "{problem}", "system_prompt": None}
@@ -160,17 +162,19 @@ def test_a_given_text_ends_its_turn_and_given_token_ids_are_used_as_they_are(tok
 def test_the_trial_grades_given_responses_on_real_rows(tokenizer, capsys, monkeypatch, code, warns):
     monkeypatch.syspath_prepend(EXAMPLES)
     rows = [replace(prompt(), answer="3", row={"solution": "1+2=3"})] * 3
-    try_functions(config_of(PLAIN, group_hook=hook(code)), rows, tokenizer)
+    with accepting([Harmful.REJECTED_SOLUTIONS]):
+        try_functions(config_of(PLAIN, group_hook=hook(code)), rows, tokenizer)
     assert ("rejects 3 of 3 responses" in capsys.readouterr().err) == warns
 
 
-def test_a_run_warns_once_when_its_given_responses_begin_to_be_rejected(tokenizer, capsys):
+def test_a_run_stops_once_most_of_its_given_responses_are_rejected_and_not_at_a_bad_stretch(tokenizer):
     group_hook = GroupHook(config_of(PLAIN, group_hook=hook("lambda: Given('1')")), tokenizer)
     (addition,) = group_hook.additions(SampleGroup(prompt(), [sample("wrong")]), 0, {})
-    for statuses, warnings in ((["correct", "correct", "wrong"], 0), (["no_answer"], 1)):
-        for status in statuses * 100:
-            group_hook.join(addition, sample(status))
-        assert capsys.readouterr().err.count("rejects") == warnings
+    for status in ["correct", "correct", "wrong"] * 100 + ["no_answer"] * 64:
+        group_hook.join(addition, sample(status))
+    with pytest.raises(HarmfulFinding, match="rejects 216 of 416 responses"):
+        for _ in range(64):
+            group_hook.join(addition, sample("no_answer"))
 
 
 @pytest.mark.parametrize("environment", [None, "calculator"])

@@ -32,6 +32,7 @@ def run(tmp_path, monkeypatch):
     [
         (["my run"], LATEST, "my run/evaluations/step_000004"),
         (["my run/config.yaml"], LATEST, "my run/evaluations/step_000004"),
+        (["my run/config.yaml", "run.dir=other"], LATEST, "other"),
         (["my run/", "run.dir=other"], LATEST, "other"),
         (["my run", f"model.path={LATEST[:-1]}2"], f"{LATEST[:-1]}2", "my run/evaluations/step_000002"),
         (["my run", "model.path=org/name"], "org/name", "my run/evaluations/org_name"),
@@ -43,14 +44,12 @@ def test_a_run_stands_for_its_latest_checkpoint_and_its_settings(arguments, mode
     check_continues(config)
 
 
-def test_the_advice_for_a_runs_own_config_leads_to_the_trained_model(capsys):
+def test_the_advice_for_a_runs_own_config_leads_to_the_trained_model():
     with pytest.raises(UserError) as refused:
         check_continues(load_config(*evaluation_of("quickstart", ["run.dir=my run"])))
-    config = load_config(*evaluation_of("my run/config.yaml", ["run.dir=other"]))
-    assert config.model.path.endswith("base_model")
-    for advice in (str(refused.value), capsys.readouterr().err):
-        _, _, run = shlex.split(advice[advice.index("megarl eval") :])
-        assert load_config(*evaluation_of(run, [])).model.path == LATEST
+    advice = str(refused.value)
+    _, _, run = shlex.split(advice[advice.index("megarl eval") :])
+    assert load_config(*evaluation_of(run, [])).model.path == LATEST
 
 
 def test_another_folder_is_refused_unless_a_built_in_config_has_its_name():

@@ -14,7 +14,8 @@ from megarl.data.tokenizer import load_tokenizer
 from megarl.preflight import check_data
 from megarl.run.epochs import counted_epochs
 from megarl.run.resume import CHANGEABLE, differing
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import accepting, findings_of
 from megarl.types import UserError
 
 TASKS = """
@@ -61,7 +62,7 @@ def test_a_task_takes_what_it_does_not_set_from_the_top_level():
     ("override", "message"),
     [
         ("tasks.sums.data.trian=x", "tasks.sums.data.trian is not a known key, did you mean train"),
-        ("tasks.third.weight=1", "tasks.third.data.train is required"),
+        ("tasks.third={weight: 1}", "tasks.third.data.train is required"),
         ("tasks.sums.data.chat_template=true", "same for all tasks; set data.chat_template"),
         ("tasks.sums.max_response_tokens=2000", "set rollout.max_response_tokens=2000"),
         ("tasks.sums.reward.name=judge", "tasks.sums.reward.name=judge needs a server"),
@@ -104,7 +105,7 @@ def test_a_resume_may_change_in_a_task_what_it_may_at_the_top_level():
         "tasks.tests.weight",
         "tasks.tests.reward.as_messages",
     ]
-    assert "tasks" in changed("tasks.more.weight=0")
+    assert "tasks" in changed("tasks.more={weight: 0}")
 
 
 def test_braces_in_a_template_stay_unless_they_say_row():
@@ -142,7 +143,8 @@ def test_epochs_work_on_ranks_that_do_not_read_the_data():
 @pytest.mark.parametrize("override", ["data.eval=a/test.jsonl", "reward.name=math+0.1*format", "data.eval_limit=2"])
 def test_a_top_level_key_that_no_task_takes_is_named(override):
     config, key = load_config("tasks.yaml", [override, "tasks.sums.reward.name=math"]), override.partition("=")[0]
-    found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
+    with accepting([Harmful.UNUSED_SETTING]):
+        found = [one.message for one in findings_of(lambda: check_data(config, "eval"))]
     said = f"{key}: no task inherits this top-level setting; set it as tasks.NAME.{key}"
     assert found == [said] * (key != "data.eval_limit")
 
@@ -150,7 +152,7 @@ def test_a_top_level_key_that_no_task_takes_is_named(override):
 def test_a_mistyped_name_makes_no_task_without_a_word(capsys):
     with pytest.raises(UserError, match="tasks.smus is not a task, did you mean sums"):
         load_config("tasks.yaml", ["tasks.smus.weight=0"])
-    load_config("tasks.yaml", ["tasks.smus.data.train=a/test.jsonl"])
-    assert "tasks.smus is a new task beside sums, tests" in capsys.readouterr().err
+    with pytest.raises(UserError, match="tasks.third is not a task; to add a task"):
+        load_config("tasks.yaml", ["tasks.third.data.train=a/test.jsonl"])
     assert "sums2" in load_config("tasks.yaml", ["tasks.sums2={weight: 0}"]).tasks
     assert "sums2" not in capsys.readouterr().err
