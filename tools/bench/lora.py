@@ -5,8 +5,7 @@
 A bf16 learner (rank 32, learning rate 1e-4) takes policy-gradient steps on the model's own responses, with advantages
 of alternating sign. After the given steps two engines, which compute in bf16 on any CPU, get its policy and sample in
 turns. transformers scores their tokens in float64, with and without the adapter. The share served is the least-squares
-slope of an engine's change in log-probs on that exact change, with its standard error. The export's share is that of
-the merged bf16 weights in float64 arithmetic.
+slope of an engine's change in log-probs on that exact change, with its standard error.
 """
 
 from __future__ import annotations
@@ -137,9 +136,6 @@ def measure(options: argparse.Namespace, folder: Path, held: ExitStack) -> list[
             base = exact.logprobs({}, pairs)
             change = exact.logprobs(weights, pairs) - base
             row |= slope(served - base, change) | {"change": float(change.abs().mean())}
-            if mode == "merged":
-                rounded = {name: weight.bfloat16().double() for name, weight in weights.items()}
-                row["export_share"] = slope(exact.logprobs(rounded, pairs) - base, change)["share"]
             print(row, file=sys.stderr, flush=True)
             rows.append(row)
     return rows
@@ -158,14 +154,13 @@ def main() -> None:
     engine_options.has_bf16_products = lambda: True  # else engines on some CPUs would compute in float32
     with tempfile.TemporaryDirectory() as folder, ExitStack() as held:
         rows = measure(options, Path(folder), held)
-    table = Table("step", "engine", "exact change", "share served", "export", "sync", "generation")
+    table = Table("step", "engine", "exact change", "share served", "sync", "generation")
     for row in rows:
         table.add_row(
             str(row["step"]),
             row["mode"],
             f"{row['change']:.4f}",
             f"{row['share']:.0%} ± {row['error']:.0%}",
-            f"{row['export_share']:.0%}" if "export_share" in row else "",
             f"{row['sync_mib']:.1f} MiB, {row['sync_seconds']:.2f} s",
             f"{row['generation_seconds']:.1f} s",
         )
