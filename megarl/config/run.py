@@ -55,6 +55,9 @@ class RunConfig(Section):
         "dp_reshardable: each rank writes its own shard, TP sizes are fixed; auto: the first if it fits in RAM",
     )
     evaluate_every: Runtime[int] = Field(0, ge=0, description="steps between evaluations; 0: only before and after")
+    every_epoch: Runtime[list[Literal["checkpoint", "keep", "export", "evaluate"]]] = Field(
+        [], description="do these after each epoch: the run records an epoch's steps in checkpoint_every and so on"
+    )
     track_kl: TrainingOnly[bool] = Field(False, description="measure the KL to model.reference or the initial policy")
     export: Runtime[bool] = Field(True, description="export the final model in Hugging Face format")
     stall_minutes: Runtime[float] = Field(50, gt=0, description="watchdog timeout: dump stack traces and exit")
