@@ -23,6 +23,7 @@ from megarl.models.storage.find_checkpoint import latest_checkpoint
 from megarl.preflight.machine import libraries_of
 from megarl.run.metrics_file import read_metrics
 from megarl.runtime.console import PlainConsole
+from megarl.runtime.files import path
 from megarl.runtime.libraries import check_libraries
 from megarl.runtime.machine import usable_gpus
 from megarl.runtime.phases import VARIABLE
@@ -46,14 +47,14 @@ def main(arguments: list[str], program: str) -> None:
     parser.add_argument("config", help="as for megarl train")
     parser.add_argument("overrides", nargs="*", default=[], metavar="section.key=value")
     parser.add_argument("--steps", type=int, default=3, help="steps between checkpoints; the run has three checkpoints")
-    parser.add_argument("--out", type=Path, default=Path("runs/prove_resume"), help="default: %(default)s")
+    parser.add_argument("--out", type=path, default=Path("runs/prove_resume"), help="default: %(default)s")
     options = parser.parse_intermixed_args(arguments)
     if options.steps < 2:
         raise UserError("--steps must be 2 or more: a run is killed in its second step after a checkpoint")
     if options.out.exists() or options.out.is_symlink():
         raise UserError(f"{options.out} exists; name another folder with --out")
     settings = [*options.overrides, f"run.steps={3 * options.steps}", f"run.checkpoint_every={options.steps}"]
-    settings += ["run.keep_samples=null"]
+    settings += ["run.keep_samples=null", "run.mirror=null"]
     config = load_config(options.config, settings)
     check_libraries(*libraries_of(config, "train"))
     whole, killed = options.out / "whole", options.out / "killed"

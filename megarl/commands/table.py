@@ -44,6 +44,11 @@ def _config(options: argparse.Namespace) -> Config:
 def _on_ranks(options: argparse.Namespace) -> None:
     join_launcher()
     config = _config(options)
+    if config.run.mirror and options.command != "rehearse":
+        from megarl.run.mirror.fetch import fetch_run
+
+        if fetch_run(config, options.resume):
+            config = _config(options)
     load_libraries(options.command, "checking the model and the data", is_run=True)
     with importing():
         from megarl.commands.ranks import run_on_ranks

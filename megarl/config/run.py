@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
@@ -9,6 +10,7 @@ from pydantic import Field, JsonValue, field_validator, model_validator
 from megarl.config.section import Controlled, PathText, Runtime, Section, TrainingOnly
 from megarl.plugins.loader import FUNCTION
 from megarl.runtime.harmful import Harmful
+from megarl.runtime.urls import check_url
 from megarl.types import UserError
 
 AUTO = "auto"
@@ -19,6 +21,9 @@ class RunConfig(Section):
 
     dir: Runtime[PathText] = Field(
         "runs/default", description="run folder: checkpoints, metrics, samples, logs, config"
+    )
+    mirror: Runtime[str | None] = Field(
+        None, description="URL, such as s3://BUCKET/NAME, that gets a copy of the run, and that --resume continues from"
     )
     seed: int = Field(0, ge=0, lt=1 << 32, description="seeds the prompt order and every rollout")
     steps: Controlled[Runtime[int]] = Field(100, ge=1, description="training steps, each on one batch of rollouts")
@@ -84,6 +89,16 @@ class RunConfig(Section):
     callback_arguments: TrainingOnly[dict[str, JsonValue]] = Field(
         {}, description="the callbacks' settings, by parameter"
     )
+
+    @field_validator("mirror")
+    @classmethod
+    def _is_a_url(cls, url: str | None) -> str | None:
+        if url is None:
+            return None
+        check_url(url, "run.mirror")
+        if not re.fullmatch(r"\w+://[^/*[]*/[^/*[][^*[]*", url):
+            raise ValueError("expected a URL, such as s3://BUCKET/NAME or file:///FOLDER")
+        return url.rstrip("/")
 
     @field_validator("profile_steps")
     @classmethod

@@ -10,6 +10,8 @@ from typing import Annotated, Any, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
+from megarl.runtime.urls import NOT_LOCAL, URL, check_url
+
 T = TypeVar("T")
 Changeable = Annotated[T, "changeable"]  # may change when a run is resumed: it doesn't affect gradients
 TrainingOnly = Annotated[T, "training only"]  # may change when an evaluation is resumed: it doesn't affect results
@@ -33,11 +35,20 @@ def marked(section: type[BaseModel], mark: object, prefix: str = "", whole: bool
                 yield from marked(kind, mark, f"{prefix}{name}.", has_mark)
 
 
-def place(text: str) -> str:
-    """Return the path with ~ expanded; refuse an empty one, such as an unset shell variable gives."""
+def data_source(text: str, key: str = "a data source") -> str:
+    """Return a path or a URL with ~ expanded; refuse an empty one, such as an unset shell variable gives."""
     if not text.strip() or "\0" in text:
         raise ValueError("names no file or folder")
+    if URL.match(text):
+        check_url(text, key)
     return expanduser(text)
+
+
+def place(text: str) -> str:
+    """Return a local path with ~ expanded."""
+    if URL.match(text):
+        raise ValueError(NOT_LOCAL)
+    return data_source(text)
 
 
 PathText = Annotated[str, AfterValidator(place)]

@@ -16,6 +16,7 @@ from megarl.preflight.memory import check_gpu_memory, check_state_blocks
 from megarl.preflight.model import check_model, check_reference
 from megarl.preflight.services import check_secrets, check_trackers
 from megarl.run.epochs import counted_epochs
+from megarl.run.mirror.fetch import check_mirror
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
@@ -31,6 +32,8 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_packages(config, command)
     config = counted_epochs(config, command)
     check_run_folder(config, command, resume)
+    if config.run.mirror:
+        check_mirror(config, resume)
     check_precision(config)
     check_machine(config, generates=command != "sft")
     check_trackers(config)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from megarl.config import Config, dump_config, yaml12
 from megarl.config.shipped import CONFIGS, PACKAGE
+from megarl.data.downloads import cache_folder, is_downloaded
 from megarl.run.fingerprints import code_files
 from megarl.runtime.files import write_whole, writing
 from megarl.runtime.outputs import is_own
@@ -84,6 +85,8 @@ def _inputs(config: Config, config_file: str | Path | None) -> Iterator[Path]:
         data = task.data
         sources = [data.train] if isinstance(data.train, str) else [*data.train]
         for source in filter(None, [*sources, data.validation, *(eval_set.source for eval_set in data.eval_sets)]):
+            if is_downloaded(source) and not source.startswith(("http", "hf:")):  # a bucket is private, as this is
+                yield cache_folder()
             for match in [source, *glob.glob(source, recursive=True)]:
                 if os.path.exists(match):
                     yield from [Path(match), *Path(match).rglob("*")]

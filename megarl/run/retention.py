@@ -49,11 +49,11 @@ def is_expired_sample(run: RunConfig, name: str, done: int) -> bool:
 
 
 def most_checkpoints(run: RunConfig) -> int:
-    """Return how many checkpoints a run may have on disk at a time, with the one that is being written."""
+    """Return how many checkpoints a run may have on disk at a time, with those being written and uploaded."""
     written = math.ceil(run.steps / run.checkpoint_every) if run.checkpoint_every else 1
     written = run.steps if run.checkpoint_minutes else written
     spared = bool(run.best_metric) + (run.keep_every and run.steps // run.keep_every)
-    return min(run.keep_checkpoints + 1, written) + spared
+    return min(run.keep_checkpoints + 1 + bool(run.mirror), written) + spared
 
 
 def check_metric(config: Config, command: str, sets: Collection[str]) -> None:

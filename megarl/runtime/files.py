@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import errno
 import fcntl
 import hashlib
@@ -19,8 +20,10 @@ from megarl.runtime.guarded_folders import guard
 from megarl.runtime.holders import this_process
 from megarl.runtime.lease import LEASE, accounts_for_flock, leased, live_holder
 from megarl.runtime.outputs import is_own, publish, scratch, without_scratch
+from megarl.runtime.secrets import redacted
 from megarl.runtime.shared import refresh
 from megarl.runtime.storage import StorageError, error_number, is_transient, with_retries
+from megarl.runtime.urls import NOT_LOCAL, URL
 from megarl.types import UserError
 
 GIT_LFS = b"version https://git-lfs.github.com/spec/"
@@ -52,8 +55,14 @@ class NotWritten(RuntimeError):
     """The output of a run could not be saved; the message says why."""
 
 
+class NotLocal(UserError, argparse.ArgumentTypeError):
+    """A URL where a path is expected, which would become a local folder such as s3:. argparse shows its message."""
+
+
 def path(text: str) -> Path:
     """Return a path given on the command line; ~ is the home folder."""
+    if URL.match(text):
+        raise NotLocal(f"{redacted(text)}: {NOT_LOCAL}")
     return Path(text).expanduser()
 
 
