@@ -22,8 +22,9 @@ from megarl.rewards import Reward, parts_of, reward_named
 from megarl.rewards.messages import Load, Loaded
 from megarl.rewards.process import NoVerdict, Workers
 from megarl.rewards.scoring import Batch, Completion, Limits, Score, Settings, TrainerState, prompt_of
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn_once
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.log import CORRECTED
+from megarl.runtime.terminal import harmful, warn_once
 from megarl.types import Prompt, RewardStatus, UserError
 from megarl.workers.background import Background
 from megarl.workers.process import Node
@@ -360,8 +361,10 @@ class RewardPool:
         except NoVerdict as failure:
             is_shared = name in group.calls and len(group.completions) > 1  # then any response may have caused it
             return self._failed(failure.status, str(failure), failure.may_be_policys and not is_shared)
+        if score.mistake:
+            harmful(Harmful.REWARD_ARGUMENT, f"reward {name} {score.mistake}", "reward.name", topic=("mistake", name))
         if score.warning:
-            warn_once(ADVICE, f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
+            warn_once(CORRECTED, f"reward {name} {score.warning}", "reward.name", topic=("reward", name))
         return self._verdict_from_score(score)
 
     async def _score_group(self, name: str, group: Group) -> dict[int, Score]:

@@ -63,7 +63,8 @@ class Score:
     value: float | None
     error: str = ""
     extra: dict[str, Any] = field(default_factory=dict)  # JSON values that the function has logged
-    warning: str = ""  # for the user, who is told once
+    warning: str = ""  # what megarl has corrected; the user is told once
+    mistake: str = ""  # why the reward has got another value than its author meant
     caused_failure: bool = False  # the response can have caused the error
 
 

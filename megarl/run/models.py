@@ -14,6 +14,7 @@ from megarl.models.storage.hub import COMMIT, is_hub_id, pinned_name, revisions_
 from megarl.models.storage.quantization import how_to_dequantize, is_quantized, quantization_of
 from megarl.run.resume import held_by, recorded_config
 from megarl.runtime.distributed.rank import warn_for_job
+from megarl.runtime.log import ADVICE, CORRECTED
 from megarl.types import UserError
 
 
@@ -85,10 +86,10 @@ def same_commits(model: ModelConfig, before: ModelConfig) -> ModelConfig:
         if pin.partition("@")[0] != repo or COMMIT.fullmatch(revision):
             continue
         if (asked := revisions_of(pin)) and (revision or "main") not in asked:
-            warn_for_job([f"model.{key}={name}, but the results so far are of {repo}@{asked[0]} ({pin})"])
+            warn_for_job(ADVICE, [f"model.{key}={name}, but the results so far are of {repo}@{asked[0]} ({pin})"])
             continue
         if revision and not asked:
-            warn_for_job([f"model.{key}={name} resolves to the commit of the results so far, {pin}"])
+            warn_for_job(CORRECTED, [f"model.{key}={name} resolves to the commit of the results so far, {pin}"])
         same[key] = pin
     return model.model_copy(update=same)
 

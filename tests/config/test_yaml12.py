@@ -112,6 +112,7 @@ def test_a_template_that_a_comment_cuts_short_is_not_used_in_silence(tmp_path, c
 
     with pytest.raises(UserError, match="line 4: YAML reads #### please as a comment.*in single quotes"):
         template("Solve {problem} and put the result after #### please")
-    assert "line 4: YAML reads #1 first as a comment" in template("Solve {problem}, part #1 first")[1]
+    with pytest.raises(UserError, match="line 4: YAML reads #1 first as a comment.*in single quotes"):
+        template("Solve {problem}, part #1 first")
     assert template("'Solve {problem} #### please' ## mine") == ("Solve {problem} #### please", "")
     assert template("Solve {problem}  # mine") == ("Solve {problem}", "")

@@ -182,7 +182,7 @@ def check_engine_options(config: Config, on_gpu: bool, capability: tuple[int, in
                 raise UserError(refusal)
         return
     for name in filter(rollout.vllm.get, WRONG_ON_CPUS):
-        warn(ADVICE, f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
+        warn(CORRECTED, f"rollout.vllm.{name} is ignored: on CPUs, vLLM would sample from another distribution with it")
     if setting := rollout.fp8_setting:
         raise UserError(f"{setting} needs FP8 kernels, but the engines run on CPUs; remove it")
     if rollout.placement == "ray" and serves_expert_adapters(config, on_gpu=True):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megarl.runtime.distributed.outcomes import OUTCOMES, Outcome, record_outcome
-from megarl.runtime.log import ADVICE
+from megarl.runtime.log import Severity
 from megarl.runtime.secrets import redacted
 from megarl.runtime.signals import has_terminal
 from megarl.runtime.terminal import error_lines, printable, warn
@@ -125,12 +125,12 @@ def launched_by_megarl() -> bool:
     return LAST_WORDS in os.environ
 
 
-def warn_for_job(warnings: Iterable[str]) -> None:
+def warn_for_job(severity: Severity, warnings: Iterable[str]) -> None:
     """Print warnings that every process of a job arrives at: in `launch`, or on rank 0 of another launcher."""
     rank = os.environ.get("RANK")
     if not rank or rank == "0" and not launched_by_megarl():
         for warning in warnings:
-            warn(ADVICE, warning)
+            warn(severity, warning)
 
 
 def check_rendezvous(environment: Mapping[str, str]) -> None:
