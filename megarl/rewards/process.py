@@ -18,7 +18,7 @@ from typing import Any
 from megarl.plugins.snapshot import Snapshot
 from megarl.rewards.messages import Awaits, Call, Cancel, Cancelled, Done, Failed, Load, Loaded, Waiting
 from megarl.rewards.scoring import Limits, Score
-from megarl.runtime.log import CORRECTED, alarm
+from megarl.runtime.log import CORRECTED, lasting_alarm
 from megarl.runtime.phases import report_progress
 from megarl.services.waits import note_wait
 from megarl.types import RewardStatus, ServiceDown, UserError
@@ -245,7 +245,7 @@ class Workers:
             if node in self._nodes:
                 self._nodes.remove(node)
                 why = error if isinstance(error, UserError) else f"its worker {error}"
-                self._say(alarm(CORRECTED, f"reward {name} runs without {node.name} ({node.host}): {why}"))
+                self._say(lasting_alarm(CORRECTED, f"reward {name} runs without {node.name} ({node.host}): {why}"))
         elif isinstance(error, UserError):
             self._fail(error)
         elif ":" in name:
