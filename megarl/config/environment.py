@@ -63,7 +63,7 @@ class VerifiersConfig(Section):
         False, description="allow a harness that executes the model's output in the subprocess runtime, unsandboxed"
     )
     allow_host_network: Runtime[bool] = Field(
-        False, description="allow Apptainer, in which the model's commands can reach the job's unauthenticated ports"
+        False, description="allow containers from which the model's commands can reach the job's ports"
     )
     concurrency: Runtime[int] = Field(
         8, ge=1, description="concurrent episodes per worker, each with its own processes"
@@ -74,7 +74,7 @@ class VerifiersConfig(Section):
         description="concurrent episodes with local containers per node; null: one per core and per 4 GiB of memory",
     )
     resource_limits: Changeable[bool] = Field(
-        True, description="apply the CPU and memory limits of local containers, which need cgroups"
+        True, description="apply the CPU, memory and process limits of local containers, which need cgroups"
     )
 
     @field_validator("env")

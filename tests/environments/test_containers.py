@@ -282,6 +282,25 @@ def test_only_the_workers_own_containers_are_removed_from_docker(site, monkeypat
 
 
 @pytest.mark.parametrize(
+    ("interface", "network", "is_refused"), [("lo", {}, False), ("eth0", {}, True), ("eth0", {"allow": []}, False)]
+)
+def test_docker_is_refused_only_if_it_reaches_the_jobs_ports_and_gets_a_limit_on_processes(
+    site, monkeypatch, interface, network, is_refused
+):
+    docker = site.python.with_name("docker")
+    docker.write_text('#!/bin/sh\n[ $1 != run ] || { echo "$@" >$HOME/run; false; }')
+    docker.chmod(0o755)
+    monkeypatch.setenv("PATH", str(docker.parent), prepend=":")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", interface)
+    site.add_task("only")
+    environment = site.environment({"runtime": {"type": "docker", **network}}, allow_host_network=False)
+    config = config_in(site.folder, environment, train="verifiers")
+    with pytest.raises(UserError, match=r"env.agent.runtime.allow=\[]" if is_refused else "check that docker can run"):
+        check_services(config, "train", load_tasks(config, "train"))
+    assert is_refused or "--pids-limit 4096 --detach" in (site.folder / "run").read_text()
+
+
+@pytest.mark.parametrize(
     ("changes", "words"),
     [
         ({"allow_host_network": False}, "commands can reach this job's unauthenticated ports"),

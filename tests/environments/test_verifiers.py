@@ -1,7 +1,9 @@
 """Environments of the verifiers library, in its own interpreter (`make libraries`), with task sets of our own."""
 
 import json
+import os
 import re
+import subprocess
 import sys
 import threading
 from contextlib import contextmanager
@@ -176,6 +178,18 @@ def test_the_policy_gets_the_score_of_its_own_agent(here):
         config = config_of(here, "auction", "verifiers", agent="right", env={"left": left})
         (response,), contexts = play(config, here, lambda _: answer("10"))
     assert response.score == 7 and len(contexts) == 1
+
+
+def test_the_key_of_verifiers_cloud_goes_to_no_other_url_unless_it_is_named(here):
+    program = """
+from megarl.environments.verifiers.loading import load
+for client in ({}, {"base_url": "http://127.0.0.1"}, {"base_url": "http://127.0.0.1", "api_key_var": "PRIME_API_KEY"}):
+    env = {"left": {"model": "m", "client": {"type": "eval", **client}}}
+    print(load({"taskset": "auction", "env": env, "allow_code_execution": False}).config.left.client.api_key_var)
+"""
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    printed = subprocess.check_output([PYTHON, "-c", program], cwd=here, env=variables, text=True)
+    assert printed.split() == ["PRIME_API_KEY", "MEGARL_UNSET_KEY", "PRIME_API_KEY"]
 
 
 def test_a_task_has_its_own_task_set_and_held_out_tasks(here):

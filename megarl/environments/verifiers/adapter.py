@@ -15,7 +15,7 @@ from megarl.environments.chat_endpoint import chat_endpoint
 from megarl.environments.episode import Episode
 from megarl.environments.slots import keep_alive
 from megarl.environments.tools.tool import Offer, ToolUnavailable
-from megarl.environments.verifiers.containers import Containers, trouble_of
+from megarl.environments.verifiers.containers import Containers, check_network, trouble_of
 from megarl.environments.verifiers.loading import (
     KEY,
     NO_KEY,
@@ -50,6 +50,8 @@ class Adapter:
         own = settings["verifiers"]
         self._environment = environment = load(own)
         config = environment.config
+        if not own["allow_host_network"]:
+            check_network(config, settings["has_open_ports"])
         config.timeout = _with_defaults(config.timeout, _HOOK_SECONDS)
         self._agent, self._seconds = _trained_agent(config, own["agent"]), settings["seconds"]
         self._hide = Secrets("", secrets_in(own, KEY)).hide
@@ -83,13 +85,13 @@ class Adapter:
 
         config = self._environment.config
         runtime = getattr(config, self._agent).runtime
-        if not rows or not container_runtimes(runtime):
+        if not rows or not self._containers or not container_runtimes(runtime):
             return
         harness, troubles = load_harness(config.agent_harnesses()[self._agent]), []
         try:
             async with asyncio.timeout(_TRIAL_SECONDS):
                 for task in map(self._task, rows):
-                    if not (trouble := await trouble_of(runtime, harness, task)):
+                    if not (trouble := await trouble_of(self._containers, runtime, harness, task)):
                         return
                     troubles.append(f"{KEY}: the container of {_name(task)} fails: {self._hide(trouble)}")
         except TimeoutError:

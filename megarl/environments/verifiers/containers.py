@@ -12,10 +12,33 @@ from pathlib import Path
 from typing import Any
 
 from megarl.environments.verifiers.leftovers import guarded_folder, remove_instance_logs
-from megarl.environments.verifiers.loading import KEY, error_line
+from megarl.environments.verifiers.loading import KEY, error_line, sections_of
+from megarl.plugins.loader import Unusable
 
 SLOTS = "MEGARL_CONTAINER_SLOTS"  # "NAME COUNT": the run's name for this machine's slots, and their default number
+MAX_PROCESSES = 4096  # and threads, in one container
 _POLL_SECONDS = 0.05
+
+
+def check_network(config: Any, has_open_ports: bool) -> None:
+    """Raise Unusable if a container can reach the job's ports. `has_open_ports`: the job listens beyond loopback."""
+    from verifiers.v1.configs.runtime import NetworkPolicyConfig
+    from verifiers.v1.runtimes.container import ContainerConfig
+
+    for key, runtime in sections_of(config):
+        if not isinstance(runtime, ContainerConfig):
+            continue
+        if not isinstance(runtime, NetworkPolicyConfig):
+            cause, fix = f"{runtime.type} shares the host's network", "use the runtime docker"
+        elif has_open_ports and not runtime.network_restricted:
+            cause = "the containers' network is unrestricted, and the job listens beyond loopback"
+            fix = f"list the hosts that they need, if any, in {key}.allow=[]"
+        else:
+            continue
+        raise Unusable(
+            f"{KEY}: {cause}, so the model's commands can reach this job's unauthenticated ports, and your cluster's; "
+            f"accept that with {KEY}.allow_host_network=true, or {fix}"
+        )
 
 
 class Containers:
@@ -23,11 +46,12 @@ class Containers:
 
     def __init__(self, runtimes: set[str], settings: dict[str, Any], start_seconds: float) -> None:
         from verifiers.v1.errors import SandboxError
-        from verifiers.v1.runtimes import ApptainerRuntime, DockerRuntime
+        from verifiers.v1.runtimes import ApptainerRuntime, DockerRuntime, apptainer, docker
+        from verifiers.v1.runtimes.container import cli
 
         name, default_count = os.environ[SLOTS].split()
         self._addresses = [f"\0{name}-{number}" for number in range(settings["containers"] or int(default_count))]
-        self._queue = asyncio.Lock()
+        self._queue, self.has_limits = asyncio.Lock(), settings["resource_limits"]
         folder = guarded_folder(runtimes)
         tempfile.tempdir = str(folder)  # of Apptainer's working directories
         os.environ["VF_RUN_ID"] = folder.name  # the label of Docker's and Podman's containers
@@ -40,7 +64,7 @@ class Containers:
                 runtime._instance = f"{folder.name}-{runtime._instance[-12:]}"
                 if image.endswith(".sif") and "://" not in image and not Path(image).expanduser().is_file():
                     raise SandboxError(f"there is no image {image}")  # verifiers would ask Docker Hub for it
-            if not settings["resource_limits"]:
+            if not self.has_limits:
                 runtime.config = runtime.config.model_copy(update={"cpu": None, "memory": None})
             try:
                 async with asyncio.timeout(start_seconds):  # verifiers' own limits begin after this
@@ -48,12 +72,22 @@ class Containers:
             except TimeoutError:
                 raise SandboxError(f"{image} didn't start within timeout.setup, {start_seconds:g} s") from None
 
+        async def cli_with_limit(*command: str, **options: Any) -> Any:
+            is_instance = command[1:3] == ("instance", "start")
+            is_container = command[1] == "run" and "--detach" in command
+            # Docker's daemon has the cgroups that a user may lack.
+            if (is_instance or is_container) and (self.has_limits or command[0] == "docker"):
+                place = 3 if is_instance else command.index("--detach")
+                command = (*command[:place], "--pids-limit", str(MAX_PROCESSES), *command[place:])
+            return await cli(*command, **options)
+
         def cleanup(runtime: Any) -> None:
             stop_instance(runtime)
             remove_instance_logs(runtime._instance)
 
         ApptainerRuntime.start = DockerRuntime.start = start
         ApptainerRuntime.cleanup = cleanup
+        apptainer.cli = docker.cli = cli_with_limit
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
@@ -73,7 +107,7 @@ class Containers:
         return False
 
 
-async def trouble_of(config: Any, harness: Any, task: Any) -> str | None:
+async def trouble_of(containers: Containers, config: Any, harness: Any, task: Any) -> str | None:
     """Start a task's container, and install the harness in it. Return what has gone wrong, with a fix."""
     from verifiers.v1.runtimes import provision_runtime
     from verifiers.v1.utils.compile import resolve_runtime_config
@@ -95,10 +129,14 @@ async def trouble_of(config: Any, harness: Any, task: Any) -> str | None:
         return None
     if not await failure(config):
         return f"the harness can't be installed ({cause}); give the image internet access, or uv and the wheels"
-    unlimited = config.model_copy(update={"cpu": None, "memory": None})
-    if unlimited != config and not await failure(unlimited):
+    has_limits, containers.has_limits = containers.has_limits, False
+    try:
+        works_without_limits = has_limits and not await failure(config)
+    finally:
+        containers.has_limits = has_limits
+    if works_without_limits:
         return (
-            f"its CPU and memory limits need cgroups v2, delegated to your user ({cause}); to run without limits, set "
+            f"its resource limits need cgroups v2, delegated to your user ({cause}); to run without limits, set "
             f"{KEY}.resource_limits=false"
         )
     return f"{cause}; check that {config.type} can run {config.image} as your user"

@@ -11,10 +11,12 @@ import os
 import shutil
 import sys
 import uuid
+from collections.abc import Iterator
 from copy import deepcopy
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from megarl.plugins.loader import Unusable, first_line
 from megarl.runtime.secrets import with_variables, without_secrets
@@ -32,12 +34,7 @@ def load(settings: dict[str, Any]) -> Any:
     try:
         config = _config(settings)
         _check_harnesses(config, settings["allow_code_execution"])
-        if "apptainer" in container_runtimes(config) and not settings["allow_host_network"]:
-            raise Unusable(
-                f"{KEY}: Apptainer shares the host's network, so the model's commands can reach this job's "
-                f"unauthenticated ports, and your cluster's; accept that with {KEY}.allow_host_network=true, or use "
-                "the runtime docker"
-            )
+        _withhold_cloud_key(config)
         environment = load_environment(config)
         _check_tool_servers(environment, settings["env"])
     except Unusable:
@@ -69,6 +66,26 @@ def container_runtimes(config: Any) -> set[str]:
     """Return the local container runtimes of a config's agents, verifier and tool servers."""
     text = config.model_dump_json()
     return {name for name in ("apptainer", "docker", "podman") if f'"type":"{name}"' in text}
+
+
+def sections_of(config: Any, key: str = f"{KEY}.env") -> Iterator[tuple[str, Any]]:
+    """Yield the key and the value of one of verifiers' configs, and of all configs within it."""
+    if hasattr(config, "model_fields_set"):
+        yield key, config
+        config = dict(config)
+    if isinstance(config, dict | list):
+        for name, inner in config.items() if isinstance(config, dict) else enumerate(config):
+            yield from sections_of(inner, f"{key}.{name}")
+
+
+def _withhold_cloud_key(config: Any) -> None:
+    """verifiers sends PRIME_API_KEY to any URL of a client that names no other variable."""
+    from verifiers.v1.configs.client import PRIME_INFERENCE_HOST, BaseClientConfig
+
+    for _, client in sections_of(config):
+        is_default = isinstance(client, BaseClientConfig) and "api_key_var" not in client.model_fields_set
+        if is_default and not f".{urlsplit(client.base_url).hostname}".endswith(f".{PRIME_INFERENCE_HOST}"):
+            client.api_key_var = "MEGARL_UNSET_KEY"
 
 
 def has_harbor_tasks(taskset: str) -> bool:

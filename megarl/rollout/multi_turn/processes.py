@@ -28,6 +28,7 @@ from megarl.environments.tools.tool import Offer
 from megarl.environments.verifiers.containers import SLOTS
 from megarl.plugins.snapshot import Snapshot
 from megarl.runtime.cgroups import cores, memory_limit
+from megarl.runtime.distributed.rendezvous import listens_beyond_loopback
 from megarl.runtime.phases import report_progress
 from megarl.sample_endings import Ending
 from megarl.services.errors import Refused
@@ -203,6 +204,7 @@ async def _start(
             spec = replace(spec, node_variables=partial(_container_slots, _RUN_NAME))
         worker = await node.spawn(replace(spec, python=None if name in ENVIRONMENTS else environment.python).on(node))
         settings = environment.model_dump() | {"name": ENVIRONMENTS.get(name, name), "trial_rows": trial_rows}
+        settings["has_open_ports"] = config.rollout.placement == "ray" or listens_beyond_loopback()
         offer = await load_code(worker, files, settings)
     except WorkerDied as lost:
         raise lost.prefixed("the environment's process ended at its start: it") from None

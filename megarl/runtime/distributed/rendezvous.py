@@ -11,7 +11,14 @@ from datetime import timedelta
 import psutil
 import torch.distributed as dist
 
-from megarl.runtime.distributed.rank import START_SECONDS, RanksMissing, has_torchrun, torchrun_store
+from megarl.runtime.distributed.outcomes import OUTCOMES
+from megarl.runtime.distributed.rank import (
+    START_SECONDS,
+    RanksMissing,
+    has_torchrun,
+    launched_by_megarl,
+    torchrun_store,
+)
 from megarl.types import UserError
 
 LOOPBACK = "127.0.0.1"  # this machine may be unable to resolve its own name
@@ -31,6 +38,13 @@ def loopback_interfaces() -> dict[str, str]:
     """Return the environment variables that keep the sockets of gloo and NCCL on loopback."""
     has_loopback = "lo" in (name for _, name in socket.if_nameindex())
     return dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo") if has_loopback else {}
+
+
+def listens_beyond_loopback() -> bool:
+    """Return whether the ranks' ports, or those of a torchrun that isn't megarl's, are open to other hosts."""
+    is_ours = launched_by_megarl() or OUTCOMES in os.environ
+    names_interface = any(os.environ.get(name, "lo") != "lo" for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"))
+    return not on_one_node() or names_interface or ("TORCHELASTIC_RUN_ID" in os.environ and not is_ours)
 
 
 def reach_ray_engines() -> None:
