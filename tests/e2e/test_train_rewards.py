@@ -31,7 +31,7 @@ def test_a_run_learns_from_programs_and_records_what_its_function_logs(qwen2, tm
         "schedule": {"prompts_per_step": 4, "samples_per_prompt": 8},
         "learner": {"world_size": 1},
         "rollout": {"max_response_tokens": 2},
-        "reward": {"name": "code + 0.1 * mine:logged", "grade_truncated": True},
+        "reward": {"name": "code + 0.1 * mine:logged", "grade_truncated": True, "code": {"check_rows": 0}},
     }
     command = [
         sys.executable,
