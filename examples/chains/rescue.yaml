@@ -4,6 +4,7 @@ run:
   evaluate_every: 48
   checkpoint_every: 8
   export: false
+  accept: [no_updates]  # without the hook, few groups have a right response
 model:
   path: examples/chains/base_model
   precision: fp32

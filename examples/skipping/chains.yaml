@@ -1,5 +1,5 @@
 # GRPO on examples/chains, as planned in plan.md. study.py sets the data, the steps, the seed and the skipping.
-run: {checkpoint_every: 32, keep_checkpoints: 1, export_every: 8, export: false}
+run: {checkpoint_every: 32, keep_checkpoints: 1, export_every: 8, export: false, accept: [no_updates]}
 model: {path: examples/chains/base_model, precision: fp32}
 data: {train: runs/skipping/half_unsolvable.jsonl, max_prompt_tokens: 12}
 recipe: grpo

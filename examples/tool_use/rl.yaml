@@ -1,5 +1,5 @@
 # GRPO from the warm start. run.py runs it for each seed, with the tool and without.
-run: {dir: runs/tool_use/tool_0, steps: 30, evaluate_every: 0, checkpoint_every: 0, export: false}
+run: {dir: runs/tool_use/tool_0, steps: 30, evaluate_every: 0, checkpoint_every: 0, export: false, accept: [no_updates]}
 model: {path: runs/tool_use/sft/hf, precision: fp32}
 data:
   train: runs/tool_use/train.jsonl

@@ -149,8 +149,11 @@ class RewardConfig(Section):
         decides if the threshold is on the sum's scale, as in `math + 0.2 * format` with correct_at=1.2.
         """
         weights = terms(self.name)
-        if self.correct_term or self.correct_at is None or len(weights) == 1:
+        if self.correct_term or self.correct_at is None:
             return self.correct_term
+        if len(weights) == 1:
+            ((term, weight),) = weights.items()
+            return term if 0 < weight < 1 == self.correct_at and not gives_scores(term) else None
         ranks = {term: (weight, term in REGISTRY and term != "format") for term, weight in weights.items()}
         largest, second, *_ = sorted(ranks, key=ranks.__getitem__, reverse=True)
         if ranks[largest] == ranks[second] or weights[largest] <= 0:

@@ -20,7 +20,7 @@ from megarl.types import Image
 
 BYTES = 32_000_000  # of sample files, half of it for held-out samples; the page has them compressed
 FIELDS = ("sample", "status", "reward", "finish_reason", "tokens", "weight_versions", "extracted", "response")
-OPTIONAL = ("reason", "by_token", "parts", "turns", "extra", "metrics", "unread", "ending")
+OPTIONAL = ("reason", "by_token", "parts", "turns", "extra", "metrics", "unread", "ending", "penalised")
 NEEDED = {"prompt_id", "prompt", "answer", *FIELDS}
 EVALUATIONS, PROMPTS = (
     12,

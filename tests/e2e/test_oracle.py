@@ -15,6 +15,8 @@ import yaml
 from documented_metrics import undocumented, unwritten
 from filelock import FileLock
 from oracle import replay
+from oracle.failures import check_failures
+from oracle.report import Inconsistent
 from safetensors.torch import load_file, save_file
 from small_runs import rows_of
 from tiny_models import make_model
@@ -63,6 +65,14 @@ async def play_with_rewards(episode):
     return await play(episode)
 
 
+def crashing(response, answer):
+    return 6 / (zlib.crc32(response.encode()) % 4) - 4
+
+
+async def play_or_crash(episode):
+    return crashing(await episode.generate(max_tokens=3), None)
+
+
 async def play(episode):
     first = await episode.generate(max_tokens=3)
     episode.say("1+1=")
@@ -98,6 +108,11 @@ QUICK = {
     "top_k": ("qwen2", f"{MASKED} rollout.top_k=20 learner.tensor_model_parallel_size=2 recipe.entropy_coef=0.01"),
 }
 FULL = {
+    "crashes": (None, "environment.name=own:play_or_crash reward.name=math reward.grade_truncated=false"),
+    "failing reward": (
+        None,
+        "recipe=reinforce reward.name=own:crashing schedule.samples_per_prompt=2 schedule.prompts_per_step=16",
+    ),
     "rewarded": (
         None,
         "recipe=ppo environment.name=own:play_with_rewards environment.turn_rewards=true data.eval=arithmetic "
@@ -239,6 +254,21 @@ def test_the_oracle_accepts_a_right_run(run_of, name):
     scores = "validation/loss" if name == "sft" else "engine"
     weights = "the policy's first moment" if name.startswith("bf16") else "hf"
     assert all(report.compared[kind] > 0 for kind in (scores, "optim/grad_norm", weights))
+
+
+@pytest.mark.processes
+@pytest.mark.full
+def test_the_oracle_derives_which_failures_are_scored_and_how(run_of):
+    rows = rows_of((run := run_of("failing_reward")) / "samples/step_000001.jsonl")
+    every_row = [row for file in run.glob("samples/step_*") for row in rows_of(file) if row["status"] == "error"]
+    assert {(row.get("penalised"), row["reward"]) for row in every_row} >= {(True, -2), (True, -1), (None, 0)}
+    assert any(row["reward/penalised"] for row in rows_of(run_of("crashes") / "metrics.jsonl"))
+    groups = [rows[i : i + 2] for i in range(0, len(rows), 2)]
+    check_failures(groups, {})
+    penalised = next(row for row in rows if row.get("penalised"))
+    for planted in ({"reward": 0.0}, {"penalised": False}):
+        with pytest.raises(Inconsistent, match="caused a failure"):
+            check_failures([[row | planted if row is penalised else row for row in group] for group in groups], {})
 
 
 @pytest.mark.processes

@@ -35,7 +35,7 @@ def seconds_to_begin(config: Path, run: Path) -> float:
 
 
 def test_a_run_ends_as_if_it_had_been_left_alone_whatever_of_it_is_killed(qwen2, tmp_path):
-    settings = {"steps": 100_000, "checkpoint_every": 1, "export": False}
+    settings = {"steps": 100_000, "checkpoint_every": 1, "export": False, "accept": ["no_updates"]}
     config = write_config(tmp_path, qwen2, 0, run=settings, rollout={"engines": 1, "max_response_tokens": 24})
     run, whole, chosen = tmp_path / "killed", tmp_path / "whole", random.Random(KILLS)
     longest, kills = 1.5 * seconds_to_begin(config, run), 1

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.full]
 ROOT = Path(__file__).parents[2]
 MEGARL = [sys.executable, "-P", "-m", "megarl"]
 CONFIG = """\
-run: {dir: my run, steps: 1000, checkpoint_every: 0, callbacks: ["pause:at_step_3"]}
+run: {dir: my run, steps: 1000, checkpoint_every: 0, callbacks: ["pause:at_step_3"], accept: [no_updates]}
 model: {path: built-in}
 data: {train: rows.jsonl, eval: rows.jsonl, eval_limit: 2, max_prompt_tokens: 16}
 recipe: grpo

@@ -264,9 +264,16 @@ def test_an_agents_timeout_is_scored_unless_it_waits_for_the_network_or_a_lock(s
         assert [*map(outcome, responses.values())] == [("timeout", score) for score in expected.values()]
 
 
-def test_without_a_score_a_failure_is_masked_and_names_the_key_that_would_score_it():
-    responses = played({"factory": "kit:Closing", "seconds": 1}, "runaway", "drop", "outage")
+def test_by_default_a_failure_is_marked_for_its_penalty_unless_it_is_an_outage_or_precedes_the_first_turn():
+    responses = played({"factory": "kit:Closing", "seconds": 1}, "runaway", "drop", "outage", "reset fails")
     assert all(response.failure for response in responses.values())
+    assert [response.episode.get("caused_failure") for response in responses.values()] == [True, True, None, None]
+
+
+def test_without_a_score_a_failure_is_masked_and_names_the_key_that_would_score_it():
+    environment = {"factory": "kit:Closing", "seconds": 1, "error_score": None, "timeout_score": None}
+    responses = played(environment, "runaway", "drop", "outage")
+    assert all(response.failure and "caused_failure" not in response.episode for response in responses.values())
     keys = [response.episode.get("unset_key") for response in responses.values()]
     assert keys == ["environment.timeout_score", "environment.error_score", None]
 

@@ -28,6 +28,10 @@ def abstaining(completions, **columns):
     return [[None, 0.0, 1.0, 0.0, 1.0][hashed(str(text), 5)] for text in completions]
 
 
+def crashing(response, answer):
+    return 6 / (hashed(response, 4) or response.strip() == answer) - 4  # the answer itself is tried before the run
+
+
 async def _turns(episode):
     first = await episode.generate(max_tokens=3)
     if hashed(first, 3):

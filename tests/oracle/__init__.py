@@ -5,7 +5,7 @@
 
 The replay uses transformers in float64, torch's AdamW and the algorithms' definitions. Nothing here imports megarl. It
 takes the run's word for the sampled tokens, an environment's tokens, the rewards and the prompts of each step, but
-checks that every task and source has its share of them.
+checks that every task and source has its share of them, and the score of each failure that a response has caused.
 
 What a run must set and keep:
 

@@ -95,7 +95,7 @@ def doubles(values) -> torch.Tensor:
 
 def about(drawn: list[Drawn]) -> dict:
     """The records don't name a reward's only term, so here it is "only"."""
-    scored = [s.record["status"] not in ("truncated", "no_answer") for s in drawn]
+    scored = [s.record["status"] in ("correct", "wrong", "scored") for s in drawn]
     parts = [s.record.get("parts", {"only": s.reward} if has else {}) for s, has in zip(drawn, scored, strict=True)]
     return {
         "correct": torch.tensor([s.correct for s in drawn]),

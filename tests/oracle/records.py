@@ -16,13 +16,13 @@ import yaml
 
 from oracle.demonstrations import Demonstrations, as_sft
 from oracle.drawn import IMAGE, Drawn
+from oracle.failures import NO_VERDICT, check_failures
 from oracle.prompts import Prompts, stable_hash
 from oracle.report import Inconsistent, Unreplayable
 
 BUILT_IN = Path(__file__).parents[2] / "megarl/data/base_model"
 HEAD = struct.Struct("<QQ")  # of a journal's record: the size of its content, and a hash
 LOWEST_TEMPERATURE = 0.01
-NO_VERDICT = ("timeout", "error", "abstained")
 
 
 class Run:
@@ -68,7 +68,9 @@ class Run:
             raise Inconsistent("it has no metrics")
         if self.demonstrations:
             return [[one] for one in self.demonstrations.at_step(step)]
-        return [[self.drawn(step, row) for row in rows] for rows in self.groups(step)]
+        groups = self.groups(step)
+        check_failures(groups, self.added(step))
+        return [[self.drawn(step, row) for row in rows] for rows in groups]
 
     def added(self, step: int) -> dict[str, list[dict]]:
         """Prompt -> the rows of the samples that a hook has added."""
@@ -120,7 +122,7 @@ class Run:
             versions=versions,
             reward=row["reward"],
             correct=row["status"] == "correct",
-            valid=row["status"] not in NO_VERDICT,
+            valid=row["status"] not in NO_VERDICT or bool(row.get("penalised")),
             truncated=row["finish_reason"] == "length",
             routes=response.get("routes"),
             support=supports_of(response) if getattr(self.config.rollout, "sampling_mask", False) else None,

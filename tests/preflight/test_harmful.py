@@ -32,6 +32,12 @@ data: {train: train.jsonl, max_prompt_tokens: 32}
 schedule: {prompts_per_step: 4, samples_per_prompt: 2}
 rollout: {max_response_tokens: 8}
 """
+EXPIRING = """
+def score(completions, trainer_state, **columns):
+    if trainer_state.global_step >= 1:
+        raise PermissionError("the key has expired")
+    return [len(text) % 2 for text in completions]
+"""
 
 
 def jsonl(rows):
@@ -202,6 +208,21 @@ CASES: dict[str, Case] = {
         fix=["recipe.group_hook=mistakes:scored"],
     ),
     # during a run
+    "reward that expires": Case(
+        Harmful.NO_VERDICTS,
+        "no response of the last 3 steps got a verdict, mostly because of: PermissionError",
+        ["run.steps=5", "reward.name=expiring:score", "reward.grade_truncated=true"],
+        files={"expiring.py": EXPIRING},
+        fixed_files={"expiring.py": EXPIRING.replace(">= 1", ">= 99")},
+        during_run=True,
+    ),
+    "nothing to learn": Case(
+        Harmful.NO_UPDATES,
+        "the last 10 steps made no update",
+        ["run.steps=11", "rollout.max_response_tokens=2"],
+        fix=["rollout.max_response_tokens=24", "schedule.samples_per_prompt=8", "data.train=arithmetic"],
+        during_run=True,
+    ),
     "reward that a score replaces": Case(
         Harmful.IGNORED_REWARD,
         "reward.name=mistakes:brief is ignored",

@@ -21,6 +21,7 @@ def write_config(folder: Path, model: Path, steps: int, **sections: dict[str, An
         "run": {"steps": steps, "export": False},
         "model": {"path": str(model), "precision": "fp32"},
         "data": {"train": "arithmetic", "eval": "arithmetic", "eval_limit": 8, "max_prompt_tokens": 16},
+        "recipe": "raft_pp",
         "schedule": {"prompts_per_step": 6, "samples_per_prompt": 4},
         "optim": {"lr": 1e-3},
         "rollout": {"engines": 2, "max_response_tokens": 24},

@@ -131,11 +131,12 @@ def test_a_higher_score_has_a_higher_advantage_whatever_its_sign(name):
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ("reward.name=own:right+own:tidy", "warning: .* reward.correct_term=own:right"),
+        ("reward.name=own:right+own:tidy", "error: .* reward.correct_term=own:right"),
         ("reward.name=own:right+own:tidy reward.correct_term=sum", None),
         ("reward.name=own:right+own:tidy reward.correct_term=own:right", None),
-        ("reward.name=0.5*math recipe=grpo", "warning: .* nothing would be correct"),
-        ("reward.name=0.5*math", "error: .* reward.correct_term=math"),
+        ("reward.name=0.5*math", None),
+        ("reward.name=0.4*math+0.4*countdown recipe=grpo", "error: .* nothing would be correct"),
+        ("reward.name=math+0.2*format reward.correct_at=2 recipe=grpo", "warning: .* nothing would be correct"),
         ("reward.name=math-0.1*format", None),
         ("reward.name=2*math-0.1*format", None),
         ("reward.name=own:right reward.correct_at=null", "error: .* recipe.group_filter=zero_variance"),

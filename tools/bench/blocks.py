@@ -59,7 +59,7 @@ class Megarl:
 
     def __init__(self, folder: Path, config: str, overrides: list[str], warmup: int = 3, root: Path = ROOT) -> None:
         self.metrics = folder / "metrics.jsonl"
-        arguments = ["train", config, f"run.dir={folder}", "run.steps=1000000", *overrides]
+        arguments = ["train", config, f"run.dir={folder}", "run.steps=1000000", "run.accept=[no_updates]", *overrides]
         command = [sys.executable, "-m", "megarl.cli", *arguments]
         path = os.pathsep.join(filter(None, (str(root), os.environ.get("PYTHONPATH"))))
         self.process = subprocess.Popen(

@@ -148,7 +148,7 @@ def some_text(seed: int, words: int) -> str:
 
 def config_of(folder: Path, overrides: list[str]) -> Config:
     values = {
-        "run": {"dir": str(folder / "run"), "checkpoint_every": 0, "export": False},
+        "run": {"dir": str(folder / "run"), "checkpoint_every": 0, "export": False, "accept": ["no_updates"]},
         "model": {"path": str(folder)},
         "data": {"train": str(folder / "problems.jsonl"), "max_prompt_tokens": 1024},
         "recipe": "grpo",

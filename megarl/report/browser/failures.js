@@ -19,7 +19,7 @@ function showFailures() {
   const kinds = [...Map.groupBy(rows.filter((row) => row.failure), (row) => row.failure)];
   kinds.sort(([, first], [, second]) => second.length - first.length);
   const line = ([failure, members]) => {
-    const masked = members.filter((row) => ["timeout", "error", "abstained"].includes(row.status)).length;
+    const masked = members.filter((row) => ["timeout", "error", "abstained"].includes(row.status) && !row.penalised).length;
     const example = detailOf(members[0]) ?? "";
     const onclick = () => { filter([["failure", failure]]); $("samples").scrollIntoView({ behavior: "smooth" }); };
     return make("tr", {},
