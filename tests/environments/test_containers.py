@@ -157,6 +157,7 @@ def test_a_timeout_is_scored_by_the_tests_unless_it_is_not_the_policys(site, mon
     assert (hanging.score, hanging.episode["ending"], hanging.failure) == (1, "timeout", None)
     assert waiting.score is None and "mostly waiting for the engines" in waiting.failure
     assert tested.score is None and "the stage scoring" in tested.failure
+    assert tested.episode["caused_failure"] and "caused_failure" not in waiting.episode
     assert len(reports) > 5, "the watchdog would stop a run that waits for one long command"
     site.assert_clean()
 
