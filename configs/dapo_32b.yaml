@@ -12,6 +12,7 @@ model:
 data:
   train: open-r1/DAPO-Math-17k-Processed
   eval: [aime24]
+  decontaminate: false # the authors' data, whole; any overlap is reported beside the score
   chat_template: true
   prompt_template: "Solve the following math problem step by step. The last line of your response should be of the form \
     Answer: $Answer (without quotes) where $Answer is the answer to the problem.\n\n{problem}\n\n\

@@ -12,6 +12,7 @@ model:
 data:
   train: lkevinzc/math-12k
   eval: [math500, minerva, olympiadbench, aime24]
+  decontaminate: false # the authors' data, whole; any overlap is reported beside the score
   chat_template: true
   system_prompt: "Please reason step by step, and put your final answer within \\boxed{}."
   max_prompt_tokens: 1024

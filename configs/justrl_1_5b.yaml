@@ -13,6 +13,7 @@ data:
   train: open-r1/DAPO-Math-17k-Processed
   prompt_key: source_prompt # with DAPO's instructions, as in the authors' data
   eval: [aime24, aime25] # the authors add AMC23, most of which is in the training data
+  decontaminate: false # the authors' data, whole; any overlap is reported beside the score
   chat_template: true
   prompt_template: "{problem}\n\nPlease reason step by step, and put your final answer within \\boxed{}."
   max_prompt_tokens: 1024

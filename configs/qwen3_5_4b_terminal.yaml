@@ -1,8 +1,8 @@
-# A terminal agent: Qwen3.5-4B on Terminal-Bench 2.0's tasks in Docker, asynchronously, on 8 GPUs of 80 GB. The settings
+# A terminal agent: Qwen3.5-4B on your tasks in Docker, asynchronously, on 8 GPUs of 80 GB. The settings
 # follow hamishivi/tmax at 1cce58a2, training/open-instruct/scripts/tmax/RL/qwen35_4b.sh. It first needs
 #   python3.12 -m venv vf && vf/bin/pip install 'verifiers[harbor]==0.4.*'
-#   megarl train qwen3_5_4b_terminal
-# A model that has trained on these tasks can't be scored on that benchmark: set `dataset` to your own.
+#   megarl train qwen3_5_4b_terminal environment.verifiers.env.taskset.dataset=./my_tasks
+# It is evaluated on Terminal-Bench 2.0, so don't train on that benchmark's tasks.
 run:
   dir: runs/qwen3_5_4b_terminal
   steps: 100
@@ -16,15 +16,15 @@ environment:
   verifiers:
     taskset: harbor
     env:
-      taskset: {dataset: terminal-bench@2.0}
+      taskset: {dataset: ./tasks} # a folder of at least 8 tasks in Harbor's format, or a data set of its hub
       agent:
         runtime: {type: docker}
         harness: {id: bash, edit: false}
         max_turns: 64
         timeout: {rollout: 1800} # a command that hangs holds its episode for this long
 data:
-  train: verifiers(start=16)
-  eval: verifiers(stop=16)
+  train: verifiers
+  eval: verifiers(dataset='terminal-bench@2.0')
   chat_template: true
   max_prompt_tokens: 4096 # with the harness's system prompt and tool
 recipe:

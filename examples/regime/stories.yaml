@@ -34,6 +34,7 @@ model:
 data:
   train: data/stories/train_hard_50.jsonl
   eval: data/stories/test.jsonl
+  chat_template: false # plain text, although the model is an instruct model
   prompt_template: "Question: {problem}\nEquation:"
   max_prompt_tokens: 60
 reward:

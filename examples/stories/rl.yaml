@@ -11,6 +11,7 @@ model:
 data:
   train: data/stories/train.jsonl
   eval: {test: data/stories/test.jsonl, unseen: data/stories/unseen.jsonl}
+  chat_template: false # plain text, although the model is an instruct model
   prompt_template: "Question: {problem}\nEquation:"
   max_prompt_tokens: 60
 recipe: grpo

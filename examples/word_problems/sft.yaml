@@ -8,6 +8,7 @@ model:
   precision: fp32
 data:
   train: data/asdiv.jsonl
+  chat_template: false # plain text, although the model is an instruct model
   prompt_template: "{problem}\nAnswer:"
   max_prompt_tokens: 160
 schedule:

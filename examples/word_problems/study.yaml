@@ -14,6 +14,7 @@ model:
 data:
   train: data/mixed.jsonl
   eval: {mawps: data/mawps.eval.jsonl, svamp: data/svamp.eval.jsonl}
+  chat_template: false # plain text, although the model is an instruct model
   prompt_template: "{problem}\nAnswer:"
   max_prompt_tokens: 160
 schedule:

@@ -117,7 +117,7 @@ def _tasks(config: Sections) -> Iterator[str]:
 
 
 def _of_task(config: Sections) -> Iterator[str]:
-    if config.data.chat_template_kwargs and not config.data.chat_template:
+    if config.data.chat_template_kwargs and config.data.chat_template is False:
         yield "data.chat_template_kwargs are for the chat template; set data.chat_template=true"
     if config.rollout.stop and config.environment.has_episodes:
         yield "rollout.stop is for single-turn responses; remove it, and have the environment pass stop in each turn"
@@ -288,7 +288,7 @@ def _images(config: Sections) -> Iterator[str]:
         for key in filter(vars(config.data).get, ("image_key", "image_processor")):
             yield f"data.{key} has no effect without images; set data.images=true, or remove it"
         return
-    if not config.data.chat_template:
+    if config.data.chat_template is False:
         yield "data.images=true needs the chat template, which places the images; set data.chat_template=true"
     if any(task.teacher for task in config.of_tasks.values()):
         yield "data.images=true: a served teacher wouldn't see the images; remove teacher"

@@ -20,7 +20,7 @@ class DataConfig(Section):
     train: TrainingOnly[str | list[str] | dict[str, float]] = Field(
         description="a JSONL, JSON, CSV, TSV, Parquet or Arrow file | a folder or pattern (data/*.jsonl) | a hub data"
         " set, optionally NAME@REVISION | gsm8k | math | numina | arithmetic | a list of these, concatenated"
-        " | {SOURCE: its share of every step}"
+        " | {SOURCE: its share of the prompts}"
     )
     train_split: TrainingOnly[str] = Field("train", description="split of a hub data set or folder to train on")
     train_limit: TrainingOnly[int | None] = Field(None, ge=1, description="use the first N problems of each source")
@@ -30,6 +30,11 @@ class DataConfig(Section):
         description="held-out problems; null: none | same forms as train | a known set (math500, minerva,"
         " olympiadbench, gsm8k, aime24, aime25, amc23) | NAME=SOURCE: the set NAME, from this file or hub data set"
         " | several: a list of these, or {NAME: SOURCE}",
+    )
+    decontaminate: TrainingOnly[bool] = Field(
+        True,
+        description="leave copies of evaluation problems out of training; false: keep them, and report their number "
+        "beside the score",
     )
     eval_split: str = Field("test", description="split of a hub data set or folder to evaluate on")
     eval_limit: int | None = Field(None, ge=1, description="use the first N problems of each set")
@@ -75,7 +80,11 @@ class DataConfig(Section):
         description="text of the system message, for rows without their own; without a chat template it precedes the "
         "problem",
     )
-    chat_template: bool = Field(False, description="wrap the prompt in the tokenizer's chat template")
+    chat_template: bool | None = Field(
+        None,
+        description="wrap the prompt in the tokenizer's chat template; null: for messages, tools, images and instruct "
+        "models, unless the text already has the template's markers",
+    )
     chat_template_kwargs: dict[str, bool | int | float | str] = Field(
         {}, description="values of the chat template's variables, e.g. {enable_thinking: false}"
     )
@@ -87,7 +96,7 @@ class DataConfig(Section):
     assistant_turns: Literal["last", "all"] = Field(
         "last", description="sft: which assistant messages of a conversation are trained on"
     )
-    max_prompt_tokens: int = Field(1024, ge=1, description="longer prompts are dropped and counted")
+    max_prompt_tokens: int = Field(1024, ge=1, description="longer training prompts are dropped and counted")
     images: bool = Field(False, description="rows and tools may have images; loads the model's vision encoder, frozen")
     image_key: str | None = Field(None, description="column of a row's image or images; null: `images` or `image`")
     image_processor: dict[str, Any] = Field(
@@ -105,7 +114,7 @@ class DataConfig(Section):
 
     @property
     def train_shares(self) -> dict[str, float]:
-        """The sources of training problems, each with its share of every step."""
+        """The sources of training problems, each with its share of the prompts."""
         if isinstance(self.train, list):
             return {" + ".join(self.train): 1.0}
         return self.train if isinstance(self.train, dict) else {self.train: 1.0}
@@ -126,7 +135,7 @@ class DataConfig(Section):
             return [*map(place, value)]
         shares = value.values() if isinstance(value, dict) else ()
         if not shares or not all(isinstance(x, int | float) and not isinstance(x, bool) and x > 0 for x in shares):
-            raise ValueError("expected a data set, a list of them, or {source: its share of a step, a number above 0}")
+            raise ValueError("expected a data set, a list of them, or {source: its share, a number above 0}")
         return {place(str(source)): float(share) for source, share in value.items()}
 
     @field_validator("validation")

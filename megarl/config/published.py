@@ -13,6 +13,7 @@ from typing import Any
 _PAPER: dict[str, dict[str, Any]] = {
     "data": {
         "max_prompt_tokens": 1024,
+        "decontaminate": False,
         "chat_template": True,
         "system_prompt": "Please reason step by step, and put your final answer within \\boxed{}.",
         "prompt_template": ("{problem} Let's think step by step and output the final answer within \\boxed{}."),

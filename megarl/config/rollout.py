@@ -208,6 +208,12 @@ class EvalConfig(Section):
     )
     top_p: float = Field(1.0, gt=0, le=1, description="nucleus sampling; 1: off")
     top_k: int = Field(0, ge=0, description="sample from this many likeliest tokens; 0: off")
+    max_prompt_tokens: int | None = Field(
+        None,
+        ge=1,
+        description="longer prompts are dropped and counted; never below data.max_prompt_tokens, which alone limits "
+        "episodes; null: the longest prompt that the model has room for",
+    )
     max_response_tokens: int | None = Field(None, ge=1, description="length limit; null: rollout.max_response_tokens")
     problems_per_batch: Changeable[int] = Field(
         64, ge=1, description="megarl eval saves results, and can resume, after each batch of this many problems"

@@ -23,6 +23,7 @@ OF_ALL_TASKS = (  # keys of `data`
     "chat_template",
     "max_prompt_tokens",
     "shuffle",
+    "decontaminate",
     "validation",
     "assistant_turns",
     "chat_rendering",
@@ -44,7 +45,7 @@ _TASK_KEYS = [  # as patterns
 class TaskConfig(Section):
     """One of several tasks. What it doesn't set comes from the top-level sections."""
 
-    weight: float = Field(1.0, ge=0, description="its share of every step's prompts, relative to the others; 0: none")
+    weight: float = Field(1.0, ge=0, description="its share of the run's prompts, relative to the others; 0: none")
     data: dict[str, Any] = Field({}, description="keys of data, such as train, eval and prompt_template")
     reward: dict[str, Any] = Field({}, description="keys of reward")
     environment: dict[str, Any] = Field({}, description="keys of environment")

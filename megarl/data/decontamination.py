@@ -35,10 +35,13 @@ _SENTENCE_END = re.compile(r"(?<=[.?!:])\s+|\s*\n\s*")
 
 def canonical(text: str) -> str:
     """Return a form of the text that is equal for all texts that are the same."""
-    return _IGNORED.sub(lambda found: " " if found[1] else "", _plain(text))
+    return _IGNORED.sub(lambda found: " " if found[1] else "", plain(text))
 
 
-def _plain(text: str) -> str:
+def plain(text: str) -> str:
+    """Return the text in lower case, with one spelling of each character."""
+    if text.isascii():
+        return text.lower()
     return unicodedata.normalize("NFKC", text.translate(_POWERS)).casefold()
 
 
@@ -131,5 +134,5 @@ class EvaluationProblems:
         return next((Match(problem, first[problem]) for problem in enough), None)
 
     def _runs_of(self, text: str) -> list[str]:
-        words = _WORD.findall(_plain(text))
+        words = _WORD.findall(plain(text))
         return [" ".join(words[i : i + self.ngram]) for i in range(len(words) - self.ngram + 1)]

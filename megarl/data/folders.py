@@ -10,8 +10,9 @@ from pathlib import Path
 
 from megarl.data.readers import EXPECTED, EXTENSION, format_of
 from megarl.runtime.files import refuse_broken_links
+from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
+from megarl.runtime.terminal import harmful, warn
 from megarl.types import UserError
 
 FILES = (".jsonl", ".parquet")  # a folder with such files is a set of shards; any other is laid out like a hub data set
@@ -73,15 +74,29 @@ def warn_of_others(setting: str, folder: Path, known: list[Path]) -> None:
         )
 
 
-def warn_of_split(setting: str, folder: Path, files: list[Path], split: str) -> None:
-    """Warn if only some of a folder's shards are named after the split: the others may be held out."""
+def check_split(setting: str, folder: Path, files: list[Path], split: str) -> None:
+    """Report a folder whose files are all read, although their names say that some belong to another split."""
     named = [file for file in files if re.search(rf"(?<![a-z]){re.escape(split.lower())}(?![a-z])", file.name.lower())]
+    other = _split_of(files[0])
     if 0 < len(named) < len(files):
-        warn(
-            ADVICE,
+        harmful(
+            Harmful.WRONG_SPLIT,
             f"{setting}={folder}: all {len(files)} files are read, not only those of the split {split}; to read that, "
             f"name {named[0] if len(named) == 1 else folder / f'*{split}*'}",
+            setting,
         )
+    elif not named and other and split in SPLIT_NAMES and (other == "train") != (split == "train"):
+        harmful(
+            Harmful.WRONG_SPLIT,
+            f"{setting}={folder} has no split {split}, only {other}; name other problems or, if you mean these, "
+            f"{files[0] if len(files) == 1 else folder / f'*{files[0].suffix}'}",
+            setting,
+        )
+
+
+def _split_of(file: Path) -> str | None:
+    words = re.split(r"[^a-z]+", file.name.lower())
+    return next((SPLIT_NAMES[word] for word in reversed(words) if word in SPLIT_NAMES), None)
 
 
 def saved_files(setting: str, folder: Path, split: str) -> list[Path] | None:
@@ -116,9 +131,7 @@ def _check_shards(setting: str, folder: Path, files: list[Path]) -> None:
     refuse_broken_links(folder)
     kinds: dict[tuple[str, str | None], Path] = {}
     for file in files:
-        words = re.split(r"[^a-z]+", file.name.lower())
-        split = next((SPLIT_NAMES[word] for word in reversed(words) if word in SPLIT_NAMES), "train")
-        kinds.setdefault((split, format_of(file.name)), file)
+        kinds.setdefault((_split_of(file) or "train", format_of(file.name)), file)
     if len(kinds) > 1:
         first, second = list(kinds.values())[:2]
         raise UserError(

@@ -25,8 +25,9 @@ from megarl.data.problems import Problem
 from megarl.data.readers.limits import MAX_SIZE
 from megarl.plugins.images import BASE64_STARTS, HOLDERS, ORIENTATION, BadImage, is_image, is_part, unwrapped
 from megarl.runtime.files import writing
+from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import printable, shortened, warn
+from megarl.runtime.terminal import harmful, printable, shortened, warn
 from megarl.types import IMAGE_FORMATS, Image, UserError
 from megarl.types import IMAGE_MARK as MARK
 
@@ -162,8 +163,8 @@ class RowImages:
         for name in row.keys() - self._unread:
             if NUMBERED.fullmatch(name) and folded(name) != folded(column or "") and _looks_like_image(row[name]):
                 self._unread.add(name)
-                warn(
-                    ADVICE,
+                harmful(
+                    Harmful.UNSEEN_MEDIA,
                     f"{where}: the model doesn't see the column {name}; list a row's images in one column",
                     "data.image_key",
                 )

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from functools import lru_cache
 from typing import Any
 
 from megarl.data.columns import Row
 from megarl.data.images import is_blank, unread_column
 from megarl.data.problems import Problem
+from megarl.data.unusable import MOST_SHARE
 from megarl.plugins.images import BASE64_STARTS, is_image
+from megarl.runtime.harmful import Harmful
 from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import printable, warn
-from megarl.types import UserError
+from megarl.runtime.terminal import harmful, printable, warn
 
 ENDINGS = {"image": "png|jpe?g|webp|gif|bmp|tiff?", "video": "mp4|mov|avi|mkv|webm", "audio": "wav|mp3|flac|ogg|m4a"}
 FILES = {kind: re.compile(rf"data:{kind}/|\S{{1,500}}\.({ends})\Z", re.IGNORECASE) for kind, ends in ENDINGS.items()}
@@ -37,37 +39,52 @@ def image_column(row: Row) -> str | None:
 
 
 class UnseenMedia:
-    """Checks the rows of one source. If `strict`, a prompt that marks the place of its video or audio is refused."""
+    """Checks the rows of one source. If it `has_episodes`, its environment may use what the prompts lack."""
 
-    def __init__(self, takes_images: bool, strict: bool) -> None:
-        self._takes_images, self._strict = takes_images, strict
-        self._rows, self._reported = 0, set[str]()
+    def __init__(self, takes_images: bool, has_episodes: bool) -> None:
+        self._takes_images, self._has_episodes = takes_images, has_episodes
+        self._rows, self._counts, self._first = 0, Counter[str](), dict[str, str]()
+        self._marked = set[str]()  # the kinds whose place a prompt marks
+        self._columns = set[str]()  # those that have media in the first rows
         self.image_column: str | None = None
 
     def check(self, where: str, row: Row, problem: Problem) -> None:
         self._rows += 1
         found = {kind: name for name in row if (kind := _unsupported(name)) and _is_filled(row[name])}
-        if self._rows <= SEARCHED:
-            others = (name for name in row if row[name] not in (problem.text, problem.answer))
+        names = [*row] if self._rows <= SEARCHED else sorted(self._columns.intersection(row))
+        if names:
+            others = (name for name in names if row[name] not in (problem.text, problem.answer))
             found = {kind: name for name in others if (kind := kind_of(row[name]))} | found
+            self._columns.update(found.values())
         if column := unread_column(row):
             found["image"] = column
         for kind, name in found.items():
             words = f"{where}: the model doesn't see the column {printable(name)}"
             if kind != "image":
                 words += f", as megarl takes no {kind}; remove such rows"
-                if self._strict and f"<{kind}>" in f"{problem.text}{problem.turns}":
-                    raise UserError(words)
-                self._warn_once(kind, words)
+                if kind not in self._marked and f"<{kind}>" in f"{problem.text}{problem.turns}":
+                    self._marked.add(kind)
+                    harmful(Harmful.UNSEEN_MEDIA, words, "data.images")
+                self._add(kind, words)
             elif self._takes_images:
                 self.image_column = name
             else:
-                self._warn_once(kind, f"{words}; set data.images=true" + " and data.image_key" * (not column))
+                self._add(kind, f"{words}; set data.images=true" + " and data.image_key" * (not column))
 
-    def _warn_once(self, kind: str, words: str) -> None:
-        if kind not in self._reported:
-            self._reported.add(kind)
-            warn(ADVICE, words, "data.images")
+    def report(self) -> None:
+        for kind, count in self._counts.items():
+            message = f"{count} of {self._rows} rows have unseen media, first {self._first[kind]}"
+            self.report_unseen(message, "data.images", are_many=count > MOST_SHARE * self._rows)
+
+    def report_unseen(self, message: str, key: str, are_many: bool = True) -> None:
+        if are_many and not self._has_episodes:
+            harmful(Harmful.UNSEEN_MEDIA, message, key)
+        else:
+            warn(ADVICE, message, key)
+
+    def _add(self, kind: str, words: str) -> None:
+        self._counts[kind] += 1
+        self._first.setdefault(kind, words)
 
 
 def _is_filled(cell: Any) -> bool:

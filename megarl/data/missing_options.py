@@ -11,8 +11,8 @@ from megarl.data.options import options_in, reading
 from megarl.data.problems import Problem
 from megarl.data.shown import Gaps, shown_text
 from megarl.rewards.choices import inline_options, with_value
-from megarl.runtime.log import ADVICE
-from megarl.runtime.terminal import warn
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import harmful
 from megarl.types import UserError
 
 FORMS = ("?", " ?", "? ", "(?)", "?)", "?.", "['?']", '["?"]', r"\text{?}", r"\text{(?)}", r"\boxed{?}")
@@ -58,7 +58,7 @@ class MissingOptions:
                 self._columns[name] += any(reading(kind, answer, options) for kind in ("letter", "index0", "index1"))
 
     def report(self, may_refuse: bool) -> None:
-        """Warn of such rows. If it `may_refuse`, raises UserError if most rows are letters for a certain column."""
+        """Report such rows. If it `may_refuse`, raises UserError if most rows are letters for a certain column."""
         rows, most = self._gaps.rows, NEARLY_ALL * min(self._count, SEARCHED)
         column = next((name for name, count in self._columns.most_common(1) if count > most), None)
         fix = self._gaps.fix(f"set data.options_key={column}" if column else "name their column in data.options_key")
@@ -66,13 +66,13 @@ class MissingOptions:
             fault = f"is a letter, but their prompts show no options (first {self._first_letter}); {fix}"
             if column and may_refuse and self._letters * 2 > rows:
                 raise UserError(self._message(self._letters, fault))
-            warn(ADVICE, self._message(self._letters, fault), "data.options_key")
+            self._gaps.report_gap(self._letters, self._message(self._letters, fault), "data.options_key")
         elif self._count > max(NEARLY_ALL * rows, 3) and column:
             fault = f"may name an option in the column {column}, which their prompts lack; if so, {fix}"
-            warn(ADVICE, self._message(self._count, fault), "data.options_key")
+            self._gaps.report_gap(self._count, self._message(self._count, fault), "data.options_key")
         elif self._count > max(NEARLY_ALL * rows, 3) and self._indices > most:
             fault = "is a number, but their prompts letter their options; write the letter, or add a column `options`"
-            warn(ADVICE, self._message(self._count, fault), "data.answer_key")
+            harmful(Harmful.AMBIGUOUS_ANSWERS, self._message(self._count, fault), "data.answer_key")
 
     def _message(self, count: int, fault: str) -> str:
         return f"{self._gaps.setting}: the ground truth of {count} of {self._gaps.rows} rows {fault}"

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from megarl.config import DataConfig
 from megarl.data.columns import Row, listed, scalar_of, value_of
 from megarl.data.options import lettered, options_in
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import harmful
 from megarl.types import UserError
 
 COLUMN = re.compile(r"\{row\.([^{}]+)\}")
 LETTERED = ":lettered"  # {row.COLUMN:lettered} writes a column of options as A., B. and so on
+_LITERAL = re.compile(r"(?<!\\boxed)\{([^{}]+)\}")
 ANY = re.compile(rf"\{{problem\}}|{COLUMN.pattern}")
 
 
@@ -47,9 +50,17 @@ def fields_of(columns: Mapping[str, str], where: str, row: Row) -> dict[str, str
     return fields
 
 
-def literal_columns(data: DataConfig, row: Row) -> Iterator[str]:
-    """Yield a warning for each {name} that stays as it is, although the row has such a column."""
+def check_literal_columns(data: DataConfig, row: Row, answer_key: str) -> None:
+    r"""Report each {name} that stays as it is, although the row has such a column.
+
+    \boxed{answer} and <answer>{answer}</answer> show a format: to fill them in would give the answer away.
+    """
     for key, template in templates_of(data).items():
-        for name in dict.fromkeys(re.findall(r"\{([^{}]+)\}", template)):
-            if name in row and (key, name) != ("data.prompt_template", "problem"):
-                yield f"{key}: the model reads {{{name}}} as it is; to fill in that column, write {{row.{name}}}"
+        for name in dict.fromkeys(_LITERAL.findall(template)):
+            if (
+                name in row
+                and name not in ("answer", answer_key)
+                and (key, name) != ("data.prompt_template", "problem")
+            ):
+                words = f"{key}: the model reads {{{name}}} as it is; to fill in that column, write {{row.{name}}}"
+                harmful(Harmful.LITERAL_PLACEHOLDER, words, key)

@@ -19,7 +19,10 @@ from megarl.data.prompts import encode_prompts, prompt_texts
 from megarl.data.templates import CLOCK, LOST_TOOLS, QUESTION, chat_of, check_written, shape_of
 from megarl.data.token_counts import is_overlong
 from megarl.data.turn_frame import check_opens_turn, closing_tokens, special_ids
+from megarl.data.unusable import MOST_SHARE
 from megarl.rewards.reasoning import after_reasoning
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import harmful
 from megarl.types import IMAGE_MARK, UserError
 
 SPREAD = 32  # rows spread over the set
@@ -72,6 +75,8 @@ def check_prompts(
         chat = chat_of(data, row.text, row.turns, row.fields)
         if data.chat_template and not check_written(data, tokenizer, chat, row.id, row.tools):
             without_tools.append(f"{row.id}: {LOST_TOOLS}")
+        elif row.tools and not data.chat_template:
+            without_tools.append("the column `tools` is not in the prompts; it needs data.chat_template=true")
         if change := _change(data, row, text, _read(tokenizer, ids), "NFC"):
             changes[change] = bool(_change(data, row, text, _read(tokenizer, ids), "NFKC"))
     told = [f"{next(iter(changes))} ({len(changes)} of {len(rows)} rows looked at)"] if changes else []
@@ -87,6 +92,9 @@ def check_prompts(
         same = first.setdefault(tuple(ids), row)
         if _asked(same) != _asked(row) and "{problem}" in data.prompt_template:
             raise UserError(f"{same.id} and {row.id} are different problems, but become the same prompt")
+    if len(without_tools) > MOST_SHARE * len(rows):
+        harmful(Harmful.INCOMPLETE_PROMPTS, without_tools[0], "data.chat_template")
+        without_tools.clear()
     return ignored_switches + told + without_tools[:1] + _warnings(data, problems, texts[0], prompts[0], tokenizer)
 
 
@@ -232,8 +240,6 @@ def _warnings(data: DataConfig, problems: Sequence[Problem], text: str, ids: lis
         found.append(f"{len(marked)} problems contain control tokens of this model, e.g. {row_id} {token!r}")
     if problems[0].turns and tokenizer.chat_template and not data.chat_template:
         found.append("the prompts are messages, but the model gets plain text; a chat model needs chat_template=true")
-    if problems[0].tools and not data.chat_template:
-        found.append("the column `tools` is not in the prompts; it needs data.chat_template=true")
     if data.chat_template and re.search(r"\bstrftime_now\b", str(tokenizer.chat_template)):
         found.append(
             f"the chat template writes the date: it is {CLOCK:%d %b %Y} in every prompt, regardless of the actual date"

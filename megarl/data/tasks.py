@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 
-from megarl.config import Config
+from megarl.config import Config, DataConfig
 from megarl.config.evaluation_sets import GYM, set_name
 from megarl.config.tasks import naming
 from megarl.data.gym import check_held_out
+from megarl.data.held_out import Copy, trained_copies
 from megarl.data.loading import Loader, Split, Splits, load_splits
 from megarl.data.origins import Origins
 from megarl.data.problems import Problem, Problems, Unusable
@@ -15,9 +17,39 @@ from megarl.plugins.gym import EXECUTING
 from megarl.plugins.loader import terms
 from megarl.types import UserError
 
+_COPIES = "copies"  # in Problems.derived
 
-def load_tasks(config: Config, command: str, resume: bool = False, begun: Origins | None = None) -> Splits:
-    """Load the problems of the splits that a command uses. Raises UserError."""
+
+def load_tasks(config: Config, command: str, begun: Origins | None = None) -> Splits:
+    """Load the problems of the splits that a command uses, and find the `copies_in` training. Raises UserError."""
+    splits = _load(config, command, begun)
+    if command == "train" and "eval" in splits:
+        playing = {name for name, task in config.of_tasks.items() if task.environment.may_score}
+        splits["train"].derived[_COPIES] = trained_copies(splits["train"], splits["eval"], playing)
+    return splits
+
+
+def copies_in(problems: Sequence[Problem]) -> list[Copy]:
+    """Return the copies of evaluation problems among a run's training problems."""
+    return problems.derived.get(_COPIES, []) if isinstance(problems, Problems) else []
+
+
+def left_out(data: DataConfig, problems: Sequence[Problem]) -> dict[int, Copy]:
+    """Return the copies that are not trained on, by their rows."""
+    return {copy.row: copy for copy in copies_in(problems)} if data.decontaminate else {}
+
+
+def overlap_metrics(config: Config, problems: Splits) -> dict[str, int]:
+    """Return how many evaluation problems are trained on, in all and of each set that has any."""
+    copies = [] if config.data.decontaminate else copies_in(problems.get("train", []))
+    counts = Counter(source for source, _ in {(copy.original.source, copy.original.id) for copy in copies})
+    metrics = {"eval/trained_prompts": counts.total()} if counts else {}
+    if config.eval_sets > 1:
+        metrics |= {f"eval/{source}/trained_prompts": count for source, count in sorted(counts.items())}
+    return metrics
+
+
+def _load(config: Config, command: str, begun: Origins | None) -> Splits:
     if command == "train":
         check_held_out(task.data for task in config.of_tasks.values())
     _check_gym_rewards(config)
@@ -26,7 +58,6 @@ def load_tasks(config: Config, command: str, resume: bool = False, begun: Origin
             config.data,
             command,
             whole_rows=config.reads_rows,
-            resume=resume,
             environment=config.environment,
             begun=begun,
             reward=config.reward,
@@ -39,7 +70,7 @@ def load_tasks(config: Config, command: str, resume: bool = False, begun: Origin
         revisions: dict[str, str] = {}
         origins: dict[str, str] = {}
         dropped: list[Unusable] = []
-        splits[split] = Problems(_problems(config, split, not resume, revisions, begun, origins, dropped))
+        splits[split] = Problems(_problems(config, split, revisions, begun, origins, dropped))
         splits[split].revisions, splits[split].origins, splits[split].unusable = revisions, origins, dropped
     return splits
 
@@ -65,7 +96,6 @@ def _check_gym_rewards(config: Config) -> None:
 def _problems(
     config: Config,
     split: Split,
-    strict: bool,
     revisions: dict[str, str],
     begun: Origins | None,
     origins: dict[str, str],
@@ -75,7 +105,7 @@ def _problems(
         own = [*task.data.train_shares] if split == "train" else [one.name for one in task.data.eval_sets]
         if not own or split == "train" and not config.tasks[name].weight:
             continue
-        loader = Loader(task.data, split, task.reads_rows, strict, task.environment, begun, task.reward)
+        loader = Loader(task.data, split, task.reads_rows, task.environment, begun, task.reward)
         with naming(name):
             for problem in loader.problems():
                 source = _source(name, problem.source, len(own))
@@ -86,7 +116,7 @@ def _problems(
 
 
 def train_shares(config: Config) -> dict[str, float]:
-    """Return the sources of the training problems, each with its share of every step."""
+    """Return the sources of the training problems, each with its share of the run's prompts."""
     if not config.tasks:
         return config.data.train_shares
     return {

@@ -13,6 +13,7 @@ from megarl.types import UserError
 
 FILE = "unusable_rows.jsonl"  # in the folder of a run or an evaluation
 MOST_SHARE = 1 / 3  # of a source's rows; more suggest a wrong column or reward
+FEW_SHARE = 0.05  # of a source's rows or an evaluation set; to lose or misread more is harmful
 FIRST_ROWS = 1000  # if all of these lack a column, the rest isn't read
 FEWEST_ROWS = 100  # of a source that is read only in part, from which their share counts
 SHOWN_REASONS = 3

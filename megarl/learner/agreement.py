@@ -310,7 +310,16 @@ def probe_policy(
     """
     if used_temperature(config.eval.temperature) != used_temperature(config.rollout.temperature):
         return {}
-    kept = None if groups is None else _samples_to_score(evaluation_groups_to_score(groups))
+    kept = None
+    if groups is not None:
+        groups, longest = evaluation_groups_to_score(groups), 2 * config.learner.micro_batch_tokens
+        too_long = {
+            id(sample)
+            for group in groups
+            for sample in group.samples
+            if len(group.prompt.token_ids) > max(config.data.max_prompt_tokens, longest - len(sample.response_ids))
+        }
+        kept = _samples_to_score(groups, too_long)
     rank_batch = scatter(learner, kept)
     differences = Differences(learner.mesh)
     logprobs, entropy = learner.score(rank_batch.whole())

@@ -37,6 +37,7 @@ def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path 
         reach_ray_engines()
     mesh = Mesh(config.learner, Path(config.run.dir))
     steps = mesh.broadcast(config.run.steps)  # only rank 0 reads the data, and has counted run.epochs
+    config = config.with_prompt_settings(*mesh.broadcast(config.prompt_settings))
     check_ranks(config.with_steps(steps) if config.run.epochs else config, mesh)
     store = _checkpoint_store(config, mesh)
     return mesh, store, store.latest() if resume else None

@@ -17,6 +17,7 @@ from megarl.preflight.model import check_model, check_reference
 from megarl.preflight.services import check_secrets, check_trackers
 from megarl.run.epochs import counted_epochs
 from megarl.run.mirror.fetch import check_mirror
+from megarl.run.prompt_settings import with_prompt_settings
 from megarl.run.resume import check_inputs, check_run_folder
 from megarl.run.retention import check_metric
 from megarl.run.stages import find_origin
@@ -47,7 +48,10 @@ def check_run(config: Config, command: str, resume: bool, *, weights: bool = Tru
     check_gpu_memory(config, command)
     if command != "sft":
         check_state_blocks(config)
-    problems = check_data(config, command, resume)
+    problems = check_data(config, command)
+    tokens, config = config.max_sequence_tokens, with_prompt_settings(config, problems, command)
+    if config.max_sequence_tokens > tokens:
+        check_gpu_memory(config, command)
     if config.run.keep_best:
         check_metric(config, command, sorted({problem.source for problem in problems.get("eval", ())}))
     check_reward(config, command, problems)

@@ -14,6 +14,7 @@ from megarl.data.prompts import checked_prompts
 from megarl.data.templates import QUESTION, Tools, Unwritable, check_written, render
 from megarl.data.tokenizer import policy_tokenizer
 from megarl.data.turn_frame import messages_behind
+from megarl.data.unusable import FEW_SHARE
 from megarl.models.family import architecture, read_hf_config
 from megarl.plugins.loader import ENVIRONMENT, terms
 from megarl.rewards.scoring import columns_of
@@ -127,7 +128,10 @@ def _check_lengths(config: Config, split: Split, splits: list[Split], lengths_of
             words += f", with learner.micro_batch_tokens={tokens}"
         if too_long > len(lengths) / 2:
             raise UserError(words)
-        warn(ADVICE, words, "data.max_prompt_tokens")
+        if split == "eval" or too_long > FEW_SHARE * len(lengths):
+            harmful(Harmful.OVERLONG_EPISODES, words, "data.max_prompt_tokens")
+        else:
+            warn(ADVICE, words, "data.max_prompt_tokens")
 
 
 def _with_limit(config: Config, tokens: int) -> Config:

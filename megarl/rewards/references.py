@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import random
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from fractions import Fraction
 from itertools import combinations
 from typing import TYPE_CHECKING
 
 from megarl.rewards.countdown import parse_reference
-from megarl.rewards.extraction import boxed_answer
 from megarl.rewards.math import fast_verdict, reference_answer
 from megarl.rewards.math.cells import ambiguity, cell_value
 from megarl.rewards.math.comparison import _ASCENDING_DIGITS
 from megarl.rewards.math.guards import guard
 from megarl.rewards.math.ranges import range_of
+from megarl.rewards.math.reference import fits_no_box
 from megarl.rewards.math.stored import structure_of
 from megarl.rewards.pool import RewardPool
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import harmful
 from megarl.types import RewardStatus, UserError
 
 if TYPE_CHECKING:
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 # How many distinct references of a split are checked, besides plain numbers.
 CHECKED = {"math": 5000, "math_verify": 100, "verl_math_verify": 100, "countdown": 300}
 FEW_FORMULAS = 0.05  # up to this share of formulas, a source's ground truths may come from a spreadsheet
+FEW_ROWS = 0.05  # of a source; if more can't be matched or may be misread, that is harmful
 MOST_NUMBERS = 4  # of a countdown problem that is searched for a solution
 
 _NUMBER = re.compile(r"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
@@ -40,17 +43,21 @@ class _VerbatimOnly(str):
 
 
 def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> list[str]:
-    """Return one warning per source with such references. Raises UserError if most of a source can never be matched."""
+    """Return one warning per source with a few such references. More are harmful; most raise UserError."""
+    counts: dict[str, Counter[str]] = defaultdict(Counter)  # source -> reference -> its number of rows
     sources: dict[str, dict[str, str]] = defaultdict(dict)  # source -> reference -> its first row
     for problem in problems:
         for reference in problem.list_items or [problem.answer]:
             sources[problem.source].setdefault(reference, problem.id)
+            counts[problem.source][reference] += 1
     warnings = []
     with RewardPool(reward=reward) as pool:  # starts a worker only when asked
-        for rows in sources.values():
+        for source, rows in sources.items():
             others = [reference for reference in rows if not _NUMBER.fullmatch(reference)]
-            warnings += _decimal_commas(split, rows) if reward == "math" else []
-            warnings += _ambiguous_cells(reward, split, rows, others) if reward != "countdown" else []
+            if reward == "math":
+                _check_decimal_commas(split, rows)
+            if reward != "countdown":
+                warnings += _ambiguous_cells(reward, split, rows, others, counts[source])
             size = min(len(others), max(CHECKED[reward] // len(sources), 20))
             sample = [others[place] for place in sorted(random.Random(0).sample(range(len(others)), size))]
             found = {reference: why for reference in sample if (why := _REASONS[reward](reference, pool))}
@@ -66,24 +73,32 @@ def report_unmatchable(reward: str, split: str, problems: Iterable[Problem]) -> 
             )
             if len(never) / size * len(others) > len(rows) / 2:
                 raise UserError(message)
-            warnings.append(message)
+            unmatched_rows = sum(counts[source][reference] for reference in never) / size * len(others)
+            if unmatched_rows > max(FEW_ROWS * counts[source].total(), 1):
+                harmful(Harmful.UNMATCHABLE_ANSWERS, message, f"data.{split}")
+            else:
+                warnings.append(message)
     return warnings
 
 
-def _decimal_commas(split: str, rows: dict[str, str]) -> list[str]:
-    """Warn if a source seems to have decimal commas, of which some are read as lists."""
+def _check_decimal_commas(split: str, rows: dict[str, str]) -> None:
+    """Report a source that seems to have decimal commas, of which some are read as lists."""
     commas = [reference for reference in rows if "," in reference]
     lists = [reference for reference in commas if _ASCENDING_DIGITS.fullmatch(reference)]
     if not 0 < len(lists) < len(commas) or not all(re.fullmatch(r"-?\d+,\d+", reference) for reference in commas):
-        return []
+        return
     first = lists[0]
-    return [
+    harmful(
+        Harmful.AMBIGUOUS_ANSWERS,
         f"{rows[first]} (data.{split}): reward.name=math reads {first} as a list, and {len(lists) - 1} more like it, "
-        f"although other answers have a decimal comma; write {first.replace(',', '.')}"
-    ]
+        f"although other answers have a decimal comma; write {first.replace(',', '.')}",
+        f"data.{split}",
+    )
 
 
-def _ambiguous_cells(reward: str, split: str, rows: dict[str, str], others: list[str]) -> list[str]:
+def _ambiguous_cells(
+    reward: str, split: str, rows: dict[str, str], others: list[str], counts: Counter[str]
+) -> list[str]:
     """Warn of cells that may be misread, in a source whose ground truths other than plain numbers are no formulas."""
     if sum(bool(_FORMULA.search(reference)) for reference in others) > len(rows) * FEW_FORMULAS:
         return []
@@ -94,13 +109,17 @@ def _ambiguous_cells(reward: str, split: str, rows: dict[str, str], others: list
         return []
     first, *more = doubts
     also = f" ({len(more)} more ground truths are ambiguous: {', '.join(more[:5])})" if more else ""
-    return [f"{rows[first]} (data.{split}): under reward.name={reward}, {first} {doubts[first]}{also}"]
+    message = f"{rows[first]} (data.{split}): under reward.name={reward}, {first} {doubts[first]}{also}"
+    if sum(counts[reference] for reference in doubts) <= FEW_ROWS * counts.total():
+        return [message]
+    harmful(Harmful.AMBIGUOUS_ANSWERS, message, f"data.{split}")
+    return []
 
 
 def _of_math(reference: str, _: RewardPool) -> str | None:
-    wanted = reference_answer(reference)
-    if not wanted or boxed_answer(rf"\boxed{{{wanted} }}") != wanted:
+    if fits_no_box(reference):
         return "it is empty or its braces are unbalanced, so no box can hold it"
+    wanted = reference_answer(reference)
     if structure := structure_of(wanted):
         return f"it is {structure}"
     items = wanted.split(", ") if len(wanted) < 200 else []

@@ -16,6 +16,7 @@ import numpy as np
 
 from megarl.algorithms.credit import is_filtered
 from megarl.config import Config
+from megarl.data.mixture import Deal
 from megarl.data.prompts import PromptSet, stable_hash
 from megarl.types import Prompt, SampleGroup
 
@@ -30,11 +31,11 @@ class _StepPrompts(PromptSet):
     is_skipped: np.ndarray  # bool[prompts]
     drawn_places: dict[str, int] = field(default_factory=dict)  # by prompt id
 
-    def _scheduled(self, places: range, size: int, step: int, seed: int) -> list[int]:
-        scheduled = super()._scheduled(places, size, step, seed)
+    def _scheduled(self, places: range, deal: Deal, step: int, seed: int) -> list[int]:
+        scheduled = super()._scheduled(places, deal, step, seed)
         kept = {place for place in scheduled if not self.is_skipped[place]}
         rng = random.Random(stable_hash(seed, "skipping", step, places.start))
-        others = (place for place in self._sampled(rng, places, size) if place not in kept)
+        others = (place for place in self._sampled(rng, places, deal.size) if place not in kept)
         return [place if place in kept else next(others) for place in scheduled]
 
     def _sampled(self, rng: random.Random, places: range, count: int) -> list[int]:

@@ -12,6 +12,7 @@ from megarl.data.prompts import checked_prompts
 from megarl.data.tasks import load_tasks
 from megarl.data.tokenizer import policy_tokenizer
 from megarl.models.storage.find_checkpoint import find_checkpoint, step_of
+from megarl.run.prompt_settings import with_chat_template
 from megarl.run.resume import begun_origins, held_by
 from megarl.run.stages import ORIGIN
 from megarl.runtime.files import read_json
@@ -35,7 +36,8 @@ def counted_epochs(config: Config, command: str) -> Config:
 
 def _prompts(config: Config, command: str) -> int:
     tokenizer = policy_tokenizer(config.model)
-    problems = load_tasks(config, command, resume=True, begun=begun_origins(config))["train"]
+    splits = load_tasks(config, command, begun_origins(config))
+    config, problems = with_chat_template(config, splits), splits["train"]
     if command == "sft":
         return len(Demonstrations(config, tokenizer, problems).prompts.prompts)
     return len(checked_prompts(config, "train", tokenizer, problems).prompts)

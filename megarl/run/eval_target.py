@@ -30,5 +30,5 @@ def evaluation_of(config: str, overrides: list[str]) -> tuple[str, list[str]]:
     given = dict(override.partition("=")[::2] for override in overrides)
     model = Path(given["model.path"]) if "model.path" in given else find_model(str(run))
     name = re.sub(r"[^\w-]+", "_", str(model).removeprefix(f"{run}/").removeprefix("checkpoints/"))
-    defaults = [f"model.path={model}", f"run.dir={run / 'evaluations' / name}"]
+    defaults = [f"model.path={model}", f"run.dir={run / 'evaluations' / name}", "eval.max_prompt_tokens=null"]
     return str(config_file(run)) if is_folder else config, [*defaults, *overrides]

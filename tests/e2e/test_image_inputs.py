@@ -66,7 +66,9 @@ def test_sft_has_the_loss_of_transformers_before_and_after(vision_model, data, t
 def test_engine_and_learner_agree_on_a_tools_images_and_a_resume_needs_the_same_rows(vision_model, data, tmp_path):
     (tmp_path / "zooming.py").write_text(ZOOMING)
     sections = {"environment": {"name": "zooming:play", "workers": 1}, "rollout": {"max_response_tokens": 200}}
-    config = write_config(tmp_path, vision_model("idefics3"), 2, data=data | {"eval": data["train"]}, **sections)
+    config = write_config(
+        tmp_path, vision_model("idefics3"), 2, data=data | {"eval": data["train"], "decontaminate": False}, **sections
+    )
     train(config, run := tmp_path / "run", folder=tmp_path)
     steps = [row for row in metrics_of(run) if row["step"]]
     assert len(steps) == 2 and all(row["mismatch/mean"] < 1e-5 and row["optim/grad_norm"] > 0 for row in steps)

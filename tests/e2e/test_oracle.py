@@ -116,21 +116,22 @@ FULL = {
     "rewarded": (
         None,
         "recipe=ppo environment.name=own:play_with_rewards environment.turn_rewards=true data.eval=arithmetic "
-        "data.eval_limit=2",
+        "data.eval_limit=2 data.decontaminate=false",
     ),
     "stage": (None, f"{QUICK['dapo'][1]} run.init_from=runs/dapo run.steps=5 recipe=gspo recipe.kl_coef=0.1"),
     "dpo": ("llama", f"recipe=iterative_dpo {UPDATES} learner.world_size=2 run.track_kl=true"),
     "remax": (
         "mistral",
         "recipe=remax recipe.length_penalty=0.3 reward.name=0.7*own:graded+0.3*own:logging_coin run.track_kl=true "
-        'data.train={"arithmetic":1,"sums.jsonl":1} data.eval=[arithmetic,sums.jsonl] data.eval_limit=2',
+        'data.train={"arithmetic":1,"sums.jsonl":1} data.eval=[arithmetic,sums.jsonl] data.eval_limit=2 '
+        "data.decontaminate=false",
     ),
     "tasks": (
         None,
         "tasks.sums.data.train=sourced.jsonl tasks.sums.data.eval=sourced.jsonl tasks.sums.max_response_tokens=8 "
         "tasks.sums.reward.name=own:coin-0.5*own:graded tasks.sums.reward.grade_truncated=true "
         "tasks.sums.reward.correct_term=own:coin tasks.other.weight=3 tasks.other.data.eval=arithmetic "
-        "data.eval_limit=2",
+        "data.eval_limit=2 data.decontaminate=false",
     ),
     "adaptive": ("gemma3", f"recipe=reinforce_ada recipe.samples_per_round=2 reward.name=own:graded {UPDATES}"),
     "stale": (
@@ -162,7 +163,8 @@ FULL = {
     "top_p": (
         "qwen3",
         f"{MASKED} rollout.top_p=0.9 rollout.top_k=512 learner.context_parallel_size=2 recipe=remax recipe.ratio=token "
-        "recipe.kl_coef=0.1 model.reference=models/llama data.eval=sums.jsonl data.eval_limit=2",
+        "recipe.kl_coef=0.1 model.reference=models/llama data.eval=sums.jsonl data.eval_limit=2 "
+        "data.decontaminate=false",
     ),
     "sft": (
         "chat",

@@ -20,7 +20,7 @@ MEGARL = [sys.executable, "-P", "-m", "megarl"]
 CONFIG = """\
 run: {dir: my run, steps: 1000, checkpoint_every: 0, callbacks: ["pause:at_step_3"], accept: [no_updates]}
 model: {path: built-in}
-data: {train: rows.jsonl, eval: rows.jsonl, eval_limit: 2, max_prompt_tokens: 16}
+data: {train: rows.jsonl, eval: rows.jsonl, decontaminate: false, eval_limit: 2, max_prompt_tokens: 16}
 recipe: grpo
 reward: {name: "mine:constant", grade_truncated: true}
 schedule: {prompts_per_step: 2, samples_per_prompt: 2}

@@ -65,7 +65,6 @@ OF_VARIANTS = {
     "unusable Given: it has no sampling mask": lambda settings: settings.get("rollout.sampling_mask"),  # by advice
     "holds no critic": lambda settings: True,
     "is a dp_reshardable checkpoint": lambda settings: "layout" in settings.get("+first_without", ()),
-    "would supply 0 per step": lambda settings: "tasks" in settings,
     "are only in this model's routed experts": lambda settings: True,
     "vLLM's kernel for CPUs needs each shard": lambda settings: True,
     "compares with answers": lambda settings: settings["reward.name"] != "math" or "data.eval" in settings,

@@ -83,7 +83,7 @@ def sizes(config):
             counts[known_as] = sum(len(prompts.encoded(row)) <= task.data.max_prompt_tokens for row in sum(files, []))
             shares[known_as] = share / sum(own.values()) * (config.tasks[name].weight if name else 1)
     step = config.schedule.prompts_per_step
-    return {source: (counts[source], round(step * share / sum(shares.values()))) for source, share in shares.items()}
+    return {source: (counts[source], round(step * share / sum(shares.values()), 9)) for source, share in shares.items()}
 
 
 def base_config(cache):

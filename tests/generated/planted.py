@@ -42,10 +42,10 @@ def doubled_loss():
 
 
 def equal_shares():
-    from megarl.data import prompts
+    from megarl.data import mixture
 
-    shared_out = prompts.shared_out
-    prompts.shared_out = lambda count, shares: shared_out(count, [1.0] * len(shares))
+    quotas = mixture.quotas
+    mixture.quotas = lambda count, shares: quotas(count, [1.0] * len(shares))
 
 
 def no_retirement():

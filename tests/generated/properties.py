@@ -192,7 +192,13 @@ def sees_each_prompt_once_an_epoch(stages, sizes):
     steps = [prompts for run in stages for prompts in prompts_of(run).values()]
     retires = any(_leaves_out_prompts(run.config) for run in stages)
     replaces = retires or any(run.config.recipe.backfill == "resample" for run in stages)
-    for source, (count, size) in sizes.items():
+    for source, (count, quota) in sizes.items():
+        if quota % 1:  # its steps differ in size
+            total = sum(of == source for prompts in steps for of, _ in prompts)
+            if abs(total - quota * len(steps)) > 1 and not replaces:
+                yield f"{len(steps)} steps had {total} prompts of {source}, for a share of {quota} a step"
+            continue
+        size = int(quota)
         for first in range(0, len(steps), count // size):
             epoch = steps[first : first + count // size]
             seen = Counter(name for prompts in epoch for of, name in prompts if of == source or len(sizes) == 1)

@@ -95,11 +95,11 @@ def test_a_real_run_logs_its_checks_evaluations_alarms_and_end(tmp_path):
     (tmp_path / "sums.jsonl").write_text(rows)
     settings = """data.train=sums.jsonl data.eval=sums.jsonl data.eval_limit=4 schedule.prompts_per_step=32
         schedule.minibatch_prompts=32 rollout.max_response_tokens=2 run.steps=2 run.evaluate_every=1
-        learner.world_size=1 learner.tensor_model_parallel_size=1"""
+        learner.world_size=1 learner.tensor_model_parallel_size=1 data.decontaminate=false"""
     done = megarl("train", "quickstart", "run", *settings.split(), folder=tmp_path)
     assert done.returncode == 0, done.stderr
     expected = [
-        "warning: at least 4 of the 4 evaluation problems are also trained on",
+        "warning: 4 of the 4 evaluation problems are also trained on",
         "attempt 1 begins after step 0",
         "evaluation before training:",
         "step 1/2",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from fractions import Fraction
 from functools import cached_property
 from os.path import commonprefix
 
@@ -33,15 +34,22 @@ class Demonstrations:
     def at_step(self, step: int) -> list[Drawn]:
         """Each source has its own epochs, each a shuffle without the rows that are too few for another step."""
         seed, count = self._config.run.seed, self._config.schedule.prompts_per_step
-        exact = [count * share / sum(share for _, share in self._sources) for _, share in self._sources]
-        rounded_up = sorted(range(len(exact)), key=lambda i: -(exact[i] % 1))[: count - sum(map(int, exact))]
+        shares = [Fraction(share).limit_denominator() for _, share in self._sources]
+        exact = [count * share / sum(shares) for share in shares]
+        dealt, epochs, used = [0] * len(exact), [0] * len(exact), [0] * len(exact)
+        for done in range(1, step - self._first_step + 2):  # spare rows go to the sources that are furthest behind
+            uneven = [i for i, size in enumerate(exact) if size % 1]
+            uneven.sort(key=lambda i: dealt[i] + int(exact[i]) - done * exact[i])
+            sizes = [int(size) + (i in uneven[: count - sum(map(int, exact))]) for i, size in enumerate(exact)]
+            for i, size in enumerate(sizes):
+                if used[i] + size > len(self._sources[i][0]):
+                    epochs[i], used[i] = epochs[i] + 1, 0
+                dealt[i], used[i] = dealt[i] + size, used[i] + size
         chosen = []
         for i, (rows, _) in enumerate(self._sources):
-            size = int(exact[i]) + (i in rounded_up)
-            epoch, place = divmod(step - self._first_step, len(rows) // size)
             if getattr(self._config.data, "shuffle", True):
-                rows = shuffled(rows, seed, "prompt order", self._first_step + epoch)
-            chosen += rows[place * size : (place + 1) * size]
+                rows = shuffled(rows, seed, "prompt order", self._first_step + epochs[i])
+            chosen += rows[used[i] - sizes[i] : used[i]]
         return shuffled(chosen, seed, "mixture", step) if len(exact) > 1 else chosen
 
     @cached_property

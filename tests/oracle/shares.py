@@ -38,7 +38,7 @@ def has_shares(run: Run) -> bool:
 
 
 def wrong_shares(run: Run, step: int) -> Iterator[str]:
-    """A step is divided in whole prompts, by the largest remainders. A replaced prompt's source gives the next one,
+    """A source's share of a step is rounded up or down. A replaced prompt's source gives the next one,
     and only a source that has none left may fall short."""
     count, known = run.config.schedule.prompts_per_step, {source.name: source for source in sources(run)}
     asked = [rows[0] for rows in run.groups(step)]
@@ -51,8 +51,8 @@ def wrong_shares(run: Run, step: int) -> Iterator[str]:
             yield f"{row['prompt_id']} is a problem of {having[0]}, not of {source.name}"
     found = Counter(row["set"] for row in asked[:count])
     lacks = {name: count * source.share - found[name] for name, source in known.items()}
-    if max(lacks.values()) - min(lacks.values()) > 1 + 1e-9:
-        short = [known[name] for name, lack in lacks.items() if lack >= 1] or [known[max(lacks, key=lacks.get)]]
+    if max(map(abs, lacks.values())) > 1 - 1e-9:
+        short = [known[name] for name, lack in lacks.items() if lack > 1 - 1e-9] or [known[max(lacks, key=lacks.get)]]
         for source in (source for source in short if not is_used_up(run, step, source)):
             yield f"{source.name} has {found[source.name]} of {count} prompts, for a share of {source.share:.3g}"
 

@@ -22,6 +22,7 @@ TASKS = """
 model: {path: built-in}
 recipe: grpo
 schedule: {prompts_per_step: 4}
+data: {decontaminate: false}
 reward: {lenient: true, workers: 3}
 tasks:
   sums: {weight: 3, data: {train: a/train.jsonl, eval: [a/test.jsonl, b/test.jsonl]}}
@@ -71,7 +72,7 @@ def test_a_task_takes_what_it_does_not_set_from_the_top_level():
             "tasks.sums.teacher.url is set, but recipe grpo has no KL",
         ),
         ("tasks.tests.data.prompt_template={row.level}", "tasks.tests: b/train.jsonl.* has no column level"),
-        ("tasks.sums.weight=30", "tests has .* would supply 0 per step.* schedule.prompts_per_step=31"),
+        ("schedule.prompts_per_step=16", "sums has 9 .* would supply 12 per step"),
     ],
 )
 def test_a_mistake_names_its_task(override, message):

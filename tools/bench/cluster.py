@@ -150,7 +150,7 @@ def config_of(folder: Path, overrides: list[str]) -> Config:
     values = {
         "run": {"dir": str(folder / "run"), "checkpoint_every": 0, "export": False, "accept": ["no_updates"]},
         "model": {"path": str(folder)},
-        "data": {"train": str(folder / "problems.jsonl"), "max_prompt_tokens": 1024},
+        "data": {"train": str(folder / "problems.jsonl"), "chat_template": False, "max_prompt_tokens": 1024},
         "recipe": "grpo",
         "reward": {"workers": 8},
         "schedule": {"prompts_per_step": 1024, "samples_per_prompt": 8, "minibatch_prompts": 256},

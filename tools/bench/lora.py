@@ -81,7 +81,7 @@ def config_of(options: argparse.Namespace, mode: str) -> Config:
     rollout = {"lora": mode, "placement": "disaggregated", "verify_every": 0, "cpu_threads": options.threads}
     values = {
         "model": {"path": options.model, "precision": "bf16"},
-        "data": {"train": "arithmetic", "max_prompt_tokens": 32},
+        "data": {"train": "arithmetic", "chat_template": False, "max_prompt_tokens": 32},
         "recipe": "reinforce",
         "optim": {"lr": 1e-4},
         "learner": {"lora": {"rank": 32}},

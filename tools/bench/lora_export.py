@@ -49,7 +49,10 @@ def rms(values: Tensor) -> float:
 
 
 def measure(options: argparse.Namespace, folder: Path) -> list[dict[str, float]]:
-    values = {"model": {"path": options.model, "precision": "bf16"}, "data": {"train": "arithmetic"}}
+    values = {
+        "model": {"path": options.model, "precision": "bf16"},
+        "data": {"train": "arithmetic", "chat_template": False},
+    }
     config = with_models(parse_config(values | {"optim": {"lr": 1e-5}, "learner": {"lora": {"rank": 32, "alpha": 32}}}))
     path = config.model.path
     learner, tokenizer = Learner(config, SFT, read_hf_config(path), Mesh(config.learner)), load_tokenizer(path)

@@ -190,7 +190,7 @@ def megarl_settings(work: Workload, model: Path, prompts: Path) -> list[str]:
         *(f"data.train={prompts}", "data.eval=null", "data.prompt_key=prompt", "data.answer_key=answer"),
         f"data.max_prompt_tokens={work.prompt_tokens}",
         f"rollout.vllm.block_size={BLOCK_SIZE}",
-        *(EPISODES if work.turns > 1 else ()),
+        *(EPISODES if work.turns > 1 else ["data.chat_template=false"]),
         *(f"schedule.prompts_per_step={work.prompts}", f"schedule.samples_per_prompt={SAMPLES}"),
         *(f"learner.world_size={work.processes}", "learner.tensor_model_parallel_size=1"),
         *(f"{section}.cpu_threads={CORES // work.processes}" for section in ("learner", "rollout")),

@@ -144,7 +144,12 @@ def _read_harbor_folders() -> None:
         if not importlib.util.find_spec("harbor"):
             raise Unusable(f"{sys.executable} lacks Harbor; install 'verifiers[harbor]' for Python 3.12 or later")
         if config.dataset.startswith(("/", "./", "../")):
-            return Path(config.dataset).resolve(strict=True)
+            if not Path(config.dataset).is_dir():
+                raise Unusable(
+                    f"{config.dataset} is not a folder; name your tasks, in Harbor's format, in "
+                    "environment.verifiers.env.taskset.dataset"
+                )
+            return Path(config.dataset).resolve()
         return download(config)
 
     taskset.dataset_dir = dataset_dir

@@ -72,3 +72,9 @@ def _stated(text: str) -> str | None:
         return None
     several = " and " in prose[stated[0][1] : stated[-1][0]]
     return ", ".join(value for *_, value in (stated if several else stated[-1:]))
+
+
+def fits_no_box(reference: str) -> bool:
+    """Return whether a ground truth is empty or has unbalanced braces."""
+    wanted = reference_answer(reference)
+    return not wanted or boxed_answer(rf"\boxed{{{wanted} }}") != wanted

@@ -1,0 +1,111 @@
+"""The defaults that follow from the data and the model: data.chat_template and eval.max_prompt_tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from megarl.config import Config
+from megarl.data.chat_models import is_instruct, needs_template, turn_markers
+from megarl.data.loading import Splits, check_turns
+from megarl.data.prompts import longest_prompt
+from megarl.data.shown import shown_text
+from megarl.data.tokenizer import policy_tokenizer
+from megarl.models.family import architecture, read_hf_config
+from megarl.models.storage.find_checkpoint import find_checkpoint
+from megarl.run.resume import held_by, recorded_config
+from megarl.runtime.records import config_file
+from megarl.types import UserError
+
+SAMPLED_ROWS = 32  # of each source, in which the template's markers are sought
+
+
+def with_prompt_settings(config: Config, problems: Splits, command: str = "train") -> Config:
+    """Return the config with both defaults resolved; as it is on ranks without problems. Raises UserError.
+
+    The problems remember the values, so that rank 0 doesn't repeat its launcher's work.
+    """
+    if not problems:
+        return config
+    config = with_chat_template(with_recorded_settings(config), problems)
+    if config.eval.max_prompt_tokens is not None or "eval" not in problems or command == "sft":
+        return config
+    known, key = problems["eval"].derived, ("longest prompt", config.model.path, config.data.model_dump_json())
+    if key not in known:
+        known[key] = _longest(config, problems)
+    return config.with_prompt_settings(None, known[key])
+
+
+def with_chat_template(config: Config, problems: Splits) -> Config:
+    if config.data.chat_template is None:
+        config = with_recorded_settings(config)
+    if config.data.chat_template is not None:
+        return config
+    known, key = next(iter(problems.values())).derived, ("chat template", config.model.path)
+    if key not in known:
+        known[key] = _wants_template(config, problems)
+    return config.with_prompt_settings(known[key], None)
+
+
+def with_recorded_settings(config: Config) -> Config:
+    """Return the config with the values that the results in its run.dir were made with, if there are any."""
+    folder = Path(config.run.dir)
+    if held_by(folder) is None or not config_file(folder).is_file():
+        return config
+    return config.with_prompt_settings(*recorded_config(folder).prompt_settings)
+
+
+def prompt_room(config: Config) -> int:
+    """Return how many tokens the model leaves for an evaluation's prompt."""
+    positions = architecture(read_hf_config(config.model.path)).max_position_embeddings
+    return positions - config.max_eval_response_tokens
+
+
+def _longest(config: Config, problems: Splits) -> int:
+    if config.has_episodes:
+        return config.data.max_prompt_tokens
+    return longest_prompt(config, policy_tokenizer(config.model), problems["eval"], prompt_room(config))
+
+
+def _wants_template(config: Config, problems: Splits) -> bool:
+    tasks = config.of_tasks
+    for task in tasks.values():
+        environment = task.environment
+        has_tools = environment.tools or environment.factory or environment.mcp_servers or environment.verifiers
+        if has_tools or needs_template(task.data):
+            return True
+    tokenizer = policy_tokenizer(config.model)
+    chats = [split for split in problems.values() if any("messages" in of for of in split.further_digests.values())]
+    is_wanted = tokenizer.chat_template and (chats or _was_trained_with_template(config, tokenizer))
+    if is_wanted and not _has_markers(tasks, problems, turn_markers(config.data, tokenizer)):
+        return True
+    for split in chats:
+        for problem in split:
+            check_turns(problem.id, problem.turns)
+    return False
+
+
+def _was_trained_with_template(config: Config, tokenizer: Any) -> bool:
+    if config.run.init_from:
+        stage = find_checkpoint(Path(config.run.init_from)).absolute().parents[1]
+        return bool(recorded_config(stage).data.chat_template)
+    return is_instruct(config.data, config.model.path, tokenizer)
+
+
+def _has_markers(tasks: Mapping[str, Config], problems: Splits, markers: set[str]) -> bool:
+    """Return whether the prompts are already in the template's form. Raises UserError if only some sources' are."""
+    sources: dict[bool, str] = {}
+    for split in problems.values():
+        for source, (start, stop) in zip(split.firsts, pairwise([*split.firsts.values(), len(split)]), strict=True):
+            rows = split[start : stop : max((stop - start) // SAMPLED_ROWS, 1)]
+            texts = [shown_text(tasks[row.task].data, row) for row in rows]
+            marked = sum(any(marker in text for marker in markers) for text in texts)
+            sources.setdefault(2 * marked > len(texts), source)
+    if len(sources) > 1:
+        raise UserError(
+            f"the prompts of {sources[True]} already have the chat template's markers, but those of {sources[False]} "
+            "don't; write them alike, or set data.chat_template to true or false"
+        )
+    return True in sources
