@@ -42,7 +42,7 @@ def check_episodes(config: Config, problems: Splits) -> None:
         _check_tools(config, offer.schemas(), problems)
         for words in offer.notes:
             note(words, "environment.verifiers" if environment.verifiers else "environment.factory")
-        if offer.gives_scores and (warning := ignored_reward(config)):
+        if offer.gives_scores and not offer.leaves_scores and (warning := ignored_reward(config)):
             harmful(Harmful.IGNORED_REWARD, warning, "reward.name")
         if ENVIRONMENT in terms(config.reward.name) and not offer.gives_scores:
             raise UserError(

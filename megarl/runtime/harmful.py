@@ -35,3 +35,4 @@ class Harmful(StrEnum):
     UNGRADED_FILTER = auto()
     REJECTED_SOLUTIONS = auto()
     UNSEEN_EPISODE_IMAGES = auto()
+    GLOBAL_STATE = auto()

@@ -24,7 +24,7 @@ from transformers import AutoTokenizer
 from whole_runs import train
 
 BASE = {
-    "run": {"steps": 3, "checkpoint_every": 0},
+    "run": {"steps": 3, "checkpoint_every": 0, "accept": ["ignored_reward"]},
     "model": {"path": "built-in", "precision": "fp32"},
     "data": {"train": "arithmetic", "train_limit": 64, "max_prompt_tokens": 48},
     "recipe": "grpo",

@@ -15,7 +15,7 @@ from whole_runs import train
 from megarl.data.tasks import load_tasks
 from megarl.grammar_masks import packed
 from megarl.preflight.environment import check_episodes
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.terminal import HarmfulFinding, findings_of
 from megarl.types import ServiceDown, UserError
 
 pytestmark = pytest.mark.processes
@@ -282,12 +282,16 @@ def test_the_advised_limit_holds_the_prompts_that_it_lets_in(here):
 
 
 @pytest.mark.full
-def test_a_reward_that_a_factory_replaces_is_warned_of(here):
+def test_a_reward_that_every_factory_replaces_is_refused(here):
+    def with_format(config):
+        return config.model_copy(update={"reward": config.reward.model_copy(update={"name": "format"})})
+
     config = config_in(here, {"factory": "kit:Counter"})
     assert not findings_of(lambda: check_episodes(config, {}))
-    other = config.model_copy(update={"reward": config.reward.model_copy(update={"name": "format"})})
-    (finding,) = findings_of(lambda: check_episodes(other, {}))
-    assert "reward.name=format is ignored" in finding.message
+    with pytest.raises(HarmfulFinding, match="reward.name=format is ignored"):
+        check_episodes(with_format(config), {})
+    mixed = config_in(here, {"factory": {"count": "kit:Counter", "rest": "kit:Quiet"}})
+    assert not findings_of(lambda: check_episodes(with_format(mixed), {}))
 
 
 def test_a_call_that_no_parser_returns_is_an_error_and_not_the_answer(here):

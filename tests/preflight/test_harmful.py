@@ -72,7 +72,6 @@ COEF = [1.0]
 
 def brief(response, answer): return float(len(response) < 3)
 def avoids(response, banned): return float(banned not in response)
-def avoids_column(response, answer, banned): return float(banned not in response)
 def swapped(question, answer): return 0.0
 def by_source(data_source, solution_str, ground_truth, extra_info): return {"a": 1.0}[data_source]
 def any_source(data_source, solution_str, ground_truth, extra_info): return 1.0
@@ -156,6 +155,19 @@ CASES: dict[str, Case] = {
     ),
     # data
     # rewards and custom functions
+    "global variable": Case(
+        Harmful.GLOBAL_STATE,
+        "changes the variable COEF",
+        ["recipe=grpo", "recipe.token_objective=mistakes:scaled", "run.callbacks=[mistakes:set_global]"],
+        fix=["run.callbacks=[mistakes:set_state]"],
+    ),
+    "parameter that gets another column": Case(
+        Harmful.REWARD_ARGUMENT,
+        "gets the ground truth as `banned`",
+        ["reward.name=mistakes:avoids"],
+        {"train.jsonl": jsonl(sums(banned="~"))},
+        fixed_files={"mistakes.py": MISTAKES.replace("avoids(response,", "avoids(response, answer,")},
+    ),
     "parameter of another name": Case(
         Harmful.REWARD_ARGUMENT,
         "gets the response as `question`",

@@ -42,7 +42,7 @@ class ToolLoop:
         described = {name: [tool.description for tool in members] for name, members in sets.items()}
         scoring = [factory.gives_scores for factory in factories.values()]
         notes = tuple(factory.note for factory in factories.values() if factory.note)
-        self.offer = Offer(described, any(scoring), notes)
+        self.offer = Offer(described, any(scoring), notes, leaves_scores=not all(scoring))
 
     async def __call__(self, episode: Episode) -> float | None:
         if not self._factories:

@@ -43,6 +43,7 @@ class Offer:
     tools: dict[str, list[Signature | Schema]]  # by the name of the factory; "" if there is at most one
     gives_scores: bool
     notes: tuple[str, ...] = ()  # for the user, at the run's start
+    leaves_scores: bool = False  # whether the reward grades the episodes of some factory
 
     def schemas(self) -> dict[str, list[Schema]]:
         """In the trainer. Raises UserError."""
