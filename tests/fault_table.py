@@ -164,6 +164,23 @@ GROUPS = {
             "tests/launch/test_sbatch.py::test_a_task_that_cannot_see_the_run_folder_starts_nothing",
         ),
     ],
+    "Object storage": [
+        Fault(
+            "the machine is lost, also during an upload",
+            "the run continues from its mirror, and ends with the same weights",
+            "tests/e2e/test_mirrored_runs.py::test_a_run_that_loses_its_machine_ten_times_ends_with_an_undisturbed_runs_weights",
+        ),
+        Fault(
+            "the bucket is unreachable",
+            "an alarm; training continues, and succeeds only when the export has arrived",
+            "tests/e2e/test_mirrored_runs.py::test_training_continues_through_an_outage_and_ends_only_when_the_export_has_arrived",
+        ),
+        Fault(
+            "an object in the bucket is damaged",
+            "the run continues from the checkpoint before",
+            "tests/run/test_mirror.py::test_a_damaged_checkpoint_is_skipped_and_replaced",
+        ),
+    ],
     "Checkpoints and file systems": [
         Fault(
             "an incomplete checkpoint, or a bad LATEST",

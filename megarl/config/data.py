@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import Field, field_validator
 
 from megarl.config.evaluation_sets import EvalSet, eval_sets, expanded
-from megarl.config.section import PathText, Runtime, Section, TrainingOnly, place
+from megarl.config.section import PathText, Runtime, Section, TrainingOnly, data_source
 from megarl.types import UserError
 
 
@@ -128,20 +128,20 @@ class DataConfig(Section):
     @classmethod
     def _sources_have_shares(cls, value: Any) -> Any:
         if isinstance(value, str):
-            return place(value)
+            return data_source(value, "data.train")
         if hasattr(value, "to_parquet") or isinstance(value, list) and any(isinstance(row, dict) for row in value):
             raise UserError("data.train holds rows, which ranks can't read; write them to a file, and name it")
         if isinstance(value, list) and value and all(isinstance(source, str) for source in value):
-            return [*map(place, value)]
+            return [data_source(source, "data.train") for source in value]
         shares = value.values() if isinstance(value, dict) else ()
         if not shares or not all(isinstance(x, int | float) and not isinstance(x, bool) and x > 0 for x in shares):
             raise ValueError("expected a data set, a list of them, or {source: its share, a number above 0}")
-        return {place(str(source)): float(share) for source, share in value.items()}
+        return {data_source(str(source), "data.train"): float(share) for source, share in value.items()}
 
     @field_validator("validation")
     @classmethod
     def _validation_is_a_place(cls, value: str | None) -> str | None:
-        return value and place(value)
+        return value and data_source(value, "data.validation")
 
     @field_validator("columns")
     @classmethod
@@ -158,6 +158,8 @@ class DataConfig(Section):
         texts = [text for part in chosen for text in (part if isinstance(part, tuple) else [part])]
         if value is not None and (not texts or not all(isinstance(text, str) and text for text in texts)):
             raise ValueError("expected a data set, a list of them, or {name: source}")
+        for eval_set in eval_sets(value):
+            data_source(eval_set.source, "data.eval")
         names = [one.name for one in eval_sets(value)]
         if wrong := [name for name in names if name == "mean" or not re.fullmatch(r"[\w.-]+", name)]:
             raise ValueError(f"{wrong[0]} can't be the name of a set; use letters, digits, _, - and ., and not mean")

@@ -46,9 +46,10 @@ def data_source(text: str, key: str = "a data source") -> str:
 
 def place(text: str) -> str:
     """Return a local path with ~ expanded."""
-    if URL.match(text):
+    path = data_source(text, "a path")
+    if URL.match(path):
         raise ValueError(NOT_LOCAL)
-    return data_source(text)
+    return path
 
 
 PathText = Annotated[str, AfterValidator(place)]

@@ -14,7 +14,7 @@ NOT_LOCAL = "expected a local path, not a URL; only data files and run.mirror (a
 
 def check_url(url: str, key: str) -> None:
     """Raise UserError for a URL that may hold a key, which a run would record. The message doesn't repeat it."""
-    if re.search(r"://[^/]*(@|:(?!\d+(/|$)))|[?#]", url):
+    if re.search(r"://[^/]*(@|:.*@|:(?!\d+(/|$)))|[?#]", url):
         raise UserError(
             f"{key} has credentials or a query in its URL; remove them, and export the storage's own variables, such "
             "as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"

@@ -39,8 +39,10 @@ class Bucket:
         self.is_closed = False
 
     def names(self) -> set[str]:
-        paths = (path.removeprefix(f"{self._root}/") for path in self._fs.find(self._root))
-        return {path for path in paths if path and not path.endswith(("/", ".partial")) and ".." not in path.split("/")}
+        """Return the names of all files, except unfinished ones and any that would leave a run's folder."""
+        prefix = f"{self._root}/"
+        names = (path.removeprefix(prefix) for path in self._fs.find(self._root) if path.startswith(prefix))
+        return {name for name in names if not name.endswith(".partial") and not {"", ".."} & {*name.split("/")}}
 
     def read(self, name: str) -> bytes:
         """Return b"" for a file that doesn't exist."""

@@ -196,6 +196,10 @@ class Mirror:
             match = re.match(r"(checkpoints|exports|samples)/[a-z]+_(\d+)", name)
             if match and int(match[2]) > self._start and (match[1] != "checkpoints" or int(match[2]) in complete):
                 self._move(name, f"history/mirror_{self._writer}/{name}")
+        for step in self._begun_steps() | {*complete}:
+            if step > self._start:
+                self._bucket.remove(checkpoint_name(step))
+        self._names = self._bucket.names()
         self._is_claimed = True
 
     def _check_writer(self) -> None:
@@ -232,8 +236,7 @@ class Mirror:
         run = self._config.run
         steps = [step for step in checkpoint_steps(self._names) if step <= latest]
         kept = {*steps[-run.keep_checkpoints :], *spared_steps(self._config, steps)}
-        matches = (re.match(r"checkpoints/step_(\d+)/", name) for name in self._names)
-        for step in {int(match[1]) for match in matches if match} - kept:
+        for step in self._begun_steps() - kept:
             self._bucket.remove(f"{checkpoint_name(step)}/{COMPLETE}")
             self._bucket.remove(checkpoint_name(step))
         for name in self._names:
@@ -241,6 +244,11 @@ class Mirror:
                 self._bucket.remove(name)
         for name in [name for name in self._sent if not (self._folder / name).exists() and name != CONFIG]:
             del self._sent[name]
+
+    def _begun_steps(self) -> set[int]:
+        """Return the steps of the mirror's checkpoints, complete or not."""
+        matches = (re.match(r"checkpoints/step_(\d+)/", name) for name in self._names)
+        return {int(match[1]) for match in matches if match}
 
     def _latest(self) -> int:
         checkpoint = latest_checkpoint(self._folder / "checkpoints")
