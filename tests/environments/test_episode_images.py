@@ -288,7 +288,8 @@ def test_no_image_of_an_episode_goes_unseen_without_a_word(here):
         Played(here, {"name": "kit:blind"})
     policy = in_turns(call("look", {"form": "pillow"}))
     for environment in ({"name": "kit:cut"}, {"tools": ["kit:look"]}):
-        (response,) = Played(here, environment, policy, [{"question": "1?"}], images=False).responses
+        with accepting([Harmful.UNSEEN_EPISODE_IMAGES]):
+            (response,) = Played(here, environment, policy, [{"question": "1?"}], images=False).responses
         assert "set data.images=true" in response.failure
 
 
