@@ -23,6 +23,26 @@ def unread(files: Any, column: str | None) -> None:
     """An ImageFinder that reads nothing."""
 
 
+def periodically(draft: Draft, action: str, every: int | None, *origins: str, why: str = "") -> None:
+    """Set run.ACTION_every; for None, to the steps of an epoch."""
+    if every is None:
+        draft.set("run.every_epoch", [*draft.values.get("run.every_epoch", []), action], why="the strategy epoch")
+    else:
+        draft.set(f"run.{action}_every", every, *origins, why=why)
+
+
+def checkpoints(draft: Draft, every: int | None, origin: str, limit: str) -> None:
+    """Save `every` so many steps (0: never; None: each epoch). Both trainers keep all, unless `limit` is set."""
+    periodically(draft, "checkpoint", every, origin)
+    kept = draft.source.hint(limit, int) or 0
+    if kept > 0:
+        draft.set("run.keep_checkpoints", kept, limit)
+    if every != 0 and kept > 1:
+        draft.set("run.checkpoint_minutes", 0, why="checkpoints by time would displace those")
+    elif every != 0 and kept < 1:
+        periodically(draft, "keep", every, origin, why=f"without {limit}, all are kept")
+
+
 def reward_functions(draft: Draft, functions: list[str]) -> None:
     """Set what functions need that were written for the other trainer."""
     draft.set("reward.grade_truncated", True, why="the reward scores truncated responses too")

@@ -96,12 +96,25 @@ def _run(draft: Draft, updates: int) -> None:
         draft.copy("run.epochs", "num_train_epochs", float)
     if (seed := source.hint("seed", int)) is not None:
         draft.set("run.seed", seed, "seed")
-    if source.hint("save_strategy", str) != "steps":
-        draft.set("run.checkpoint_every", 0, "save_strategy", why="only at the end")
-    elif every := source.hint("save_steps", int):
-        draft.set("run.checkpoint_every", -(-every // updates), "save_steps")
-    if kept := source.hint("save_total_limit", int):
-        draft.set("run.keep_checkpoints", kept, "save_total_limit")
+    origin = "save_steps" if source.peek("save_strategy") == "steps" else "save_strategy"
+    common.checkpoints(draft, _interval(draft, "save", updates), origin, "save_total_limit")
+
+
+def _interval(draft: Draft, action: str, updates: int) -> int | None:
+    """Return the steps between saves or evaluations; None for an epoch, and 0 for never."""
+    source, key = draft.source, f"{action}_steps"
+    strategy = source.hint(f"{action}_strategy", str)
+    if strategy != "steps":
+        return None if strategy == "epoch" else 0
+    if source.peek(key) is None:  # as in transformers
+        key = "logging_steps"
+    every = source.hint(key, int) or source.hint(key, float)
+    if not every or (every < 1 and source.get("max_steps", int) <= 0):
+        draft.differences.append(f"The steps of {key} are not known here; megarl takes those of an epoch.")
+        return None
+    if every < 1:
+        every = math.ceil(every * source.get("max_steps", int))
+    return math.ceil(every / updates)
 
 
 def _model(draft: Draft) -> None:
@@ -178,8 +191,15 @@ def _evaluation(draft: Draft, updates: int) -> None:
         return
     draft.copy("data.eval", "dataset_name", str)
     draft.copy("data.eval_split", "dataset_test_split", str)
-    if source.get("eval_strategy", str) == "steps" and (every := source.hint("eval_steps", int)):
-        draft.set("run.evaluate_every", -(-every // updates), "eval_steps")
+    common.periodically(draft, "evaluate", _interval(draft, "eval", updates), "eval_strategy")
+    loads_best = source.hint("load_best_model_at_end", bool)
+    if loads_best or source.peek("save_strategy") == "best":
+        draft.set("run.keep_best", "eval/score", "load_best_model_at_end" if loads_best else "save_strategy")
+        metric = source.hint("metric_for_best_model", str) or "loss"
+        if metric.removeprefix("eval_") != "reward" or source.hint("greater_is_better", bool) is False:
+            draft.differences.append(f"The best checkpoint has the highest reward; TRL's is chosen by {metric}.")
+    if loads_best:
+        draft.differences.append("hf/ has the last model; `megarl convert to-hf` exports the best checkpoint.")
     samples = "num_generations_eval" if source.optional("num_generations_eval", int) else "num_generations"
     draft.copy("eval.samples_per_prompt", samples, int)
     common.sampling(draft, "eval", "temperature", "top_p", "top_k")

@@ -19,7 +19,7 @@ DEFAULTS: dict[str, Any] = dict(
     num_processes=None, per_device_train_batch_size=8, gradient_accumulation_steps=1, generation_batch_size=None,
     steps_per_generation=None, num_generations=8, num_generations_eval=None, num_iterations=1, num_train_epochs=3.0,
     max_steps=-1, seed=42, eval_strategy="no", eval_steps=None, save_strategy="steps", save_steps=500,
-    save_total_limit=None,
+    save_total_limit=None, logging_steps=10,
     learning_rate=1e-6, lr_scheduler_type="linear", warmup_steps=0, weight_decay=0.0, adam_beta1=0.9, adam_beta2=0.999,
     adam_epsilon=1e-8, max_grad_norm=1.0,
     max_completion_length=512, temperature=1.0, top_p=1.0, top_k=0, use_vllm=False, vllm_tensor_parallel_size=1,

@@ -92,11 +92,15 @@ def _run(draft: Draft) -> None:
         draft.set("run.steps", source.count(STEPS), STEPS, why="verl also stops after trainer.total_epochs")
     if (seed := source.hint("data.seed", int)) is not None:
         draft.set("run.seed", seed, "data.seed")
-    for key, origin in (("evaluate_every", "trainer.test_freq"), ("checkpoint_every", "trainer.save_freq")):
-        if (every := source.hint(origin, int)) is not None:
-            draft.set(f"run.{key}", max(every, 0), origin)
-    if kept := source.hint("trainer.max_actor_ckpt_to_keep", int):
-        draft.set("run.keep_checkpoints", kept, "trainer.max_actor_ckpt_to_keep")
+    if (every := source.hint("trainer.test_freq", int)) is not None:
+        draft.set("run.evaluate_every", max(every, 0), "trainer.test_freq")
+    if (every := source.hint("trainer.save_freq", int)) is not None:
+        common.checkpoints(draft, max(every, 0), "trainer.save_freq", "trainer.max_actor_ckpt_to_keep")
+        for key in (f"{ACTOR}.checkpoint.save_contents", f"{ACTOR}.checkpoint.contents"):  # the second: before 0.4
+            if every > 0 and "hf_model" in (source.hint(key, list) or ()):
+                draft.set("run.export_every", every, key)
+    else:
+        draft.steps.append("trainer.save_freq is not known here: set run.keep_every to it.")
 
 
 def _model(draft: Draft, is_megatron: bool) -> None:

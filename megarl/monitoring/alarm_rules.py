@@ -387,7 +387,7 @@ ALARMS = (
         "Held-out accuracy is {value:.3f} below its best",
         "The latest updates don't generalise: overfitting, reward hacking or collapse.",
         f"Read samples with high rewards; continue from an earlier checkpoint {_STAGE}, with a lower "
-        "optim.lr. Only run.keep_best makes sure that the best one is kept.",
+        "optim.lr. By default, the best one is kept (run.keep_best).",
         above=0.05,
         bounds=("low", "high"),
     ),

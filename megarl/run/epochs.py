@@ -1,4 +1,4 @@
-"""run.epochs, turned into run.steps."""
+"""run.epochs and run.every_epoch, turned into steps."""
 
 from __future__ import annotations
 
@@ -22,13 +22,20 @@ from megarl.types import UserError
 
 @obeys_accept
 def counted_epochs(config: Config, command: str) -> Config:
-    """Return the config with the steps of run.epochs, if that is set; it reads the data then. Raises UserError."""
-    if (epochs := config.run.epochs) is None:
+    """Return the config with the steps of run.epochs and run.every_epoch, for which it reads the data.
+
+    Raises UserError.
+    """
+    run = config.run
+    if run.epochs is None and not run.every_epoch:
         return config
     counts: list[int] = []
     findings_of(lambda: counts.append(_prompts(config, command)))  # the checks report them
-    steps = math.ceil(round(epochs * (counts[0] // config.schedule.prompts_per_step), 9))
-    config = config.with_steps(_first_step(config) + steps)
+    epoch = counts[0] // config.schedule.prompts_per_step
+    intervals = {f"{action}_every": epoch for action in run.every_epoch}
+    config = config.model_copy(update={"run": run.model_copy(update={**intervals, "every_epoch": []})})
+    if run.epochs is not None:
+        config = config.with_steps(_first_step(config) + math.ceil(round(run.epochs * epoch, 9)))
     if line := next(length_contradictions(config), None):
         raise UserError(line)
     return config

@@ -59,6 +59,18 @@ def translated(overrides="", text=JOB):
         ("top_k=50", {"rollout.sampling_mask": False}),
         ("gradient_checkpointing=null", {"learner.recompute": "full"}),
         ("activation_checkpointing=false", {"learner.recompute": "none"}),
+        ("save_steps=20", {"run.checkpoint_every": 20, "run.keep_every": 20, "run.checkpoint_minutes": 30}),
+        ("save_total_limit=3", {"run.keep_every": 0, "run.keep_checkpoints": 3, "run.checkpoint_minutes": 0}),
+        ("save_strategy=no", {"run.checkpoint_every": 0, "run.keep_every": 0, "run.checkpoint_minutes": 30}),
+        ("save_steps=0.25 max_steps=80", {"run.keep_every": 20}),
+        (
+            "eval_strategy=steps logging_steps=4 save_strategy=best",
+            {"run.evaluate_every": 4, "run.keep_best": "eval/score"},
+        ),
+        (
+            "save_strategy=epoch eval_strategy=epoch load_best_model_at_end=true metric_for_best_model=eval_reward",
+            {"run.every_epoch": ["checkpoint", "keep", "evaluate"], "run.keep_best": "eval/score"},
+        ),
         ("warmup_steps=0.1", {"optim.warmup_ratio": 0.1}),
         ("warmup_steps=10 lr_scheduler_type=constant", {"optim.warmup_steps": 0}),
         ("use_peft=true lora_dropout=0", {"learner.lora.rank": 16, "learner.lora.targets": ["q_proj", "v_proj"]}),

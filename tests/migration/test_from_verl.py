@@ -53,6 +53,9 @@ def test_verls_defaults_are_written_out():
     ("given", "expected"),
     [
         (f"{ACTOR}.use_kl_loss=True", {"recipe.kl_coef": 0.001, "recipe.kl_estimator": "k3"}),
+        ("trainer.save_freq=20", {"run.checkpoint_every": 20, "run.keep_every": 20}),
+        ("trainer.save_freq=20 trainer.max_actor_ckpt_to_keep=3", {"run.keep_every": 0, "run.keep_checkpoints": 3}),
+        (f"trainer.save_freq=5 {ACTOR}.checkpoint.save_contents=[model,hf_model]", {"run.export_every": 5}),
         (f"{ACTOR}.kl_loss_coef=$UNUSED", {"recipe.kl_coef": 0}),
         (f"{ACTOR}.clip_ratio=0.1 {ACTOR}.clip_ratio_low=null", {"recipe.clip_low": 0.1, "recipe.clip_high": 0.2}),
         (f"{ACTOR}.policy_loss.loss_mode=gspo", {"recipe.ratio": "sequence_token", "recipe.dual_clip": None}),
