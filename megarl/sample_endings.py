@@ -28,16 +28,11 @@ class Ending(str, Enum):  # noqa: UP042  a user's interpreter may be Python 3.10
 
 def ending_of(sample: Sample) -> Ending:
     """Return why a sample has ended."""
-    return _ending(sample.status, sample.finish_reason, sample.extra, (sample.episode or {}).get("ending"))
+    return ending_from(sample.status, sample.finish_reason, sample.extra, (sample.episode or {}).get("ending"))
 
 
-def stored_ending(row: Mapping[str, Any]) -> str:
-    """Return the ending of a stored sample. Earlier releases stored none, so it follows from the other fields."""
-    recorded = Ending.ERROR if row.get("turns") and row["status"] == RewardStatus.ERROR else None
-    return str(row.get("ending") or _ending(row["status"], row["finish_reason"], row.get("extra") or {}, recorded))
-
-
-def _ending(status: str, finish_reason: str, extra: Mapping[str, Any], of_episode: str | None) -> Ending:
+def ending_from(status: str, finish_reason: str, extra: Mapping[str, Any], of_episode: str | None) -> Ending:
+    """Return the ending that follows from a sample's fields."""
     if of_episode and of_episode != Ending.ROUND_LIMIT:
         return Ending(of_episode)
     if status in (RewardStatus.TIMEOUT, RewardStatus.ERROR):

@@ -14,8 +14,8 @@ from megarl.report.evaluations import evaluated_samples
 from megarl.report.runs import PROBLEMS, WHOLE_BYTES, Run, read_lines
 from megarl.report.sample_files import Row, find_group, group_at, key_of
 from megarl.report.thumbnails import thumbnails
+from megarl.runtime.formats import migrate_ending
 from megarl.runtime.secrets import redacted
-from megarl.sample_endings import stored_ending
 from megarl.types import Image
 
 BYTES = 32_000_000  # of sample files, half of it for held-out samples; the page has them compressed
@@ -62,7 +62,7 @@ def choose_samples(runs: list[Run]) -> dict[str, Any]:
             images.setdefault((kind == "step", stable_hash(row["prompt_id"]), prompt), []).extend(shown)
         if row.get("reason"):  # an earlier release may have stored a key there
             row["reason"] = redacted(str(row["reason"]))
-        row["ending"] = stored_ending(row)
+        row["ending"] = migrate_ending(row)
         logged = (row.get("extra") or {}).items()
         row["extra"] = {name: redacted(value) if isinstance(value, str) else value for name, value in logged} or None
         rows.append([file.run, kind, file.step, prompt, *(row[field] for field in FIELDS), *map(row.get, OPTIONAL)])

@@ -22,8 +22,9 @@ from megarl.rewards.pool import Verdict
 from megarl.rollout.engines.messages import OF_SAMPLES, Request, Response
 from megarl.rollout.journal import record_of, responses_in
 from megarl.rollout.selection import plain_row
+from megarl.runtime.formats import migrate_image
 from megarl.runtime.lease import fence
-from megarl.types import Image, Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
+from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
 
 KINDS = ("groups", "replaced", "probe")
 
@@ -120,7 +121,7 @@ def read_graded(folder: Path, step: int) -> Rollout:
         newer = {
             "row": stored.get("row", {}),
             "task": stored.get("task", ""),
-            "images": tuple(Image.stored(*one) for one in stored.get("images", ())),
+            "images": tuple(map(migrate_image, stored.get("images", ()))),
         }
         prompt = Prompt(stored["id"], "", np.array(stored["tokens"], np.int32), "", stored["source"], **newer)
         samples, unused, greedy = ([sample(*one) for one in stored[name]] for name in ("samples", "unused", "greedy"))

@@ -18,7 +18,7 @@ from megarl.report.charts import charts
 from megarl.report.runs import Run, read_run
 from megarl.report.samples import choose_samples
 from megarl.run import eval_store
-from megarl.sample_endings import stored_ending
+from megarl.runtime.formats import migrate_ending
 from megarl.types import RewardStatus, Rollout, SampleGroup
 
 TURN = {"after": None, "given": [], "message": {"role": "assistant", "content": "so"}, "tokens": 5}
@@ -101,7 +101,7 @@ def test_the_report_has_each_samples_ending_and_details(folder):
     ],
 )
 def test_samples_of_earlier_releases_get_an_ending(row, ending):
-    assert stored_ending(row) == ending
+    assert migrate_ending(row) == ending
 
 
 def test_the_alarm_about_masked_episodes_names_the_tool_and_only_the_keys_that_apply():

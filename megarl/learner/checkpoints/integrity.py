@@ -13,6 +13,7 @@ import xxhash
 from megarl.learner.checkpoints.shards import Shards, Unreadable
 from megarl.learner.mesh import TIMEOUT, Mesh
 from megarl.learner.shared_progress import shared_progress
+from megarl.runtime.formats import UNHASHED
 from megarl.runtime.io_progress import Pace
 from megarl.runtime.phases import report_progress
 from megarl.runtime.shared import catch_up, listing
@@ -20,7 +21,6 @@ from megarl.runtime.storage import read_bytes, with_retries
 
 FILES = "files.json"
 READ_BYTES = 2**24  # at a time, at most
-UNHASHED = [0, None]  # up to release 46ba7b60, a failed read during a save left a file without a size and a hash
 OR_EARLIER = "; if the file is lost for good, write the name of an earlier checkpoint into LATEST"
 
 
