@@ -91,7 +91,7 @@ def test_a_named_reward_must_grade_some_episode():
 
 
 def test_a_masked_failure_is_offered_its_key():
-    verdicts, _ = graded(with_reward({"name": "kit:agent"}, ["fine", "raises"]))
+    verdicts, _ = graded(with_reward({"name": "kit:agent", "error_score": None}, ["fine", "raises"]))
     alarm = Alarm().message(1, verdicts)
     assert "ValueError: no such table" in alarm and "environment.error_score" in alarm and "timeout_score" not in alarm
 

@@ -29,7 +29,7 @@ def abstaining(completions, **columns):
 
 
 def crashing(response, answer):
-    return 6 / (hashed(response, 4) or response.strip() == answer) - 4  # the answer itself is tried before the run
+    return 6 / (hashed(response, 4) or response.strip() == (answer or "1")) - 4  # which is tried before the run
 
 
 async def _turns(episode):

@@ -1,6 +1,7 @@
 """A failure that the response has caused gets truncation's score. Outages and wholly failed groups are masked."""
 
 import json
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from megarl.algorithms import Recipe
 from megarl.algorithms.credit import credit_groups
 from megarl.config import RewardConfig, load_config
+from megarl.config.load import dump_config
 from megarl.environments.activity import _NETWORK
 from megarl.evaluate import as_a_whole, results
 from megarl.monitoring.metrics import evaluation_metrics
@@ -21,6 +23,7 @@ from megarl.rollout.journal import record_of
 from megarl.rollout.selection import graded_copy
 from megarl.rollout.task import reward_pool
 from megarl.run.eval_store import _row
+from megarl.run.resume import check_run_folder
 from megarl.runtime.formats import migrate_config
 from megarl.services.outages import is_of_infrastructure
 from megarl.types import Prompt, RewardStatus, Rollout, Sample, SampleGroup, UserError
@@ -146,6 +149,18 @@ def test_the_keys_of_an_episodes_failure_take_a_number_lowest_or_null():
 def test_a_stored_run_loses_the_earlier_default_and_keeps_a_score():
     stored = {"format_version": 5, "environment": {"error_score": -1.0, "timeout_score": None}}
     assert migrate_config(stored)["environment"] == {"error_score": -1.0}
+
+
+def test_an_earlier_releases_run_scores_failures_unless_its_user_asks_for_masking(tmp_path):
+    overrides = [f"run.dir={tmp_path}", "environment.name=calculator"]
+    recorded = dump_config(load_config("quickstart", [*overrides, "environment.error_score=null"]))
+    (tmp_path / "config.yaml").write_text(re.sub(r"format_version: \d+", "format_version: 5", recorded))
+    (tmp_path / "metrics.jsonl").write_text("{}\n")
+    (tmp_path / "inputs.json").write_text('{"command": "train"}')
+    for choice, score in (([], "lowest"), (["environment.error_score=null"], None)):
+        config = load_config("quickstart", [*overrides, *choice])
+        check_run_folder(config, "train", resume=True)
+        assert config.environment.error_score == score
 
 
 @pytest.mark.parametrize(
