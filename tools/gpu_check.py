@@ -135,6 +135,7 @@ def arguments() -> argparse.Namespace:
 def run_part(options: argparse.Namespace) -> int:
     """Run one part, or one rank of it, in this process."""
     os.chdir(ROOT)
+    os.environ["GPU_CHECK_FILES"] = str(options.files)
     file = file_of(options.files, options.part, int(os.environ.get("RANK", 0)), ".jsonl")
     report = Report(file, options.files, options.dry_run, options.seconds, options.toy, options.ranks)
     importlib.import_module(f"gpu.{options.part}").run(report)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -31,7 +32,8 @@ def fits(layout: dict[str, int]) -> bool:
 @contextmanager
 def laid_out(layout: dict[str, Any]) -> Iterator[Mesh]:
     """Yield the mesh of these keys of `learner`, over all ranks."""
-    mesh = Mesh(LearnerConfig(**layout))
+    shared = os.environ.get("GPU_CHECK_FILES")  # the only folder that the nodes must share
+    mesh = Mesh(LearnerConfig(**layout), Path(shared) if shared else None)
     yield mesh
     gc.collect()
     mesh.barrier()
