@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 
-from megarl.run.privacy import keep_private
 from megarl.runtime.console import PlainConsole
 from megarl.runtime.guarded_folders import storage_policy
 from megarl.study.config import load_study
@@ -33,8 +32,7 @@ def study(path: str, scale: str | None, overrides: list[str], report_only: bool,
         fetched(with_rates(chosen), PlainConsole(soft_wrap=True), trains_here=False)
         print("the data and the model are in the cache (HF_HOME); the study now runs without the hub")
         return
-    keep_private(chosen.folder, chosen.rows[0].config, path)
-    failures = [] if report_only else run_study(chosen)
+    failures = [] if report_only else run_study(chosen, path)
     for row in chosen.all_rows:  # those that finished before study.results was set
         store(row, regrade=bool(chosen.published))
     chosen = with_rates(chosen)

@@ -11,6 +11,8 @@ from megarl.monitoring.logger import RunLog
 from megarl.monitoring.metrics import evaluation_metrics
 from megarl.report.status import read_status, show_status
 from megarl.runtime.files import locked
+from megarl.runtime.log import CORRECTED, lasting_alarm
+from megarl.runtime.log import alarm as passing_alarm
 from megarl.types import UserError
 
 STEPS = 6
@@ -97,6 +99,16 @@ def test_what_went_wrong_is_counted(tmp_path):
     *counted, stalled = read_status(tmp_path).alarms
     assert [alarm.split(": ")[1].split(".")[0] for alarm in counted] == ["6", "2", "2"]
     assert f"{tmp_path}/logs/stalled has the stack traces" in stalled
+
+
+def test_lasting_damage_is_shown_until_the_next_attempt(tmp_path):
+    config = load_config("quickstart", [f"run.dir={tmp_path}"])
+    with RunLog(config, leads=True) as log:
+        log.say(passing_alarm(CORRECTED, "rollout engine 1 died; starting another"))
+        log.say(lasting_alarm(CORRECTED, "rollout engine 1 is given up"))
+    assert read_status(tmp_path).alarms == ["rollout engine 1 is given up"]
+    with RunLog(config, leads=True):
+        assert read_status(tmp_path).alarms == []
 
 
 def test_a_run_that_cannot_learn_says_so_and_what_to_try(tmp_path):

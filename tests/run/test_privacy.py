@@ -1,18 +1,28 @@
 """A run's folder is as private as its inputs, and none of its configs holds a secret."""
 
+import json
 import stat
+from pathlib import Path
 
 import pytest
+from small_runs import write_config
+from whole_runs import megarl, train
 
 from megarl.config import dump_config, parse_config, yaml12
 from megarl.preflight.services import check_secrets
 from megarl.run.privacy import config_record, keep_private, remove_secrets
 from megarl.run.resume import differing
 from megarl.runtime.formats import KEY as FORMAT
+from megarl.study.config import load_study
+from megarl.study.runner import run_study
 from megarl.types import UserError
 
 KEY = "made-up-key-12345"
 BASE = {"model": {"path": "built-in"}, "data": {"train": "arithmetic"}}
+
+
+def files_with_key(folder):
+    return [file for file in folder.rglob("*") if file.is_file() and KEY.encode() in file.read_bytes()]
 
 
 @pytest.mark.parametrize(
@@ -94,3 +104,38 @@ def test_an_earlier_releases_default_does_not_name_openais_key():
     values = BASE | {"reward": {"name": "judge", "judge": judge}}
     assert parse_config(values).reward.judge.api_key_variable == "OPENAI_API_KEY"
     assert parse_config(values | {FORMAT: 5}).reward.judge.api_key_variable is None
+
+
+@pytest.mark.processes
+def test_a_studys_run_gets_its_key_from_the_study_and_records_none(tmp_path, monkeypatch):
+    (tmp_path / "mine.py").write_text("def notify(step, api_key): ...")
+    monkeypatch.chdir(tmp_path)
+    run = {"steps": 2, "callbacks": ["mine:notify"], "callback_arguments": {"api_key": KEY}}
+    values = BASE | {"study": {"dir": "study", "recipes": ["grpo"], "seeds": [0]}, "run": run}
+    Path("study.yaml").touch(0o600)
+    Path("study.yaml").write_text(json.dumps(values | {"data": {"train": "arithmetic", "eval": "arithmetic"}}))
+    script = 'echo "$MEGARL_SECRET_RUN_CALLBACK_ARGUMENTS_API_KEY" >received; exit 1'
+    monkeypatch.setattr("megarl.study.runner._check", lambda *_: None)
+    monkeypatch.setattr("megarl.study.runner.python_command", lambda *_: ["sh", "-c", script])
+    run_study(load_study("study.yaml"), "study.yaml")
+    assert Path("received").read_text().strip() == KEY and not files_with_key(Path("study"))
+    assert load_study("study.yaml").rows and stat.S_IMODE(Path("study").stat().st_mode) == 0o700
+
+
+@pytest.mark.processes
+@pytest.mark.full
+def test_a_run_with_a_key_in_its_record_resumes_without_it_and_then_needs_the_variable(tmp_path):
+    (tmp_path / "mine.py").write_text("def notify(step, api_key):\n    print(api_key, file=open('received', 'a'))")
+    settings = {"steps": 1, "callbacks": ["mine:notify"], "callback_arguments": {"api_key": KEY}}
+    config = write_config(tmp_path, "built-in", 1, run=settings, rollout={"engines": 1, "max_response_tokens": 24})
+    train(config, run := tmp_path / "run", folder=tmp_path)
+    record, name = run / "config.yaml", "MEGARL_SECRET_RUN_CALLBACK_ARGUMENTS_API_KEY"
+    record.write_text(record.read_text().replace(f"${{{name}}}", KEY))
+    assert files_with_key(run) == [record]
+    train(record, run, "run.steps=2", "--resume", folder=tmp_path)
+    assert (run / "history/001/config.yaml").is_file() and not files_with_key(run)
+    refused = megarl("train", record, run, "run.steps=3", "--resume", folder=tmp_path)
+    assert refused.returncode == 2 and name in refused.stderr
+    train(record, run, "run.steps=3", "--resume", folder=tmp_path, variables={name: KEY})
+    train(run, run / "evaluations/last", command="eval", folder=tmp_path)
+    assert set((tmp_path / "received").read_text().split()) == {KEY} and not files_with_key(run)
