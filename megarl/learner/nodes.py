@@ -24,6 +24,7 @@ from megarl.runtime.holders import device_of
 from megarl.runtime.versions import package_versions
 from megarl.types import UserError
 
+_COUNTED = {"steps", "epochs", "every_epoch", "checkpoint_every", "keep_every", "export_every", "evaluate_every"}
 FIXES = {
     "the config": "start every node with the same file and arguments",
     "a file": "give every node the same files",
@@ -36,11 +37,18 @@ def join_run(config: Config, resume: bool) -> tuple[Mesh, CheckpointStore, Path 
     if config.rollout.placement == "ray":
         reach_ray_engines()
     mesh = Mesh(config.learner, Path(config.run.dir))
-    steps = mesh.broadcast(config.run.steps)  # only rank 0 reads the data, and has counted run.epochs
     config = config.with_prompt_settings(*mesh.broadcast(config.prompt_settings))
-    check_ranks(config.with_steps(steps) if config.run.epochs else config, mesh)
+    check_ranks(with_counted_epochs(config, mesh), mesh)
     store = _checkpoint_store(config, mesh)
     return mesh, store, store.latest() if resume else None
+
+
+def with_counted_epochs(config: Config, mesh: Mesh) -> Config:
+    """Return the config with the steps of run.epochs and run.every_epoch, which only rank 0 has counted. Collective."""
+    run, counted = config.run, mesh.broadcast(config.run.model_dump(include=_COUNTED))
+    if not (run.epochs or run.every_epoch):
+        return config
+    return config.model_copy(update={"run": run.model_copy(update=counted)})
 
 
 def _checkpoint_store(config: Config, mesh: Mesh) -> CheckpointStore:
