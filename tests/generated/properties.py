@@ -81,16 +81,13 @@ def is_healthy(run):
     entropies = [row.get("policy/entropy", math.inf) for row in rows if row.get("alarms/zero_gradient")]
     if entropies and max(entropies) < COLLAPSED_ENTROPY:  # the oracle still checks these gradients
         expected.append("that entropy hasn't collapsed")
-    is_meant_to_fail = any(
-        task.reward.name == "user_code:crashing" or task.environment.name == "user_code:raising"
-        for task in run.config.of_tasks.values()
-    )
-    expected += ["ZeroDivisionError"] * is_meant_to_fail
+    planted = re.findall("^reward alarm: .*ZeroDivisionError.*", run.printed, re.MULTILINE)  # by user_code.py
+    expected += planted
     lines = (line for line in run.printed.splitlines() if not any(means in line for means in expected))
     yield from (line for line in lines if re.search("alarm|Traceback|damaged|restart", line))
     for row in rows:
         for name in ("alarms/spikes", "reward/alarm", "updates/refused", "engines/restarts"):
-            if row.get(name) and not (name == "reward/alarm" and is_meant_to_fail):
+            if row.get(name) and not (name == "reward/alarm" and planted):
                 yield f"{name} is {row[name]} in step {row['step']}"
         yield from (f"{name} is {value} in step {row['step']}" for name, value in row.items() if not abs(value) < 1e30)
 
