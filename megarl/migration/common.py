@@ -63,6 +63,11 @@ def sampling(draft: Draft, section: str, temperature: str, top_p: str, top_k: st
         draft.set("rollout.allow_truncated_sampling", True, why=why)
 
 
+def keep_copies(draft: Draft) -> None:
+    if draft.values.get("data.eval"):
+        draft.set("data.decontaminate", False, why="copies of evaluation problems are trained on, as in the source")
+
+
 def chat_template(draft: Draft, kwargs: str) -> None:
     draft.set("data.chat_template", True)
     draft.differences.append(ENDS)

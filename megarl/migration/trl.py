@@ -191,6 +191,7 @@ def _evaluation(draft: Draft, updates: int) -> None:
         return
     draft.copy("data.eval", "dataset_name", str)
     draft.copy("data.eval_split", "dataset_test_split", str)
+    common.keep_copies(draft)
     common.periodically(draft, "evaluate", _interval(draft, "eval", updates), "eval_strategy")
     loads_best = source.hint("load_best_model_at_end", bool)
     if loads_best or source.peek("save_strategy") == "best":

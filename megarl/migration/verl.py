@@ -166,6 +166,7 @@ def _data(draft: Draft) -> None:
             count = len(files) if files and isinstance(files, list) else 1
             draft.set(f"data.{key}_limit", -(-limit // count), most, why=f"of each of {count} files" * (count > 1))
             draft.differences.append(f"data.{key}_limit takes the first rows of each file, not a random sample of all.")
+    common.keep_copies(draft)
     draft.copy("data.shuffle", "data.shuffle", bool)
     draft.copy("data.prompt_key", "data.prompt_key", str)
     draft.set("data.answer_key", "reward_model.ground_truth")

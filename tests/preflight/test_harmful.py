@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from chat_templates import TEMPLATES, tokenizer_for
 from peft_folders import make_stacked_adapter
 from pictures import png
 from tiny_models import make_model
@@ -105,6 +106,22 @@ def make_image_inputs():
     write({"train.jsonl": jsonl(sums(image="0.png"))})
 
 
+def make_chat_model():
+    tokenizer = tokenizer_for(TEMPLATES["qwen2_5"])  # a token for each byte
+    make_model(
+        Path("chat"),
+        "llama",
+        vocab_size=len(tokenizer),
+        eos_token_id=tokenizer.eos_token_id,
+        max_position_embeddings=4096,
+    )
+    tokenizer.save_pretrained("chat")
+
+
+def countdowns(numbers, beyond):
+    return [{"question": f"{n};1={n + beyond}", "answer": f"{n}, 1 = {n + beyond}"} for n in numbers]
+
+
 def make_unsloth_adapter():
     make_stacked_adapter(Path("tuned"), make_model(Path("base").absolute(), "qwen3_moe"), **UNSLOTH)
 
@@ -154,6 +171,85 @@ CASES: dict[str, Case] = {
         make=make_image_inputs,
     ),
     # data
+    "many copies": Case(
+        Harmful.EVALUATION_OVERLAP,
+        "3 of the 8 training problems of train.jsonl are copies of evaluation problems",
+        ["data.eval=test.jsonl"],
+        {"test.jsonl": jsonl(sums(range(5, 12)))},
+        ["data.decontaminate=false"],
+    ),
+    "only copies": Case(None, "8 of the 8 training", ["data.eval=train.jsonl"], fix=["data.decontaminate=false"]),
+    "long problems": Case(
+        Harmful.PARTIAL_EVALUATION,
+        "1 of the 3 prompts of the evaluation set test have over 32 tokens",
+        ["data.eval=test.jsonl", "eval.max_prompt_tokens=32"],
+        {"test.jsonl": jsonl(sums([20, 21, 10**36]))},
+        ["eval.max_prompt_tokens=40"],
+    ),
+    "missing split": Case(
+        Harmful.WRONG_SPLIT,
+        "other has no split test, only train",
+        ["data.eval=other"],
+        {"other/train.jsonl": jsonl(sums([20, 21]))},
+        ["data.eval=other/train.jsonl"],
+    ),
+    "missing context": Case(
+        Harmful.INCOMPLETE_PROMPTS,
+        "8 of 8 prompts lack the column context",
+        files={"train.jsonl": jsonl(sums(context="77"))},
+        fix=["data.prompt_template={row.context};{problem}"],
+    ),
+    "unseen images": Case(
+        Harmful.UNSEEN_MEDIA,
+        "the model doesn't see the column image",
+        [setting for setting in IMAGES if setting != "data.images=true"],
+        fix=["data.images=true"],
+        make=make_image_inputs,
+    ),
+    "literal column": Case(
+        Harmful.LITERAL_PLACEHOLDER,
+        "the model reads {level} as it is",
+        ["model.path=chat", "data.prompt_template={problem} {level}"],
+        {"train.jsonl": jsonl(sums(level=3))},
+        ["data.prompt_template={problem} {row.level}"],
+        make=make_chat_model,
+    ),
+    "long schemas": Case(
+        Harmful.OVERLONG_EPISODES,
+        "with the tools' schemas, 2 of 8 prompts",
+        [
+            "model.path=chat",
+            "environment.tools=[kit:add]",
+            "data.max_prompt_tokens=1200",
+            "data.answer_key=null",
+            "reward.name=mistakes:brief",
+        ],
+        {
+            "kit.py": 'def add(a: int):\n    """Add.\n\n    Args:\n        a: A term.\n    """\n',
+            "train.jsonl": jsonl([{"question": "1" * length} for length in (1, 2, 3, 4, 5, 6, 900, 901)]),
+        },
+        ["data.max_prompt_tokens=2000"],
+        make=make_chat_model,
+    ),
+    "lists": Case(
+        Harmful.AMBIGUOUS_ANSWERS,
+        "8 of 8 ground truths are lists",
+        files={"train.jsonl": jsonl(sums(answer=["Mark Twain", "Samuel Clemens"]))},
+        fix=["data.list_answer=any"],
+    ),
+    "decimal commas": Case(
+        Harmful.AMBIGUOUS_ANSWERS,
+        "reads 1,5 as a list",
+        files={"train.jsonl": jsonl(sums(answer="12,25") + sums([9], answer="1,5"))},
+        fixed_files={"train.jsonl": jsonl(sums(answer="12,25") + sums([9], answer="1.5"))},
+    ),
+    "unsolvable rows": Case(
+        Harmful.UNMATCHABLE_ANSWERS,
+        "no expression reaches the target",
+        ["reward.name=countdown"],
+        {"train.jsonl": jsonl(countdowns(range(6), 1) + countdowns(range(6, 8), 70))},
+        fixed_files={"train.jsonl": jsonl(countdowns(range(8), 1))},
+    ),
     # rewards and custom functions
     "global variable": Case(
         Harmful.GLOBAL_STATE,

@@ -117,13 +117,14 @@ def test_braces_in_a_template_stay_unless_they_say_row():
         r"data.prompt_template={problem} {row.options} \boxed{answer}",
     ]
     config, found = load_config("quickstart", settings), []
-    warning, unlettered = findings_of(lambda: found.extend(load_tasks(config, "train")["train"]))
+    (unlettered,) = findings_of(lambda: found.extend(load_tasks(config, "train")["train"]))
     assert prompt_texts(config.data, found, None) == [r'{row.answer} ["a", "é"] \boxed{answer}']
-    assert "write {row.answer}" in warning.message and "write {row.options:lettered}" in unlettered.message
+    assert "write {row.options:lettered}" in unlettered.message
 
 
 def test_lists_are_concatenated_and_read_in_order_for_so_many_epochs():
     settings = ["data.train=[a/train.jsonl, b/train.jsonl]", "data.shuffle=false", "schedule.prompts_per_step=4"]
+    settings.append("data.eval=null")
     config = load_config("quickstart", [*settings, "run.epochs=2.5"])
     prompts = prompts_of(config)
     assert [int(one.text[0]) for step in (2, 4) for one in prompts.at_step(step, 4, 0)] == [8, 0, 1, 2, 0, 1, 2, 3]

@@ -6,6 +6,7 @@ from megarl.data.columns import answer_text
 from megarl.data.problems import Problem
 from megarl.rewards.pool import RewardPool
 from megarl.rewards.references import report_unmatchable
+from megarl.runtime.terminal import HarmfulFinding
 
 CASES = [  # the stored value, right answers, wrong answers
     ("110-130", ["110 – 130", r"110\text{ to }130", "110--130"], ["140-160", "-20", "130-110"]),
@@ -77,7 +78,10 @@ def warnings_for(*answers, reward="math"):
     ],
 )
 def test_an_ambiguous_cell_is_named(cell, words):
-    warnings = warnings_for("12", "12,50", cell)
+    if "spellings" not in words:  # a verbatim copy matches those
+        with pytest.raises(HarmfulFinding, match="^rows:3 .*ambiguous_answers"):
+            warnings_for("12", "12,50", cell)
+    warnings = warnings_for("12", "12,50", cell, *["7"] * 40)
     assert warnings.startswith("rows:3 ") and words in warnings
 
 
