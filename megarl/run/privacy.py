@@ -78,7 +78,7 @@ def _inputs(config: Config, config_file: str | Path | None) -> Iterator[Path]:
     """Yield the files and folders that the results are made from. Some are names that no file has."""
     model = config.model
     names = config_file, model.path, model.base, model.adapter, model.reference, config.run.init_from
-    for name in filter(None, names):
+    for name in map(str, filter(None, names)):
         yield from [Path(name).expanduser(), *Path(name).glob("*.safetensors")]
     yield from code_files(config).values()
     for task in config.of_tasks.values():
