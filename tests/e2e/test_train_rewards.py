@@ -7,6 +7,8 @@ import sys
 import pytest
 from small_runs import rows_of, write_config
 
+from megarl.commands.api import launch
+
 pytestmark = [pytest.mark.processes, pytest.mark.full, pytest.mark.needs("bwrap")]
 
 MODULE = """\
@@ -52,3 +54,20 @@ def test_a_run_learns_from_programs_and_records_what_its_function_logs(qwen2, tm
     assert len(failed) == 8 and all("mine:logged: ValueError (mine.py, line 3)" in one["reason"] for one in failed)
     assert all(sample["extra"]["tokens"] == sample["tokens"] for sample in samples if sample not in failed)
     assert "reward alarm: 8 error" in done.stdout and ":smile:" in done.stdout and "\x1b" not in done.stdout
+
+
+def test_rows_that_an_empty_program_passes_are_never_sampled(qwen2, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = [{"question": f"{i}+1=", "tests": [{"input": "", "output": "1"}] if i % 4 else "assert 1"} for i in range(8)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    sections = {
+        "data": {"train": "rows.jsonl", "answer_key": None, "auto_format": False, "max_prompt_tokens": 16},
+        "schedule": {"prompts_per_step": 4, "samples_per_prompt": 2},
+        "rollout": {"max_response_tokens": 2},
+        "reward": {"name": "code"},
+    }
+    launch(write_config(tmp_path, qwen2, 2, **sections), ["run.dir=run"])
+    dropped = {row["row"] for row in rows_of(tmp_path / "run/unusable_rows.jsonl")}
+    steps = [{row["prompt_id"] for row in rows_of(file)} for file in tmp_path.glob("run/samples/step_*.jsonl")]
+    assert dropped == {"rows.jsonl:1", "rows.jsonl:5"}
+    assert [len(prompts - dropped) for prompts in steps] == [4, 4]

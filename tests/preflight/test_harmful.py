@@ -95,7 +95,7 @@ async def blind(episode):
     await episode.generate()
 """
 CODE = ["reward.name=code", "data.answer_key=null", "data.auto_format=false"]
-TESTED, VACUOUS = sums(range(4), tests="assert f() == 1"), sums(range(4, 8), tests="assert 1 + 1 == 2")
+TESTED, VACUOUS = sums(range(4), tests=[{"input": "", "output": "1"}]), sums(range(4, 8), tests="assert 1 + 1 == 2")
 IMAGES = ["model.path=vision", "data.images=true", "data.chat_template=true", "data.max_prompt_tokens=128"]
 UNSLOTH = {"auto_mapping": {"base_model_class": "Qwen3MoeForCausalLM", "unsloth_fixed": True}}
 

@@ -28,7 +28,8 @@ from megarl.rewards.unscored import score_evaluation, score_unscored
 from megarl.run.eval_store import _row
 from megarl.run.retention import best_step
 from megarl.runtime import bounded_log
-from megarl.runtime.terminal import findings_of
+from megarl.runtime.harmful import Harmful
+from megarl.runtime.terminal import accepting, findings_of
 from megarl.types import Prompt, RewardStatus, Sample, SampleGroup, UserError
 
 pytestmark = pytest.mark.processes
@@ -252,6 +253,7 @@ def test_the_reward_is_tried_on_every_data_source(tmp_path):
     rows = [{"question": "1+1=", "answer": "2", "data_source": name} for name in ("known", "known", "new")]
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     config = load_config("quickstart", ["data.train=rows.jsonl", "data.eval=null", "reward.name=own:by_source"])
-    call, found = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
+    with accepting([Harmful.FAILING_REWARD]):
+        call, found = findings_of(lambda: check_reward(config, "train", load_tasks(config, "train")))
     assert call.severity == "note" and call.message.startswith("reward own:by_source ")
     assert re.search(r"fails on rows.*3 .*KeyError.*'new'", found.message)
