@@ -13,8 +13,13 @@ ROWS = 24
 ANSWER = "7"
 
 
-def _rows(row_of):
-    return [row_of(f"What is {n} - {n - 7}?") for n in range(ROWS)]
+def _rows(row_of, split="train"):
+    first = 0 if split == "train" else 100
+    return [row_of(f"What is {n} - {n - 7}?") for n in range(first, first + ROWS)]
+
+
+def _splits(row_of):
+    return {split: _parquet(_rows(row_of, split)) for split in ("train", "validation", "test")}
 
 
 def _parquet(rows):
@@ -54,12 +59,13 @@ def _deepcoder(subset, problem):
 
 
 def push_data_sets(hub):
-    problems = lines(*_rows(lambda problem: {"problem": problem, "answer": ANSWER}))
-    questions = lines(*_rows(lambda problem: {"question": problem, "answer": ANSWER}))
-    olympiad = lines(*_rows(lambda problem: {"question": problem, "final_answer": [f"${ANSWER}$"]}))
-    gsm8k = _parquet(_rows(lambda problem: {"question": problem, "answer": f"Subtract.\n#### {ANSWER}"}))
-    dapo, geometry, shard = _rows(_dapo), _parquet(_rows(_geometry)), "00000-of-00001.parquet"
-    code = {subset: _parquet(_rows(partial(_deepcoder, subset))) for subset in ("lcbv5", "primeintellect", "taco")}
+    trained = lines(*_rows(lambda problem: {"problem": problem, "answer": ANSWER}))
+    problems = lines(*_rows(lambda problem: {"problem": problem, "answer": ANSWER}, "test"))
+    questions = lines(*_rows(lambda problem: {"question": problem, "answer": ANSWER}, "test"))
+    olympiad = lines(*_rows(lambda problem: {"question": problem, "final_answer": [f"${ANSWER}$"]}, "test"))
+    gsm8k = _splits(lambda problem: {"question": problem, "answer": f"Subtract.\n#### {ANSWER}"})
+    dapo, geometry, shard = _rows(_dapo), _splits(_geometry), "00000-of-00001.parquet"
+    code = {subset: _splits(partial(_deepcoder, subset)) for subset in ("lcbv5", "primeintellect", "taco")}
     instruct = _rows(lambda problem: {"problem": problem, "generated_solution": "Subtract.", "expected_answer": ANSWER})
     data_sets = {
         "open-r1/DAPO-Math-17k-Processed": {
@@ -67,10 +73,14 @@ def push_data_sets(hub):
             f"all/train-{shard}": _parquet(dapo),
             **{f"{subset}/train-{shard}": _parquet(dapo[:2]) for subset in ("cn", "en")},
         },
-        "hiyouga/geometry3k": {f"data/{split}-{shard}": geometry for split in ("train", "validation", "test")},
+        "hiyouga/geometry3k": {f"data/{split}-{shard}": geometry[split] for split in ("train", "validation", "test")},
         "openai/gsm8k": {
             "README.md": _card("main", "socratic", splits=("train", "test")),
-            **{f"{subset}/{split}-{shard}": gsm8k for subset in ("main", "socratic") for split in ("train", "test")},
+            **{
+                f"{subset}/{split}-{shard}": gsm8k[split]
+                for subset in ("main", "socratic")
+                for split in ("train", "test")
+            },
         },
         "Hothan/OlympiadBench": {
             "README.md": _card("OE_TO_maths_en_COMP", "OE_TO_maths_zh_COMP"),
@@ -78,15 +88,17 @@ def push_data_sets(hub):
         },
         "agentica-org/DeepCoder-Preview-Dataset": {
             "README.md": _card(*code, splits=("train", "test")),
-            **{f"{subset}/{split}-{shard}": rows for subset, rows in code.items() for split in ("train", "test")},
+            **{
+                f"{subset}/{split}-{shard}": rows[split] for subset, rows in code.items() for split in ("train", "test")
+            },
         },
         "nvidia/OpenMathInstruct-2": {
             "README.md": _card("default", splits=("train", "train_1M")),
             f"default/train-{shard}": _parquet(instruct[:2]),
             f"default/train_1M-{shard}": _parquet(instruct),
         },
-        "lkevinzc/math-12k": {"train.jsonl": problems},
-        "ScaleML-RLHF/numina_math": {"train.jsonl": problems},
+        "lkevinzc/math-12k": {"train.jsonl": trained},
+        "ScaleML-RLHF/numina_math": {"train.jsonl": trained},
         "HuggingFaceH4/MATH-500": {"test.jsonl": problems},
         "HuggingFaceH4/aime_2024": {"train.jsonl": problems},
         "math-ai/aime25": {"test.jsonl": problems},
