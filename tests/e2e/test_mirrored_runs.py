@@ -1,11 +1,15 @@
 """A run outlives its machine: real runs whose mirror is on a real S3 server."""
 
+import filecmp
 import json
+import os
 import random
 import re
 import shutil
 import signal
 import statistics
+import subprocess
+import sys
 import time
 from contextlib import suppress
 
@@ -15,8 +19,11 @@ from s3_server import BUCKET, SECRET, WEED, S3Server
 from small_runs import gone, metrics_of, processes_of, rows_of, start, write_config
 from whole_runs import megarl, train
 
+from megarl.run.mirror.bucket import Bucket
+from megarl.runtime.threads import in_thread
+
 pytestmark = pytest.mark.processes
-STEPS, KILLS = 24, 10
+STEPS, KILLS = 30, 10
 
 
 def on_s3(test):
@@ -61,8 +68,8 @@ def log_of(run):
 
 def until(condition, process):
     deadline = time.monotonic() + 120
-    while not condition():
-        assert process.poll() is None and time.monotonic() < deadline, process.kill() or process.stderr.read()
+    while not condition() and process.poll() != 0:
+        assert not process.poll() and time.monotonic() < deadline, process.kill() or process.stderr.read()
         time.sleep(0.005)
 
 
@@ -87,11 +94,63 @@ def test_sft_is_extended_on_a_new_machine_and_keeps_its_first_model(qwen2, tmp_p
     assert (bucket / "hf/model.safetensors").read_bytes() == (run / "hf/model.safetensors").read_bytes() != first
 
 
+@pytest.mark.full
+def test_the_ranks_of_another_launcher_wait_for_rank_0s_download(qwen2, tmp_path):
+    (tmp_path / "rows.jsonl").write_text("".join(f'{{"question": "{n}+1=", "answer": "{n + 1}"}}\n' for n in range(24)))
+    config = write_config(tmp_path, qwen2, 2, data={"train": str(tmp_path / "rows.jsonl"), "max_prompt_tokens": 16})
+    run, arguments = tmp_path / "run", [f"run.mirror=file://{tmp_path}/bucket", "--resume"]
+    train(config, run, *arguments, "run.seed=5", command="sft")
+    shutil.rmtree(run)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--local-addr=127.0.0.1"]
+    torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
+    command = [*torchrun, "-m", "megarl", "sft", str(config), f"run.dir={run}", "run.steps=3", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200)  # all ranks need the recorded seed
+    assert done.returncode == 0 and "resuming from" in done.stdout, done.stderr[-3000:]
+    assert (tmp_path / "bucket/checkpoints/LATEST").read_text() == "step_000003\n"
+
+
+@pytest.mark.full
+def test_a_study_writes_its_report_again_on_a_new_machine(qwen2, tmp_path):
+    folder, rollout = tmp_path / "study", {"engines": 1, "max_response_tokens": 24}
+    study = {"dir": str(folder), "recipes": ["reinforce"], "seeds": [1]}
+    config = write_config(tmp_path, qwen2, 2, study=study, rollout=rollout)
+    config.write_text(re.sub(r"(?m)^recipe: .*\n", "", config.read_text()))
+    command = [sys.executable, "-m", "megarl", "study", str(config), f"run.mirror=file://{tmp_path}/bucket"]
+    metrics = []
+    for _ in range(2):
+        shutil.rmtree(folder, ignore_errors=True)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=200)
+        assert done.returncode == 0 and (folder / "report.md").is_file(), done.stderr[-3000:]
+        metrics.append((folder / "reinforce/seed_1/metrics.jsonl").read_text())
+    assert metrics[0] == metrics[1]  # with their times, so nothing was trained again
+
+
+@on_s3
+def test_a_large_file_arrives_whole(s3, tmp_path):
+    """With -s, this prints how long the upload keeps the main thread from running."""
+    (tmp_path / "shard").write_bytes(os.urandom(1 << 29))
+    bucket, began, pauses = Bucket(f"s3://{BUCKET}/large"), time.monotonic(), []
+    sending = in_thread(lambda: bucket.put("shard", tmp_path / "shard"))
+    while not sending.done():
+        before = time.monotonic()
+        time.sleep(0.001)
+        pauses.append(time.monotonic() - before)
+    sending.result()
+    print(
+        f"{time.monotonic() - began:.1f} s; pauses: median {statistics.median(pauses):.4f}, longest {max(pauses):.3f}"
+    )
+    bucket.get("shard", tmp_path / "copy")
+    assert filecmp.cmp(tmp_path / "shard", tmp_path / "copy", shallow=False)
+    bucket.remove("shard")
+
+
 @on_s3
 def test_a_run_that_loses_its_machine_ten_times_ends_with_an_undisturbed_runs_weights(
     s3, config, undisturbed, tmp_path
 ):
     run, url, chosen, mid_upload = tmp_path / "run", f"run.mirror=s3://{BUCKET}/kills", random.Random(0), 0
+
+    step_seconds = statistics.median(row["time/step"] for row in rows_of(undisturbed / "metrics.jsonl")[1:])
 
     def is_uploading():
         steps = re.findall(r"step_(\d+)/", " ".join(s3.fs.find(f"{BUCKET}/kills/checkpoints")))
@@ -102,10 +161,10 @@ def test_a_run_that_loses_its_machine_ten_times_ends_with_an_undisturbed_runs_we
         if kill % 5 == 4:  # as it fetches and checks
             until((run / "mirror.json").exists, process)
         else:
-            until(lambda before=before: f"step {before + 1}/" in log_of(run), process)
-            time.sleep(chosen.uniform(0, 0.6))
+            until(lambda before=before: latest_in(s3, "kills") > before, process)
+            time.sleep(chosen.uniform(0, step_seconds))
         if kill % 5 in (1, 3):
-            until(lambda: log_of(run) and is_uploading(), process)
+            until(is_uploading, process)
         while victims := processes_of(run):
             for victim in victims:
                 with suppress(psutil.NoSuchProcess):
@@ -171,8 +230,9 @@ def test_data_comes_from_the_bucket_and_the_advice_for_a_new_stage_works(s3, con
 
 @on_s3
 def test_training_continues_through_an_outage_and_ends_only_when_the_export_has_arrived(
-    s3, config, undisturbed, tmp_path
+    s3, config, undisturbed, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")  # so that the client gives up soon
     run = tmp_path / "run"
     process = start(config, run, f"run.mirror=s3://{BUCKET}/outage")
     until(lambda: latest_in(s3, "outage"), process)
