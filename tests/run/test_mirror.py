@@ -221,6 +221,8 @@ def test_a_job_whose_mirror_another_has_taken_over_writes_no_more_there(tmp_path
 
 def test_a_mirror_that_holds_another_run_or_other_files_is_refused(tmp_path):
     first, other = Machine(tmp_path, "first"), Machine(tmp_path, "other")
+    with pytest.raises(UserError, match="is run.dir itself"):
+        check_mirror(Machine(tmp_path, "bucket").config, resume=False)
     write(first.bucket, {"notes.txt": "mine"})
     with pytest.raises(UserError, match="has files but no valid mirror.json"):
         check_mirror(first.config, resume=True)

@@ -77,6 +77,8 @@ def check_mirror(config: Config, resume: bool, writes: bool = True) -> bool:
     run, folder = config.run, Path(config.run.dir)
     assert run.mirror
     check_is_folder(folder)
+    if run.mirror.startswith("file://") and Path(run.mirror.removeprefix("file://")).resolve() == folder.resolve():
+        raise UserError(f"run.mirror={run.mirror} is run.dir itself; name a place that outlives this machine")
     is_held = held_by(folder) is not None  # first, since rank 0 may be fetching: it begins with the local record
     bucket, local = Bucket(run.mirror), local_record(folder)
     can_continue = resume and is_held and bool(local) and not _is_behind(folder, local.get("latest", 0))

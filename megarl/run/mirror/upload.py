@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from pathlib import Path
+from typing import Any
 
 from megarl.config import Config
 from megarl.models.storage.find_checkpoint import complete_checkpoints, latest_checkpoint, step_of
@@ -70,7 +71,8 @@ class Mirror:
         assert config.run.mirror
         self._config, self._folder, self._start, self._say = config, Path(config.run.dir), start, say
         self._bucket, self._patience = Bucket(config.run.mirror), 60 * config.run.stall_minutes
-        self._local = {"megarl_run": secrets.token_hex(8), "latest": 0, "sent": {}} | local_record(self._folder)
+        self._local: dict[str, Any] = {"megarl_run": secrets.token_hex(8), "latest": 0, "sent": {}}
+        self._local |= local_record(self._folder)
         self._sent, self._names = self._local["sent"], set[str]()  # name -> its stamp then; the mirror's files
         self._writer, self._is_claimed = secrets.token_hex(4), False
         self._keys = _keys_of(config)
