@@ -21,6 +21,7 @@ run:
   steps: 20
   checkpoint_every: 0
   keep_checkpoints: 5
+  keep_best: null
   evaluate_every: 2
   callbacks: [mine:curriculum, mine:early_stopping, saving:third]
   callback_arguments: {pass_rate: 0.25, patience: 3, min_gain: 9}
