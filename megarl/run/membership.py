@@ -99,7 +99,8 @@ class ControlStore:
         self.ask(lambda: self._store.set(key, json.dumps(value)))
 
     def append(self, key: str, value: object) -> None:
-        self.ask(lambda: self._store.append(key, f"\n{json.dumps(value)}"))
+        line = f"\n{json.dumps(value)}"
+        self.ask(lambda: self._store.append(key, line))  # type: ignore[attr-defined]  # not in torch's stubs
 
     def ask(self, call: Callable[[], T]) -> T:
         answer, waited = in_thread(call), Stopwatch()
