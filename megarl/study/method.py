@@ -20,6 +20,8 @@ def method(results: Results) -> str:
     versions = "; or ".join(dict.fromkeys(", ".join(map(" ".join, of.items())) for of in used))
     rate = "from the search" if study.trials else f"{usual['optim.lr']:g}"
     wrong = np.mean([run.steps[0]["groups/all_wrong"] for runs in results.runs.values() for run in runs])
+    trained = max(run.evaluations[-1].get("eval/trained_prompts", 0) for run in results.all_runs)
+    problems = f"problems, of which {trained:.0f} are also trained on" if trained else "held-out problems"
     facts = [
         f"Every run starts from `{model_name(results)}` and trains for {first.run.steps} steps. The seeds are "
         f"{', '.join(map(str, study.seeds))}; a seed orders the prompts and seeds every response. The `config.yaml` of "
@@ -28,7 +30,7 @@ def method(results: Results) -> str:
         f"at temperature {usual['rollout.temperature']:g} and of at most {usual['rollout.max_response_tokens']} "
         f"tokens. AdamW makes {usual['schedule.epochs']} pass(es) over them, with the learning rate {rate} "
         f"({usual['optim.lr_schedule']}). " + _exceptions(results, usual),
-        f"Evaluation uses {results.problems} held-out problems, with {results.k} samples each, at temperature "
+        f"Evaluation uses {results.problems} {problems}, with {results.k} samples each, at temperature "
         f"{first.eval.temperature:g}."
         + (
             f" Early results are measured a quarter of the way through training, at step {', '.join(map(str, early))}."
